@@ -306,9 +306,9 @@ class ServerInterface:
         Args:
             data: a list or another iterable gives its items. A path, a pattern such as
                 ``"logs/*.gz"``, or a list of ``pathlib.Path`` gives lines. A table, such as
-                :class:`map_reduce.Csv` or a data frame, gives rows. A mapping or a job gives
-                (key, value) pairs, and a list of pipelines the items of all. Any other input of
-                :meth:`startup` works too.
+                :class:`map_reduce.Csv`, ``"a.parquet"`` or a data frame, gives rows. A mapping or a
+                job gives (key, value) pairs, and a list of pipelines the items of all. Any other
+                input of :meth:`startup` works too.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
         from map_reduce.client.pipeline import collection

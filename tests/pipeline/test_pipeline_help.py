@@ -58,7 +58,15 @@ def test_the_advice_fits_the_methods(read):
                 name = getattr(call.func, "id", None) or call.func.attr
                 if ast.unparse(call.func) == "functools.reduce":
                     continue
-                if name in ("function", "float", "values", "quantile", "dict", "enumerate"):
+                if name in (
+                    "function",
+                    "float",
+                    "values",
+                    "quantile",
+                    "dict",
+                    "enumerate",
+                    "pivot",
+                ):
                     continue
                 arguments = ast.unparse(call).removeprefix(ast.unparse(call.func))
                 method = getattr(read([]), name)

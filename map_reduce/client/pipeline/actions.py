@@ -23,6 +23,7 @@ from map_reduce.client.pipeline.arguments import (
     find_user_line,
     name_call,
 )
+from map_reduce.client.pipeline.changed_variables import warn_of_changed_variables
 from map_reduce.client.pipeline.frames import with_frame_types
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
@@ -320,6 +321,21 @@ class Actions(Generic[T_co]):
         check_format(save_as, TASK_FORMATS)
         return self._run_to_write(save_as, (), name)
 
+    def schema(self) -> dict[str, type | None] | None:
+        """Return the name of each column with the class of its values, without a run.
+
+        A type is None if only a run can tell it, as for a column that a function makes. The result
+        is None if the columns are unknown, as after ``map``. It reads the beginning of the input.
+
+        >>> from map_reduce import reducers
+        >>> server.read([{"city": "Rome"}]).aggregate("city", sales=reducers.count).schema()
+        {'city': None, 'sales': <class 'int'>}
+        """
+        from map_reduce.client.pipeline.known_columns import CLASSES
+
+        columns = _find_schema(self._step).columns
+        return {column.name: CLASSES.get(column.type) for column in columns} or None
+
     def explain(self) -> str:
         """Return the stages that would run, and what is fused, combined or broadcast in each.
 
@@ -439,6 +455,8 @@ class Actions(Generic[T_co]):
         """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
         step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
         last = self._with_earlier_runs(with_frame_types(self._step), runs=runs)
+        if runs:
+            warn_of_changed_variables(last)
         shows_items = not isinstance(output, plan.CountItems)
         last = self._with_fewer_columns(last, step, shows_items=shows_items)
         last = self._with_places(last, shows_order=shows_items)
@@ -517,6 +535,7 @@ class Actions(Generic[T_co]):
         with one_run():
             last = with_frame_types(as_rows(last, key, self._runner.open_source))
             last = self._with_earlier_runs(last)
+            warn_of_changed_variables(last)
             last = self._with_fewer_columns(last, action, shows_items=True)
             last = self._with_places(last, shows_order=True)
             planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from map_reduce import maps, reducers
 from map_reduce.calls import CallPolicy, Retry
 from map_reduce.client.inputs.describe import list_inputs
+from map_reduce.client.inputs.recognition import with_only_reading
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.actions import Actions, Columns, KeyOf
 from map_reduce.client.pipeline.arguments import (
@@ -31,6 +32,8 @@ from map_reduce.client.pipeline.arguments import (
     merge_options,
     name_call,
 )
+from map_reduce.client.pipeline.changed_variables import note_variables
+from map_reduce.client.pipeline.foreign_operators import WithOperatorHints
 from map_reduce.client.pipeline.frames import on_frames
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, as_rows, with_table_inputs
 from map_reduce.client.pipeline.runner import PipelineRunner
@@ -76,12 +79,12 @@ def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline
         return Pipeline(data._runner, data._step, merge_options(data._options, options))
     if isinstance(data, list | tuple) and data and isinstance(data[0], Pipeline):
         return functools.reduce(Pipeline.concat, (read(runner, part, options) for part in data))
-    sources = tuple(map(runner.open_source, list_inputs(data)))
+    sources = tuple(runner.open_source(with_only_reading(part)) for part in list_inputs(data))
     name = f"read({', '.join(source.name for source in sources[:3])})"
     return Pipeline(runner, steps.ReadStep(name, find_user_line(), (), sources), options)
 
 
-class Pipeline(Actions[T_co]):
+class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     """Items, and steps on them that have not run yet. Get one from :meth:`ServerInterface.read`.
 
     A pipeline means what the same steps mean on a list. Each step returns a new pipeline, and each
@@ -383,6 +386,32 @@ class Pipeline(Actions[T_co]):
         from map_reduce.client.pipeline import row_steps
 
         return self._derive(row_steps.assign, columns)
+
+    def drop(self, *names: str) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict without these columns. Each row must have them.
+
+        >>> server.read([{"id": 1, "city": "Rome", "note": ""}]).drop("id", "note").collect()
+        [{'city': 'Rome'}]
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.drop, names)
+
+    def rename(
+        self, names: Mapping[str, str] | None = None, /, **new_names: str
+    ) -> Pipeline[dict[str, Any]]:
+        """Replace each row by a new dict in which some columns have other names, in their places.
+
+        >>> sales = server.read([{"town": "Rome", "Unit Price": 2}])
+        >>> sales.rename({"Unit Price": "price"}, town="city").collect()
+        [{'city': 'Rome', 'price': 2}]
+
+        Args:
+            names, new_names: the new name for each old one. Each row must have these columns.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        return self._derive(row_steps.rename, {} if names is None else names, new_names)
 
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
         """Keep each item with the probability ``fraction``.
@@ -721,6 +750,7 @@ class Pipeline(Actions[T_co]):
     def _derive(self, add_steps: Callable[..., steps.Step], *arguments: Any) -> Pipeline[Any]:
         """Return the pipeline with the steps that a function of ``row_steps.py`` adds."""
         last = add_steps(self._step, *arguments, self._runner.open_source)
+        last = replace(last, variables=note_variables(arguments))
         return Pipeline(self._runner, last, self._options)
 
     def _then(
@@ -738,7 +768,9 @@ class Pipeline(Actions[T_co]):
                 raise ConfigError(f"{name} needs a pipeline of the same ServerInterface")
             inputs.append(other._step)
             options = merge_options(options, other._options)
-        step = kind(name, find_user_line(), tuple(inputs), *fields)
+        step = kind(
+            name, find_user_line(), tuple(inputs), *fields, variables=note_variables(fields)
+        )
         return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
 
 

@@ -7,6 +7,8 @@ A join with ``merge=True`` needs the names for a side that turns out to have no 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Any
 
 from msgspec.structs import replace
@@ -22,6 +24,12 @@ from map_reduce.util.schema import UNKNOWN, Column, Schema
 
 DEPTH_MAX = 100
 """Steps are not followed further back than this, since a loop can add thousands."""
+
+CLASSES: dict[str, type] = {
+    kind.__name__: kind
+    for kind in (int, float, Decimal, bool, date, datetime, time, timedelta, str, bytes, list, dict)
+}
+"""The class for each ``Column.type``."""
 
 _KEEPING_STEPS = (
     steps.SortStep,
@@ -74,6 +82,8 @@ def find_schema(
         if isinstance(function, rows.AssignColumns):
             earlier = of_step(step.inputs[0], depth)
             return _assign(earlier, function) if earlier else UNKNOWN
+        if isinstance(function, rows.WithoutColumns | rows.RenameColumns):
+            return _rename(of_step(step.inputs[0], depth), function)
         if isinstance(function, rows.GroupAsRow) and isinstance(step.inputs[0], steps.ReduceStep):
             pairing: Any = step.inputs[0].inputs[0]
             while not isinstance(_get_function(pairing), rows.KeyAndValues) and pairing.inputs:
@@ -130,6 +140,14 @@ def _assign(earlier: Schema, assign: rows.AssignColumns) -> Schema:
     for name, source in zip(assign.names, assign.sources, strict=True):
         columns[name] = _copy(name, source, columns)
     return Schema(tuple(columns.values()))
+
+
+def _rename(earlier: Schema, function: rows.WithoutColumns | rows.RenameColumns) -> Schema:
+    names = [find_name(name, earlier.names) for name in function.names]
+    if isinstance(function, rows.WithoutColumns):
+        return Schema(tuple(column for column in earlier.columns if column.name not in names))
+    new = dict(zip(names, function.new_names, strict=True))
+    return Schema(tuple(replace(one, name=new.get(one.name, one.name)) for one in earlier.columns))
 
 
 def _aggregate(

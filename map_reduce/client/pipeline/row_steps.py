@@ -1,7 +1,8 @@
-"""Derives ``select``, ``assign``, ``aggregate`` and a sort in several directions from other steps.
+"""Derives the steps on columns, ``aggregate`` and a sort in several directions from other steps.
 
 =================== ===========================================================================
 select, assign      a map
+drop, rename        a map
 aggregate           a map to (key, values), a reduction, and a map to rows. Without a key, one
                     more pair makes sure that the group exists
 sort                a sort by a key whose descending parts are mirrored
@@ -28,6 +29,7 @@ from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.rows import ValueSource
 from map_reduce.reducers.dicts import check_reducer
 from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer, FigureWithNone
+from map_reduce.util.user_warnings import warn
 
 _FIGURE = 'total=("amount", reducers.sum)'
 
@@ -61,6 +63,34 @@ def assign(last: steps.Step, columns: Mapping[str, Any], open_source: OpenSource
     return _map(name_call("assign", names), last, rows.AssignColumns(names, sources))
 
 
+def drop(last: steps.Step, names: Sequence[Any], open_source: OpenSource) -> steps.Step:
+    """Return the step of ``drop(*names)``."""
+    if not names or not all(isinstance(name, str) for name in names):
+        given = f", not {', '.join(map(shown, names))}" if names else ""
+        raise ConfigError(
+            f'drop needs names of columns{given}; write them one by one, as in drop("a", "b") or '
+            "drop(*names)"
+        )
+    unique = tuple(dict.fromkeys(names))
+    last = as_rows(last, (*unique, ANY_COLUMN), open_source)
+    return _map(name_call("drop", unique), last, rows.WithoutColumns(unique))
+
+
+def rename(
+    last: steps.Step, given: Any, named: Mapping[str, Any], open_source: OpenSource
+) -> steps.Step:
+    """Return the step of ``rename(given, **named)``."""
+    renamed = {**given, **named} if isinstance(given, Mapping) else {}
+    if not renamed or not all(isinstance(name, str) for name in (*renamed, *renamed.values())):
+        raise ConfigError(
+            'rename needs the old and the new name of each column, as in rename(old="new") or '
+            'rename({"Unit Price": "price"})'
+        )
+    names, new_names = tuple(renamed), _check_unique("rename", renamed.values())
+    last = as_rows(last, (*names, ANY_COLUMN), open_source)
+    return _map(name_call("rename", names), last, rows.RenameColumns(names, new_names))
+
+
 def aggregate(
     last: steps.Step, by: Any, given: Mapping[str, Any], open_source: OpenSource
 ) -> steps.Step:
@@ -71,6 +101,8 @@ def aggregate(
     _check_unique("aggregate", (*_as_tuple(key_names), *given))
     sources: list[ValueSource] = []
     figures = tuple(_check_figure(name, figure, sources) for name, figure in given.items())
+    if isinstance(last, steps.GroupStep) and key == ():
+        _warn_of_group_by(last, sources)
 
     name, place = name_call("aggregate", key_names or None), find_user_line()
     last = as_rows(last, (*_as_tuple(key), *sources, ANY_COLUMN), open_source)
@@ -105,6 +137,18 @@ def sort(
     if any(turned) or (not has_columns and len(directions) > 1):
         key = rows.DirectedKey(key, turned)
     return steps.SortStep(name, find_user_line(), (last,), key, reverse)
+
+
+def _warn_of_group_by(group: steps.GroupStep, sources: Sequence[ValueSource]) -> None:
+    """Warn unless a figure shows that the groups are meant, by a function or a position."""
+    if all(isinstance(source, str) for source in sources):
+        key = [*group.key] if isinstance(group.key, tuple) else group.key
+        written = "function" if callable(key) else repr(key)
+        warn(
+            f"aggregate after {group.name} gives one row for all groups together. For one row for "
+            f"each group, leave group_by out, and write aggregate({written}, …). For the number "
+            "of groups, write count()"
+        )
 
 
 def _map(name: str, last: steps.Step, function: Callable[[Any], Any]) -> steps.Step:

@@ -39,10 +39,16 @@ class SourceFacts(Protocol):
 
 
 class _Numbered(msgspec.Struct, frozen=True, eq=False, kw_only=True):
-    """``is_part``: whether it continues the step before it, whose number it then shares. The user
-    has written one call for both."""
+    """The fields that all steps get by name.
+
+    Attributes:
+        is_part: whether it continues the step before it, whose number it then shares. The user has
+            written one call for both.
+        variables: those that its functions read (``changed_variables.py``).
+    """
 
     is_part: bool = False
+    variables: tuple[Any, ...] = ()
 
 
 class Step(_Numbered, frozen=True, eq=False):

@@ -1,5 +1,5 @@
-"""The functions that make and take apart rows, for ``select``, ``assign``, ``aggregate`` and a sort
-in several directions. Their fields say which columns they read, and which they give.
+"""The functions that make and take apart rows, for ``select``, ``assign``, ``drop``, ``rename``,
+``aggregate`` and a sort in several directions. Their fields say which columns they read and give.
 
 Pickled plans name these classes, so their names and the order of their fields are a format.
 """
@@ -11,9 +11,10 @@ from functools import cached_property
 from operator import itemgetter
 from typing import Any
 
-from map_reduce.errors import shown
+from map_reduce.errors import did_you_mean, shortened, shown
 from map_reduce.execution.pipeline.keys import KeyFunction, key_function
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
+from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.util.descending import descending
 
 ValueSource = Callable[[Any], Any] | str | int | None
@@ -52,11 +53,7 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
 
     def __call__(self, row: Any) -> dict[str, Any]:
         if type(row) is not dict and not isinstance(row, Mapping):
-            raise TypeError(
-                f"assign needs rows that are dicts, not {shown(row)}, of type "
-                f"{type(row).__name__}. Read a table with Csv(…), JsonLines(…) or Parquet(…), "
-                "join with merge=True, or make the rows with select"
-            )
+            raise _no_row_error("assign", row)
         new: dict[str, Any] = row  # type: ignore[assignment]  # there is at least one column
         for name, get in self._getters:
             new = {**new, name: get(new)}
@@ -144,3 +141,66 @@ class DirectedKey(PlanFunction, frozen=True, dict=True):
     @cached_property
     def _get_key(self) -> KeyFunction:
         return key_function(self.key)
+
+
+class WithoutColumns(PlanFunction, frozen=True):
+    """Makes a row without these columns, which the row must have."""
+
+    names: tuple[str, ...]
+
+    def __call__(self, row: Any) -> dict[str, Any]:
+        new = _row_type("drop", row)(row)
+        for name in self.names:
+            new.pop(name if name in new else _find_own("drop", name, row), None)
+        return new
+
+
+class RenameColumns(PlanFunction, frozen=True, dict=True):
+    """Makes a row in which each of ``names`` has its new name, and keeps its place."""
+
+    names: tuple[str, ...]
+    new_names: tuple[str, ...]
+
+    def __call__(self, row: Any) -> dict[str, Any]:
+        kind, renamed = _row_type("rename", row), self._renamed
+        if not renamed.keys() <= row.keys():
+            renamed = {_find_own("rename", old, row): new for old, new in renamed.items()}
+        new = {renamed.get(name, name): value for name, value in row.items()}
+        if len(new) < len(row):
+            taken = next(name for name in self.new_names if name in row and name not in renamed)
+            raise ValueError(
+                f"rename would give two columns the name {taken!r}; drop({taken!r}) first, or "
+                "choose another name"
+            )
+        return new if kind is dict else kind(new)
+
+    @cached_property
+    def _renamed(self) -> dict[str, str]:
+        return dict(zip(self.names, self.new_names, strict=True))
+
+
+def _row_type(method: str, row: Any) -> type[dict[str, Any]]:
+    """Return the class of a row that is made of this one. Raises TypeError if it is no row."""
+    if type(row) is not dict and not isinstance(row, Mapping):
+        raise _no_row_error(method, row)
+    return AnySpellingRow if type(row) is AnySpellingRow else dict
+
+
+def _no_row_error(method: str, item: Any) -> TypeError:
+    return TypeError(
+        f"{method} needs rows that are dicts, not {shown(item)}, of type {type(item).__name__}. "
+        "Read a table with Csv(…), JsonLines(…) or Parquet(…), join with merge=True, or make the "
+        "rows with select"
+    )
+
+
+def _find_own(method: str, name: str, row: Mapping[Any, Any]) -> str:
+    """Return a row's spelling of a name. Raises KeyError if it has no such column."""
+    if (found := find_name(name, row)) is None:
+        names = [*map(str, row)]
+        raise KeyError(
+            f"no column {name!r}{did_you_mean(name, names)}; the columns are "
+            f"{shortened(', '.join(names))}. If only some rows have it, write "
+            f"map(lambda row: {{{name!r}: None, **row}}) before {method}"
+        )
+    return found

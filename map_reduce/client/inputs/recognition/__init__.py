@@ -12,6 +12,7 @@ misreads another. A new case gets a clear error or an argument, not another rule
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar, cast
 
@@ -32,6 +33,21 @@ def with_columns(data: Any, names: Sequence[str]) -> Any:
     from map_reduce.client.inputs.recognition.tables import as_table  # late: it reads files
 
     return as_table(data, names)
+
+
+def with_only_reading(data: Any) -> Any:
+    """Return bare paths as ``Parquet`` or ``Excel`` if they name such files."""
+    first = data[0] if isinstance(data, list | tuple) and data else data
+    if not isinstance(first, os.PathLike) and not isinstance(data, str):
+        return data
+    from map_reduce.readers.detection.names import format_of_name
+
+    named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*|/+$", "", os.fsdecode(first)))
+    if named not in ("parquet", "excel"):
+        return data
+    from map_reduce.client.inputs.recognition.tables import as_binary_table  # late: it reads files
+
+    return as_binary_table(data, named)
 
 
 def with_types(session: Session | None, source: SomeInput) -> SomeInput:

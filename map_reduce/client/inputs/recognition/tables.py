@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Generator
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice
 from typing import Any
 
@@ -52,6 +52,22 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
         if files.encoding != Files.encoding:  # otherwise that of CSV is recognised
             arguments["encoding"] = files.encoding
     table = INPUT_FORMATS.get(format, TableOfAnyKind)(*files.paths, **arguments)
+    object.__setattr__(table, "_found_format", format)
+    return table
+
+
+def as_binary_table(data: Any, format: str) -> Any:
+    """Return paths as files of the format that their ending names, unless the first one is text."""
+    files = _as_files(data)
+    if files is None:
+        return data
+    with no_warnings(), suppress(InputError, OSError):  # a folder, or the job reports it
+        listed = describe_input(files, skip_unreadable=True)
+        assert isinstance(listed, FileInput)
+        with closing(_detect_each(listed, ())) as detected:
+            if next(detected, ("", ""))[1] != format:
+                return data
+    table = INPUT_FORMATS[format](*files.paths)
     object.__setattr__(table, "_found_format", format)
     return table
 

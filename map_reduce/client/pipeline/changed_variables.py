@@ -1,0 +1,112 @@
+"""Warns of a variable that has changed since a step which uses it was added.
+
+Functions are sent at the action, so all steps from one loop see the last value of its variable.
+A program can also rely on that, to run one pipeline with several values. So a step that has run
+before causes a warning only if another step of the pipeline was added with another value.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+from types import CellType, FunctionType, NoneType
+from typing import Any
+
+import msgspec
+
+from map_reduce.client.pipeline import steps
+from map_reduce.util import bytecode
+from map_reduce.util.user_warnings import warn
+
+_COMPARED_TYPES = (str, bytes, int, bool, NoneType)
+
+
+class Variable:
+    """A global or a cell that a function reads, with a mark of the value that it had at first."""
+
+    def __init__(self, name: str, holder: dict[str, Any] | CellType, function: FunctionType):
+        self.name = name
+        self.identity = id(holder), name
+        self.function = function
+        self.has_run = False
+        self._holder = holder
+        self.first_mark = self.mark()
+
+    def values(self) -> list[Any]:
+        """Return its value; nothing if it has none."""
+        holder = self._holder
+        try:
+            return [holder[self.name] if isinstance(holder, dict) else holder.cell_contents]
+        except (KeyError, ValueError):
+            return []
+
+    def mark(self) -> object:
+        """Return what tells its value from others, without keeping an object alive."""
+        for value in self.values():
+            if type(value) is float:
+                return float, value.hex()
+            return (type(value), value) if type(value) in _COMPARED_TYPES else id(value)
+        return None
+
+
+def note_variables(arguments: Any) -> tuple[Variable, ...]:
+    """Return the variables of the functions in a step's arguments, and of those that they call."""
+    found: dict[object, Variable] = {}
+    functions = [*_list_functions(arguments)]
+    for function in functions:  # it grows
+        for variable in _list_variables(function):
+            if variable.first_mark is not None and variable.identity not in found:
+                found[variable.identity] = variable
+                functions += (one for one in variable.values() if type(one) is FunctionType)
+    return tuple(found.values())
+
+
+def _list_functions(value: Any) -> Iterator[FunctionType]:
+    kind = type(value)
+    if kind is FunctionType:
+        yield value
+    elif kind is partial:
+        yield from _list_functions(value.func)
+    elif kind is dict:
+        yield from _list_functions([*value.values()])
+    elif kind in (tuple, list):
+        for part in value:
+            yield from _list_functions(part)
+    elif issubclass(kind, msgspec.Struct):
+        yield from _list_functions(msgspec.structs.astuple(value))
+
+
+def _list_variables(function: FunctionType) -> Iterator[Variable]:
+    """Leave out the functions that workers import, which have the variables of their module."""
+    code = function.__code__
+    if function.__globals__.get("__name__") != "__main__" and "<" not in function.__qualname__:
+        return
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        yield Variable(name, cell, function)
+    if any(
+        name in function.__globals__ for part in bytecode.inner_code(code) for name in part.co_names
+    ):
+        for name in bytecode.global_names(code):
+            yield Variable(name, function.__globals__, function)
+
+
+def warn_of_changed_variables(last: steps.Step) -> None:
+    """Check the steps that are about to run."""
+    uses = [(step, one) for step in steps.in_running_order(last) for one in step.variables]
+    first_marks = defaultdict(set)
+    for _, variable in uses:
+        first_marks[variable.identity].add(variable.first_mark)
+    for step, variable in uses:
+        is_doubtful = not variable.has_run or len(first_marks[variable.identity]) > 1
+        variable.has_run, name = True, variable.name
+        if not is_doubtful or variable.mark() in (variable.first_mark, None):
+            continue
+        if name not in bytecode.find_rebound_names(variable.function.__code__):
+            warn(
+                f"the variable {name!r} has changed since {step.name} at {step.place} was added, "
+                "and the step gets its latest value, because functions are sent when an action "
+                f"runs. To keep the value of each step, as in a loop, write lambda item, {name}="
+                f"{name}: …",
+                subject=f"the changed variable {name}",
+            )

@@ -1,0 +1,23 @@
+"""Adds what to write to Python's errors for ``len(pipeline)`` and ``pipeline["a"]``.
+
+A pipeline cannot have ``__len__`` or ``__getitem__``, not even to raise an error: pandas, Polars
+and pyarrow would take it for a sequence, and no longer loop over it. But Python's own errors have
+the name with which a class was made, so the hint is part of that name.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+_HINT = 'for len, write count(); for ["a"], select("a") or assign(a=f); for [:5], take(5)'
+
+
+class WithOperatorHints(type):
+    """Makes a class whose name has the hint only in the errors of Python itself."""
+
+    def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> Any:
+        return super().__new__(cls, f"{name} ({_HINT})", bases, {"__qualname__": name, **namespace})
+
+    @property
+    def __name__(cls) -> str:  # type: ignore[override]
+        return cls.__qualname__.rpartition(".")[2]

@@ -1,0 +1,174 @@
+"""The columns and types of a pipeline are known without a run, and thin steps change them."""
+
+import re
+import warnings
+from collections.abc import Sized
+from datetime import date
+from decimal import Decimal
+
+import pytest
+
+from map_reduce import Csv, Options, Parquet, Pipeline, reducers
+from map_reduce.errors import ConfigError, MapReduceWarning
+
+pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+
+ROWS = [{"id": 1, "city": "Rome", "amount": 5}, {"id": 2, "city": "Rome", "amount": 7}]
+
+
+@pytest.fixture
+def path(tmp_path):
+    path = tmp_path / "orders.csv"
+    path.write_text("id,City,amount\n1,Rome,5.5\n2,Oslo,7\n")
+    return path
+
+
+@pytest.fixture
+def orders(read, path):
+    return read(Csv(path, types={"id": int, "amount": Decimal}))
+
+
+def test_types_follow_the_steps(read, orders, path):
+    whole = {"id": int, "City": str, "amount": Decimal}
+    inferred = read(Csv(path, types="infer"))
+    figures = {
+        "n": reducers.count,
+        "total": ("amount", reducers.sum),
+        "mean": ("id", reducers.mean),
+        "last": ("city", reducers.max),
+        "own": (len, reducers.sum),
+    }
+    results = {"n": int, "total": Decimal, "mean": float, "last": str, "own": None}
+    for pipeline, expected in [
+        (orders.filter(bool).sort("id").limit(1).persist(), whole),
+        (inferred, {**whole, "amount": float}),
+        (read(Csv(path, types={"id": len}, columns=["city", "id"])), {"city": str, "id": None}),
+        (orders.select("city", n="id", f=len), {"city": str, "n": int, "f": None}),
+        (orders.assign(id=len, a="id", b="amount"), {**whole, "id": None, "a": None, "b": Decimal}),
+        (orders.drop("city").rename(id="n"), {"n": int, "amount": Decimal}),
+        (orders.aggregate(["id", "City"], **figures), {"id": int, "City": str, **results}),
+        (orders.aggregate(**figures), results),
+        (orders.join(inferred.drop("City"), "id", merge=True), {**whole, "amount_right": float}),
+        (orders.concat(inferred), {**whole, "amount": None}),
+        (orders.concat(orders.map(dict)), dict.fromkeys(whole)),
+        (orders.map(dict).select("id"), {"id": None}),
+        (read(ROWS), dict.fromkeys(ROWS[0])),
+    ]:
+        assert [*pipeline.schema().items()] == [*expected.items()]
+    assert orders.map(dict).schema() is None
+
+
+def test_the_types_of_parquet_and_of_partitions(read, tmp_path):
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    table = pa.table({"n": pa.array([1], pa.int8()), "note": pa.array([None], pa.string())})
+    (folder := tmp_path / "day=2026-03-01").mkdir()
+    parquet.write_table(table, folder / "a.parquet")
+    assert read(table).schema() == {"n": int, "note": str}
+    files = Parquet(tmp_path, partitions={"day": date})
+    assert read(files).schema() == {"n": int, "note": str, "day": date}
+
+
+def test_parquet_is_read_by_its_path_and_text_stays_lines(read, tmp_path):
+    pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    (folder := tmp_path / "all.parquet").mkdir()
+    parquet.write_table(pa.Table.from_pylist(ROWS), file := folder / "a.parquet")
+    (text := tmp_path / "query.pq").write_text("let\n")
+    inputs = [str(file), [file], f"{folder}/", f"{folder}/*.parquet", text]
+    assert read([*map(read, inputs)]).collect() == [*ROWS * 4, "let"]
+
+
+def test_a_workbook_is_read_by_its_path(read, tmp_path):
+    book = pytest.importorskip("openpyxl").Workbook()
+    for row in (["city", "amount"], ["Rome", 5]):
+        book.active.append(row)
+    book.save(tmp_path / "a.xlsx")
+    assert read(tmp_path / "a.xlsx").collect() == [{"city": "Rome", "amount": 5}]
+
+
+def test_drop_and_rename_keep_the_order_and_the_input(read, orders):
+    changed = orders.drop("city").rename({"id": "amount"}, amount="id")
+    assert [[*row.items()] for row in changed.take(1)] == [[("amount", 1), ("id", Decimal("5.5"))]]
+    rows = read(ROWS).map(lambda row: row)
+    assert rows.drop("id", "city").concat(rows).collect() == [{"amount": 5}, {"amount": 7}, *ROWS]
+
+
+def test_drop_and_rename_read_only_the_columns_that_are_needed(orders):
+    renamed = orders.rename(amount="paid").drop("id").aggregate(total=("paid", reducers.sum))
+    assert "2 of 3 columns: id, amount" in renamed.explain()
+    assert renamed.collect() == [{"total": Decimal("12.5")}]
+
+
+def test_the_cache_tells_names_apart(read):
+    rows = read(ROWS[:1], options=Options(cache=True)).drop("city", "amount")
+    assert [rows.rename(id=name).collect() for name in "ab"] == [[{"a": 1}], [{"b": 1}]]
+
+
+def test_mistakes_in_drop_and_rename(read, orders):
+    with pytest.raises(KeyError, match=r"no column 'amont'.*amount"):
+        orders.drop("amont").count()
+    with pytest.raises(ValueError, match="two columns the name 'City'"):
+        orders.rename(id="City").count()
+    with pytest.raises(TypeError, match="rename needs rows that are dicts"):
+        read([1]).rename(a="b").count()
+    for add_step in (
+        orders.drop,
+        orders.rename,
+        lambda: orders.drop(["id"]),
+        lambda: orders.rename(columns={"id": "n"}),
+        lambda: orders.rename(id="n", amount="n"),
+    ):
+        with pytest.raises(ConfigError):
+            add_step()
+
+
+def test_aggregate_after_group_by(read):
+    groups = read(ROWS).group_by("city")
+    with pytest.warns(MapReduceWarning, match=re.escape("write aggregate('city', …)")):
+        assert groups.aggregate(n=reducers.count).collect() == [{"n": 1}]
+    groups.aggregate(largest=(lambda group: len(group[1]), reducers.max))
+
+
+def test_operators_say_what_to_write_and_a_pipeline_is_no_sequence(read):
+    rows = read(ROWS)
+    with pytest.raises(TypeError, match=r"count\(\)"):
+        len(rows)
+    with pytest.raises(TypeError, match=r"select\("):
+        rows["city"]
+    assert rows
+    assert not isinstance(rows, Sized)
+    assert Pipeline.__name__ == Pipeline.__qualname__ == "Pipeline"
+
+
+def list_warnings(action):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", MapReduceWarning)
+        action()
+    return [str(one.message) for one in caught if one.category is MapReduceWarning]
+
+
+def test_a_variable_of_a_loop_is_named_once(read):
+    def get(row):
+        return row[column]
+
+    rows = read(ROWS)
+    for column in ("id", "city", "amount"):
+        rows = rows.assign(**{f"{column}_copy": lambda row: get(row)})
+    [text] = list_warnings(rows.count)
+    assert "'column' has changed since assign('id_copy')" in text
+
+
+def test_a_global_of_a_loop_is_named_although_its_step_has_run(read):
+    script = {"__name__": "__main__", "numbers": read(range(9))}
+    loop = "for k in (2, 3):\n numbers = numbers.filter(lambda n: n % k)\n numbers.count()"
+    [text] = list_warnings(lambda: exec(loop, script))
+    assert "'k' has changed" in text
+
+
+def test_variables_that_are_meant_cause_no_warning(read):
+    least = 1
+    numbers = read(range(4)).filter(lambda n: n >= least)
+    assert numbers.count() == 3
+    least = 2
+    for k in (2, 3):
+        numbers = numbers.map(lambda n, k=k: n * k)
+    assert numbers.collect() == [12, 18]
