@@ -51,17 +51,23 @@ def exact_array(values: Sequence[Any]) -> Any:
     return array
 
 
+def array_of_type(values: Sequence[Any], kind: Any) -> Any:
+    """Return an array of this type. Raises :data:`CONVERSION_ERRORS` if a value would change."""
+    array = pa.array(values, kind)
+    _check(values, array)
+    return array
+
+
 def exact_cast(column: Any, kind: Any) -> Any:
     """Cast a column to a type. Raises :data:`CONVERSION_ERRORS` if a value would change."""
+    if column.null_count == len(column) and column.type != kind:
+        return pa.nulls(len(column), kind)
     if types.is_floating(column.type) and types.is_decimal(kind):  # a cast would round
         return pa.array(_floats_as_decimals(column.to_pylist()), kind)
     try:
         cast = column.cast(kind)
     except pa.ArrowException:  # ints become Decimals only if the type has room for any int
-        values = column.to_pylist()
-        cast = pa.array(values, kind)
-        _check(values, cast)
-        return cast
+        return array_of_type(column.to_pylist(), kind)
     is_checked_by_pyarrow = (
         kind == column.type
         or types.is_null(column.type)
@@ -142,7 +148,9 @@ def _check(values: Sequence[Any], array: Any) -> None:
 def _is_same(value: Any, stored: Any) -> bool:
     if isinstance(value, pa.Scalar):
         value = value.as_py()
-    if isinstance(stored, list):
+    if isinstance(stored, dict) and isinstance(value, tuple):  # an entry of a map
+        stored = [*stored.values()]
+    if isinstance(stored, list | tuple):
         return len(value) == len(stored) and all(map(_is_same, value, stored))
     if isinstance(stored, dict):
         return all(key in stored and _is_same(item, stored[key]) for key, item in value.items())

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from map_reduce.errors import shortened
-from map_reduce.writers.arrow_table import require_pyarrow
+from map_reduce.writers.arrow_table import TableUse, require_pyarrow
 from map_reduce.writers.columns import (
     PIPELINE,
     ColumnUnion,
@@ -16,6 +16,9 @@ from map_reduce.writers.columns import (
     columns_of_names,
     name_columns,
 )
+
+FROM_VALUES = {b"map_reduce.from_values": b""}
+"""The metadata of a frame's column of objects, whose type only their values have decided."""
 
 
 class ArrowRows:
@@ -58,18 +61,20 @@ def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] |
     return rows
 
 
-def with_all_columns(table: Any, union: ColumnUnion) -> Any:
+def with_all_columns(table: Any, union: ColumnUnion, use: TableUse) -> Any:
     """Return the table of some rows that were added to ``union``, with all its columns."""
     pa = require_pyarrow()
+    from map_reduce.writers.column_types import with_room
+
     positions = {column: at for at, column in enumerate(columns_of_names(table.column_names))}
     fields, arrays = [], []
     for column, name in name_columns(union.columns, PIPELINE).items():
         at = positions.get(column)
-        arrays.append(pa.nulls(len(table)) if at is None else table.column(at))
-        fields.append(pa.field(name, arrays[-1].type, metadata=_metadata(table, at)))
+        array = pa.nulls(len(table)) if at is None else table.column(at)
+        # The metadata also has the types of extensions that this process has not registered.
+        metadata = None if at is None else table.field(at).metadata
+        if metadata == FROM_VALUES:
+            array, metadata = with_room(array) if use == "file" else array, None
+        arrays.append(array)
+        fields.append(pa.field(name, array.type, metadata=metadata))
     return pa.table(arrays, schema=pa.schema(fields))
-
-
-def _metadata(table: Any, at: int | None) -> Any:
-    """It has the types of extensions that this process has not registered."""
-    return None if at is None else table.field(at).metadata

@@ -5,15 +5,29 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import date
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from map_reduce.errors import ConfigError, OutputError, shortened
 from map_reduce.util import advice
+from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB_TABLE, name_columns, split_all
 from map_reduce.writers.text import valid_text
 from map_reduce.writers.unwritable import unwritable_error
 
 _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
+
+TableUse = Literal["file", "result", "batch"]
+"""Whether a table is saved, returned to the script, or passed to a function."""
+
+
+class TableTypes(NamedTuple):
+    """What decides the types of columns besides their values. See ``column_types.py``."""
+
+    use: TableUse = "result"
+    schema: Schema = UNKNOWN
+
+
+BY_VALUES = TableTypes()
 
 
 def require_pyarrow() -> Any:
@@ -41,7 +55,10 @@ def _is_plain(cell: Any) -> bool:
 
 
 def build_table(
-    keys: Sequence[Any], values: Sequence[Any], names: Sequence[str] | None = None
+    keys: Sequence[Any],
+    values: Sequence[Any],
+    names: Sequence[str] | None = None,
+    types: TableTypes = BY_VALUES,
 ) -> Any:
     """Return a table with a row for each result.
 
@@ -60,6 +77,7 @@ def build_table(
         columns,
         names,
         lambda row, reason: unwritable_error("a row of a table", keys[row], values[row], reason),
+        types,
     )
 
 
@@ -67,6 +85,7 @@ def table_of_columns(
     columns: dict[str, Sequence[Any]],
     names: Sequence[str] | None,
     row_error: Callable[[int, str], OutputError],
+    types: TableTypes = BY_VALUES,
 ) -> Any:
     """Return a table with these columns. ``names`` and errors are as for :func:`build_table`.
 
@@ -75,7 +94,9 @@ def table_of_columns(
     """
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
+    from map_reduce.writers.column_types import with_known_type
 
+    known = [*map(types.schema.by_name.get, columns)]
     if names is not None:
         if isinstance(names, str) or len(names) != len(columns):
             raise ConfigError(
@@ -86,15 +107,18 @@ def table_of_columns(
             raise ConfigError(f"the names of columns must differ, but they are {names!r}")
         columns = dict(zip(names, columns.values(), strict=True))
     arrays = []
-    for name, cells in columns.items():
+    for (name, cells), column in zip(columns.items(), known, strict=True):
         try:
-            arrays.append(_array(cells))
+            array = array_of_cells(cells)
         except CONVERSION_ERRORS as error:
             raise row_error(*_find_unfit_row(name, cells, error)) from error
+        if types != BY_VALUES:
+            array = with_known_type(array, cells, column, types.use)
+        arrays.append(array)
     return pa.table(arrays, names=list(columns))
 
 
-def _array(cells: Sequence[Any]) -> Any:
+def array_of_cells(cells: Sequence[Any]) -> Any:
     """Return a column. Its values are converted only as far as pyarrow needs it."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.arrow_cells import to_arrow_cell
@@ -126,7 +150,7 @@ def _find_unfit_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[
     while unfit_from - fit > 1:
         half = (fit + unfit_from) // 2
         try:
-            _array(cells[:half])
+            array_of_cells(cells[:half])
             fit = half
         except CONVERSION_ERRORS as earlier:
             unfit_from, error = half, earlier

@@ -25,10 +25,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.writers.text import valid_text
 from map_reduce.writers.unwritable import unwritable_item_error
+
+if TYPE_CHECKING:
+    from map_reduce.util.schema import Schema
 
 ResultColumn = tuple[str, str]
 """A side and a field."""
@@ -246,6 +249,40 @@ def columns_of_names(names: Iterable[str]) -> tuple[ResultColumn, ...]:
     return tuple((_LEFT, name) for name in names)
 
 
+def columns_of_schema(schema: Schema) -> tuple[ResultColumn, ...]:
+    """Return the columns of a result without rows; () if they are unknown."""
+    return columns_of_names(dict.fromkeys(valid_text(str(name)) for name in schema.names))
+
+
+def warn_of_spellings(layouts: Iterable[tuple[ResultColumn, ...]]) -> None:
+    """Warn of a column that some rows spell differently. Rows with both spellings mean two."""
+    layouts = [*dict.fromkeys(layouts)]
+    if len(layouts) < 2:
+        return
+    spellings: dict[ResultColumn, ResultColumn] = {}
+    for column in dict.fromkeys(chain.from_iterable(layouts)):
+        first = spellings.setdefault(_folded(column), column)
+        if first != column and not any(first in one and column in one for one in layouts):
+            _warn_of_spelling(first[1], column[1])
+
+
+def _folded(column: ResultColumn) -> ResultColumn:
+    from map_reduce.util.column_names import fold_name  # late: most rows have the same columns
+
+    return column[0], fold_name(column[1])
+
+
+def _warn_of_spelling(first: str, other: str) -> None:
+    from map_reduce.util.user_warnings import warn
+
+    warn(
+        f"some rows have the column {first!r} and others {other!r}, so the result has both, each "
+        f"with empty cells. If they are one column, list the columns before this action, as in "
+        f"select({first!r}, …), which finds each in any spelling",
+        subject="spellings of a saved column",
+    )
+
+
 class ColumnUnion:
     """The columns of the rows so far. A column keeps its position when others are added.
 
@@ -256,6 +293,8 @@ class ColumnUnion:
     def __init__(self, columns: Iterable[ResultColumn] = ()) -> None:
         self.columns = tuple(columns)
         self._positions = {column: at for at, column in enumerate(self.columns)}
+        self._spellings: dict[ResultColumn, ResultColumn] = {}
+        self._spelled = 0
 
     def add(self, row: ResultRow) -> list[Any]:
         """Return the row's cells at the positions of their columns, with None for the others."""
@@ -265,11 +304,21 @@ class ColumnUnion:
         known = self._positions
         positions = [known.setdefault(column, len(known)) for column in columns]
         if len(known) > len(self.columns):
-            self.columns = tuple(known)
+            had_columns, self.columns = bool(self.columns), tuple(known)
+            if had_columns:
+                self._check_spellings(columns)
         placed = [None] * len(known)
         for at, cell in zip(positions, cells, strict=True):
             placed[at] = cell
         return placed
+
+    def _check_spellings(self, own: tuple[ResultColumn, ...]) -> None:
+        """Do what :func:`warn_of_spellings` does, for a row that has added columns."""
+        for column in self.columns[self._spelled :]:
+            first = self._spellings.setdefault(_folded(column), column)
+            if first != column and column in own and first not in own:
+                _warn_of_spelling(first[1], column[1])
+        self._spelled = len(self.columns)
 
     def selector(self, columns: Iterable[ResultColumn]) -> Callable[[list[Any]], list[Any]]:
         """Return the function that gives the cells in these columns, of a row that :meth:`add` has

@@ -10,11 +10,12 @@ from typing import Any
 
 from map_reduce.errors import OutputError
 from map_reduce.writers.arrow_rows import ArrowRows, add_to_union, with_all_columns
-from map_reduce.writers.arrow_table import table_of_columns
+from map_reduce.writers.arrow_table import BY_VALUES, TableTypes, table_of_columns
 from map_reduce.writers.columns import (
     PIPELINE,
     ColumnUnion,
     ResultRow,
+    columns_of_schema,
     fields_of,
     name_columns,
     split_item,
@@ -99,11 +100,13 @@ def _copy_cell(cell: Any) -> Any:
     return cell.copy() if hasattr(cell, "__array__") and hasattr(cell, "copy") else cell
 
 
-def items_to_table(items: Iterable[Any], names: Sequence[str] | None = None) -> Any:
+def items_to_table(
+    items: Iterable[Any], names: Sequence[str] | None = None, types: TableTypes = BY_VALUES
+) -> Any:
     """Return a :class:`pyarrow.Table` with a row for each item, and those of ``ArrowRows``.
 
     Args:
-        names: new names for all columns. Without items, the table has these columns, or none.
+        names: new names for all columns. Without items, they replace the known columns.
 
     Raises:
         ConfigError: the number of names is wrong, or pyarrow is not installed.
@@ -114,27 +117,32 @@ def items_to_table(items: Iterable[Any], names: Sequence[str] | None = None) -> 
         add_to_union(union, item) if type(item) is ArrowRows else union.add(_copy_row(item))
         for item in items
     ]
+    if not added and (names is None or len(names) == len(types.schema.columns)):
+        union = ColumnUnion(columns_of_schema(types.schema))
     if ArrowRows not in map(type, added):
-        return rows_to_table(added, union, names)
+        return rows_to_table(added, union, names, types)
     from map_reduce.writers.parquet import concat_tables  # late: only frames need it
 
-    table = concat_tables([*to_tables(added, union)])
+    table = concat_tables([*to_tables(added, union, types)])
     if names is None:
         return table
     return table.rename_columns(rows_to_table([], union, names).column_names)  # checks the names
 
 
-def to_tables(added: Iterable[Any], union: ColumnUnion) -> Iterator[Any]:
+def to_tables(added: Iterable[Any], union: ColumnUnion, types: TableTypes) -> Iterator[Any]:
     """Yield tables with all columns of ``union``, and the rows that were added to it, in order."""
     for kind, run in groupby(added, type):
         if kind is ArrowRows:
-            yield from (with_all_columns(rows.table, union) for rows in run)
+            yield from (with_all_columns(rows.table, union, types.use) for rows in run)
         else:
-            yield rows_to_table([*run], union)
+            yield rows_to_table([*run], union, None, types)
 
 
 def rows_to_table(
-    rows: Sequence[list[Any]], union: ColumnUnion, names: Sequence[str] | None = None
+    rows: Sequence[list[Any]],
+    union: ColumnUnion,
+    names: Sequence[str] | None = None,
+    types: TableTypes = BY_VALUES,
 ) -> Any:
     """Return a table of rows that were added to ``union``, with all its columns. ``names`` and
     errors are as for :func:`items_to_table`."""
@@ -149,7 +157,7 @@ def rows_to_table(
     def row_error(row: int, reason: str) -> OutputError:
         return _table_error({name: column[row] for name, column in columns.items()}, reason)
 
-    return table_of_columns(columns, names, row_error)
+    return table_of_columns(columns, names, row_error, types)
 
 
 def _table_error(item: Any, reason: str) -> OutputError:

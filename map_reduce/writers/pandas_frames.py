@@ -54,7 +54,10 @@ def _leaves(array: Any) -> Iterator[Any]:
     if types.is_struct(array.type):
         for child in array.flatten():
             yield from _leaves(child)
-    elif types.is_list(array.type) or types.is_large_list(array.type):
+    elif types.is_map(array.type):
+        yield from _leaves(array.keys)
+        yield from _leaves(array.items)
+    elif hasattr(array.type, "value_field"):  # any list
         yield from _leaves(array.flatten())
     else:
         yield array

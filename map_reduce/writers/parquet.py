@@ -16,7 +16,7 @@ from typing import Any
 
 from map_reduce.errors import OutputError, shortened
 from map_reduce.system.files import delete_file, replace_file
-from map_reduce.writers.arrow_table import build_table, require_pyarrow
+from map_reduce.writers.arrow_table import array_of_cells, build_table, require_pyarrow
 
 GROUP_ROWS_MIN = 1 << 17
 """Rows in a group, which are read together, if the file has enough."""
@@ -42,7 +42,7 @@ def write_parquet(
     if first is None:
         first = build_table([], [])
     if not _write(path, chain((first,), remaining), first.schema, metadata):
-        schema = unify_schemas({table.schema for table in tables()})
+        schema = unify_schemas({table.schema for table in tables()}, tables)
         _write(path, (_cast_table(table, schema) for table in tables()), schema, metadata)
 
 
@@ -76,7 +76,12 @@ def align_schemas(
     filled = {
         file_schema for path, file_schema in schemas.items() if parquet.read_metadata(path).num_rows
     }
-    schema = unify_schemas(filled or {*schemas.values()}) if schemas else pa.schema([])
+
+    def tables() -> Iterator[Any]:
+        for path in paths:
+            yield from (renamed(table, path) for table in read_tables(path, fetch))
+
+    schema = unify_schemas(filled or {*schemas.values()}, tables) if schemas else pa.schema([])
     if order:
         schema = pa.schema(map(schema.field, order))
     for path, file_schema in schemas.items():
@@ -115,8 +120,7 @@ def join_parquet(paths: Sequence[Path], joined: Path) -> None:
     def tables() -> Iterable[Any]:
         yield parquet.read_schema(paths[0]).empty_table()  # the files can have no rows
         for path in paths:
-            with parquet.ParquetFile(path) as file:
-                yield from _groups(file)
+            yield from read_tables(path)
 
     write_parquet(joined, tables)
 
@@ -125,7 +129,7 @@ def concat_tables(tables: Sequence[Any]) -> Any:
     """Join tables with the same names. Raises OutputError if a column has no common type."""
     schemas = {table.schema for table in tables}
     if len(schemas) > 1:
-        schema = unify_schemas(schemas)
+        schema = unify_schemas(schemas, lambda: tables)
         tables = [_cast_table(table, schema) for table in tables]
     return require_pyarrow().concat_tables(tables)
 
@@ -134,28 +138,67 @@ def _groups(file: Any) -> Iterable[Any]:
     return map(file.read_row_group, range(file.num_row_groups))
 
 
-def unify_schemas(schemas: set[Any]) -> Any:
-    """Return columns for all results."""
+def read_tables(path: Path, fetch: Callable[[Path], object] = bool) -> Iterator[Any]:
+    """Yield the rows of a file, some at a time. ``fetch``: see :func:`align_schemas`."""
+    from pyarrow import parquet
+
+    fetch(path)
+    with parquet.ParquetFile(path) as file:
+        yield from _groups(file)
+
+
+def unify_schemas(schemas: set[Any], tables: Callable[[], Iterable[Any]]) -> Any:
+    """Return columns for all results. Raises OutputError if there are none.
+
+    Args:
+        tables: returns the results. They are read only for a column whose types do not decide.
+    """
+    fields: dict[str, list[Any]] = {}
+    for schema in sorted(schemas, key=str):
+        for field in schema:
+            fields.setdefault(field.name, []).append(field)
+    common = (unify_fields(own) or field_for_values(name, tables()) for name, own in fields.items())
+    return require_pyarrow().schema(common)
+
+
+def unify_fields(fields: Sequence[Any]) -> Any:
+    """Return a field that holds the values of all these. None if only their values can tell: a
+    column can be empty, or its Decimals can need fewer digits than its type has."""
+    try:
+        common = _promote(fields)
+    except OutputError:
+        return None
+    has_grown = "decimal256" in str(common.type) and all(one.type != common.type for one in fields)
+    return None if has_grown else common
+
+
+def field_for_values(name: str, tables: Iterable[Any]) -> Any:
+    """Return a field that holds this column of all tables. Raises OutputError if there is none."""
+    pa = require_pyarrow()
+    from map_reduce.readers.tables.arrow_values import simplify_column
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
+    from map_reduce.writers.column_types import roomy_type
+
+    common = pa.field(name, pa.null())
+    for table in tables:
+        if name in table.column_names:
+            try:
+                kind = array_of_cells(simplify_column(table[name]).to_pylist()).type
+            except CONVERSION_ERRORS as error:
+                raise _schema_error(name, error) from error
+            common = _promote([common, pa.field(name, kind)])
+    return common.with_type(roomy_type(common.type))
+
+
+def _promote(fields: Sequence[Any]) -> Any:
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import prefer_decimals
 
-    unify = partial(pa.unify_schemas, promote_options="permissive")
-    ordered = prefer_decimals(sorted(schemas, key=str))
+    schemas = prefer_decimals([pa.schema([field]) for field in fields])
     try:
-        return unify(ordered)
+        return pa.unify_schemas(schemas, promote_options="permissive").field(0)
     except pa.ArrowException as error:
-        for name in dict.fromkeys(name for schema in ordered for name in schema.names):
-            try:
-                unify(
-                    [
-                        pa.schema([file_schema.field(name)])
-                        for file_schema in ordered
-                        if name in file_schema.names
-                    ]
-                )
-            except pa.ArrowException as column_error:
-                raise _schema_error(name, column_error) from error
-        raise
+        raise _schema_error(fields[0].name, error) from error
 
 
 def _schema_error(name: str, error: Exception) -> OutputError:

@@ -440,6 +440,9 @@ def test_results_become_exact_columns(
         return
     expected = values if expected is UNCHANGED else expected
     found = written(values, form, tmp_path)
+    if form not in ("arrow", "pandas") and {*map(type, expected)} == {Decimal}:
+        assert {*map(type, found)} == {Decimal}
+        found, expected = ([cell.as_integer_ratio() for cell in row] for row in (found, expected))
     if form == "pandas":  # it has its own classes for numbers and times
         found = [cell.tolist() if hasattr(cell, "tolist") else cell for cell in found]
         zones = [[getattr(cell, "utcoffset", int)() for cell in row] for row in (found, expected)]

@@ -18,6 +18,7 @@ from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
+from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
 T = TypeVar("T")
@@ -79,8 +80,12 @@ class PipelineHandle(JobControl, Generic[T]):
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the items as a :class:`pyarrow.Table`. See :meth:`Pipeline.to_arrow`."""
         from map_reduce.writers import items as item_formats
+        from map_reduce.writers.arrow_table import TableTypes
 
-        return item_formats.items_to_table(self.result(timeout_s), names)
+        items = self.result(timeout_s)
+        with one_run():
+            types = TableTypes("result", self._find_schema())
+            return item_formats.items_to_table(items, names, types)
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
@@ -138,18 +143,26 @@ class PipelineHandle(JobControl, Generic[T]):
         destination = destinations.open_destination(folder, storage_options, options, format)
         if status is None:
             return saving.save_items(
-                self._results, destination, format, header, options.partition_by
+                self._results, destination, format, header, options.partition_by, self._find_schema
             )
         if saved_as:
             parts = self._reader.parts(status)
             files = saving.save_parts(
-                parts, destination, format, self._session, header, storage_options
+                parts,
+                destination,
+                format,
+                self._session,
+                header,
+                storage_options,
+                self._find_schema,
             )
         elif self._is_as_job:
             files = save.save((), destination, format, header=header)
         else:
             items = self._read_items(status)
-            files = saving.save_items(items, destination, format, header, options.partition_by)
+            files = saving.save_items(
+                items, destination, format, header, options.partition_by, self._find_schema
+            )
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
             self._finish()  # the files were in the destination, so the job has none left
         else:

@@ -33,8 +33,10 @@ from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
 from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_address
+from map_reduce.util.schema import UNKNOWN, Schema
+from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.columns import JOB, PIPELINE
-from map_reduce.writers.formats import Header, item_encoder
+from map_reduce.writers.formats import Header, item_encoder, look_up_format
 
 ITEMS_AT_A_TIME = 1 << 12
 
@@ -77,15 +79,16 @@ def save_parts(
     session: Session,
     header: Header = None,
     storage_options: Mapping[str, Any] | None = None,
+    find_schema: Callable[[], Schema] = Schema,
 ) -> list[Any]:
     """Fetch each part that has items into its own file, and return the paths or addresses in order.
 
-    Without any items there is one empty file. Raises as ``save.save_task_files``.
+    Without any items there is one file, with the known columns. Raises as ``save.save_task_files``.
     """
     parts = [*parts]
     filled = [part for part in parts if part.records]
     if not filled:
-        return save_items((), destination, format, header, partitions.partition_names(parts))
+        return save_items((), destination, format, header, (), find_schema)
     storage = Storage(options=encode_storage_options(storage_options))
     files = NewFiles(destination, format, header, JOB if filled[0].is_as_job else PIPELINE)
     staging_folders: set[str] = set()
@@ -114,20 +117,22 @@ def save_items(
     format: str,
     header: Header = None,
     partition_by: Sequence[str] = (),
+    find_schema: Callable[[], Schema] = Schema,
 ) -> list[Any]:
     """Write items that this process has, as one task would. Raises OutputError."""
     items = iter(items)
     first = [*islice(items, 1)]
-    if partition_by and not first:
-        header = None  # a later save can append partitions only if this file is empty
+    kind = look_up_format(format).kind
+    schema = find_schema() if kind == "parquet" or (kind == "csv" and not first) else UNKNOWN
     files = NewFiles(destination, format, header, PIPELINE)
-    with files.saving():
+    with one_run(), files.saving():
         if partition_by and first:
-            with _write_partitions(chain(first, items), format, partition_by) as output:
+            with _write_partitions(chain(first, items), format, partition_by, schema) as output:
                 _add_partitions(files, output)
         else:
             name = files.new_part()
-            with closing(open_file_writer(format, files.paths[name], digests=False)) as writer:
+            writer = open_file_writer(format, files.paths[name], digests=False, schema=schema)
+            with closing(writer):
                 _write(chain(first, items), item_encoder(format), writer)
                 files.add_written(name, writer)
         return files.publish()
@@ -143,12 +148,13 @@ def _write(items: Iterable[Any], encode: Callable[[Any], Any], writer: ResultWri
 
 @contextmanager
 def _write_partitions(
-    items: Iterable[Any], format: str, names: Sequence[str]
+    items: Iterable[Any], format: str, names: Sequence[str], schema: Schema
 ) -> Iterator[BinaryIO]:
     """Yield the output that a task would write for these items."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-save-") as folder:
         path = Path(folder, "output")
-        with closing(partitions.PartitionWriter(format, names, path, digests=False)) as writer:
+        writer = partitions.PartitionWriter(format, names, path, digests=False, schema=schema)
+        with closing(writer):
             _write(items, partitions.partition_encoder(format, names), writer)
             finish_file(writer, path)
         with open(path, "rb") as output:

@@ -7,7 +7,7 @@ be a hard link.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import chain
 from pathlib import Path
 
@@ -17,7 +17,15 @@ from map_reduce.execution.pipeline.staging import to_other_header
 from map_reduce.execution.reduce.csv_files import read_csv_header, rewrite_csv, unpack
 from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
 from map_reduce.messages import OutputPart
-from map_reduce.writers.columns import JOB, ColumnRule, columns_of_names, name_columns
+from map_reduce.util.user_warnings import one_run
+from map_reduce.writers.columns import (
+    JOB,
+    ColumnRule,
+    ResultColumn,
+    columns_of_names,
+    name_columns,
+    warn_of_spellings,
+)
 from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import Header, choose_header, look_up_format
 
@@ -56,7 +64,7 @@ def _align_csv(
     outlines: Outlines,
 ) -> None:
     layouts = [layout for written in files.values() for layout in written.layouts]
-    names = name_columns(chain(*layouts, rule.least_columns), rule)
+    names = _name_all(layouts, rule)
     first_row = choose_header(header, [*names.values()], has_rows=bool(layouts))
     for path, written in files.items():
         own_header = outlines[path].file.header if path in outlines else None
@@ -65,6 +73,15 @@ def _align_csv(
             outlines.fetch(path)
             has_header = rule.has_header and own_header is not False
             rewrite_csv(path, format, written, names, first_row, has_header=has_header)
+
+
+def _name_all(
+    layouts: Collection[tuple[ResultColumn, ...]], rule: ColumnRule
+) -> dict[ResultColumn, str]:
+    if rule is not JOB:
+        with one_run():
+            warn_of_spellings(layouts)
+    return name_columns(chain(*layouts, rule.least_columns), rule)
 
 
 def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns:
@@ -95,6 +112,6 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines:
         path: part.columns or columns_of_names(parquet.read_schema(path).names)
         for path, part in files.items()
     }
-    names = name_columns(chain(*layouts.values()), rule)
+    names = _name_all(layouts.values(), rule)
     new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
     align_schemas([*files], new_names, [*names.values()], outlines.fetch)

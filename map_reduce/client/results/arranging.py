@@ -8,7 +8,8 @@ file: it publishes the new ones, and then deletes those that they replace (``pub
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -96,14 +97,30 @@ class ArrangingDestination:
 
     def _append(self) -> tuple[WaitingFiles, Sequence[str]]:
         place, format = self._place, self._format
-        files = [file for file in self._files if not combining.is_empty(file[1], format)]
+        files = [file for file in self._files if self._has_rows(file[1])]
         if not files:
             return [], ()
         for name in place.earlier:
-            if not combining.is_empty(model := place.fetch(name), format):
-                break
-        else:  # runs without results have no columns that count
-            return files, place.earlier
+            if self._has_rows(model := place.fetch(name)):
+                return self._fit(files, name, model)
+        if not combining.is_empty(model, format):  # it has one row, which can be a header
+            try:
+                return self._fit(files, name, model)
+            except OutputError:
+                rows = (place.fetch(name) for name in place.earlier)
+                if not all(combining.has_names_of(path, files[0][1], format) for path in rows):
+                    raise
+        return files, place.earlier  # runs without results have no columns that count
+
+    def _has_rows(self, path: Path) -> bool:
+        has_header = self._has_header and path not in self._outlines  # that is only the first row
+        return not combining.is_empty(path, self._format, has_header=has_header)
+
+    def _fit(
+        self, files: WaitingFiles, name: str, model: Path
+    ) -> tuple[WaitingFiles, Sequence[str]]:
+        """Make the files fit the earlier one that has this name."""
+        format = self._format
         if (old := _partitions_of(name)) != (new := _partitions_of(files[0][0])):
             raise OutputError(f"its files have partition_by={old}, not {new}")
         if look_up_format(format).kind == "parquet":
@@ -120,7 +137,14 @@ class ArrangingDestination:
     ) -> tuple[WaitingFiles, Sequence[str]]:
         """Readers expect equal types in all files. So if the new values need a wider type, such as
         more digits, the earlier files are written again."""
-        schema, is_wider = combining.common_schema(files[0][1], model)
+        paths, place = [path for _, path in files], self._place
+
+        def earlier() -> Iterator[Path]:
+            return chain([model], map(place.fetch, place.earlier))
+
+        if files[0][0]:
+            combining.check_partition_types(paths, earlier())
+        schema, is_wider = combining.common_schema(paths, model, earlier, self._outlines.fetch)
         replaced = self._place.earlier if is_wider else ()
         files = [*((_folder_of(name), self._place.fetch(name)) for name in replaced), *files]
         combining.fit_parquet([path for _, path in files], schema, self._outlines.fetch)

@@ -6,14 +6,17 @@ They call ``fetch`` with its path first, since it can be only an outline (``stag
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import closing
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from map_reduce.errors import OutputError, shortened
 from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewrite_csv, unpack
 from map_reduce.readers.csv.dialect import long_fields
+from map_reduce.readers.tables.partition_columns import TYPES_KEY
 from map_reduce.system.files import delete_file
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_of_names
@@ -45,14 +48,17 @@ def join_files(paths: Sequence[Path], joined: Path, format: str, *, has_header: 
             target.write(packer.flush())
 
 
-def is_empty(path: Path, format: str) -> bool:
-    """Whether a file has no rows. A header of CSV counts as one."""
+def is_empty(path: Path, format: str, *, has_header: bool = False) -> bool:
+    """Whether a file has no rows besides its header."""
     if look_up_format(format).kind == "parquet":
         from pyarrow import parquet
 
         return not parquet.read_metadata(path).num_rows
     with open(path, "rb") as file:
-        return not unpack(file, split_format(format)[1]).read(1)
+        text = unpack(file, split_format(format)[1])
+        if has_header:
+            read_raw_row(text)
+        return not text.read(1)
 
 
 def fit_csv(
@@ -79,34 +85,100 @@ def fit_csv(
             rewrite_csv(path, raw, written, columns_of_names(old), old, has_header=True)
 
 
+def has_names_of(path: Path, other: Path, format: str) -> bool:
+    """Whether a CSV file is empty, or begins like the other one but for added or missing names."""
+    if is_empty(path, format):
+        return True
+    own, names = ({*_first_row(file, split_format(format)[1])} for file in (path, other))
+    return own <= names or own >= names
+
+
 def _first_row(path: Path, packing: str) -> list[str]:
     with long_fields(), closing(read_rows(path, packing)) as rows:
         return next(rows)
 
 
-def common_schema(path: Path, model: Path) -> tuple[Any, bool]:
-    """Return the model's columns with types that hold the values of both Parquet files, and whether
-    these differ from the model's. Raises OutputError if there are none."""
+def common_schema(
+    paths: Sequence[Path],
+    model: Path,
+    earlier: Callable[[], Iterable[Path]],
+    fetch: Callable[[Path], None],
+) -> tuple[Any, bool]:
+    """Return the model's columns with types that also hold the values of these Parquet files, and
+    whether these differ from the model's. Raises OutputError if there are none.
+
+    Args:
+        earlier: returns the files that have the model's types.
+    """
     import pyarrow as pa
     from pyarrow import parquet
 
-    old, new = (parquet.read_schema(file).remove_metadata() for file in (model, path))
-    _check_same_names(old.names, new.names)
-    fields = []
-    for field in old:
-        other = new.field(field.name)
-        mismatch = OutputError(
-            f"the column {field.name!r} has the type {field.type} in its files, but "
-            f"{other.type} in the results"
-        )
-        types = field.type, other.type
-        if any(map(pa.types.is_floating, types)) and any(map(pa.types.is_decimal, types)):
-            raise mismatch  # their common type has more digits than other programs can read
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, exact_cast
+    from map_reduce.writers.column_types import can_become
+
+    def tables(files: Iterable[Path]) -> Iterator[Any]:
+        for path in files:
+            yield from parquet_files.read_tables(path, fetch)
+
+    def choose(field: Any, other: Any) -> Any:
+        common = parquet_files.unify_fields([field, other])
+        if common is not None and common.type == field.type:
+            return common
+        is_alike = can_become(other.type, field.type) or pa.types.is_null(field.type)
+        if is_alike or common is None:
+            with suppress(*CONVERSION_ERRORS):  # the earlier files can stay if the values fit
+                for column in (table[field.name] for table in tables(paths)):
+                    if not (is_alike or column.null_count == len(column)):
+                        break
+                    exact_cast(column, field.type)
+                else:
+                    return field
+        mismatch = _type_error(field.name, field.type, other.type)
         try:
-            fields += parquet_files.unify_schemas({pa.schema([field]), pa.schema([other])})
+            common = common or parquet_files.field_for_values(
+                field.name, chain(tables(paths), tables(earlier()))
+            )
         except OutputError as error:
             raise mismatch from error
-    return pa.schema(fields), pa.schema(fields) != old
+        has_floats = any(pa.types.is_floating(one.type) for one in (field, other))
+        if has_floats and pa.types.is_decimal256(common.type):
+            raise mismatch  # it has more digits than other programs can read
+        return common
+
+    old, new = (parquet.read_schema(file).remove_metadata() for file in (model, paths[0]))
+    _check_same_names(old.names, new.names)
+    schema = pa.schema([choose(field, new.field(field.name)) for field in old])
+    return schema, schema != old
+
+
+def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> None:
+    """Raise OutputError if these Parquet files give a column of ``partition_by`` another type than
+    the earlier ones. Of those, it takes only as many as it needs."""
+    missing = {pair for path in paths for pair in _read_partition_types(path)}
+    old: dict[str, str] = {}
+    for path in earlier:
+        found = _read_partition_types(path)
+        missing -= found
+        if not missing:
+            return
+        old.update(found)
+    for name, kind in sorted(missing):
+        if name in old:
+            raise _type_error(name, old[name], kind)
+
+
+def _read_partition_types(path: Path) -> set[tuple[str, str]]:
+    """Return the names and types of the values of a file's folders. Only ``save`` notes them."""
+    from pyarrow import parquet
+
+    noted = json.loads((parquet.read_schema(path).metadata or {}).get(TYPES_KEY, b"[]"))
+    return {(name, kind) for name, kind in noted if kind != "NoneType"}
+
+
+def _type_error(name: str, old: object, new: object) -> OutputError:
+    return OutputError(
+        f"the column {name!r} has the type {old} in its files, but {new} in the results"
+    )
 
 
 def fit_parquet(paths: Sequence[Path], schema: Any, fetch: Callable[[Path], None]) -> None:

@@ -18,13 +18,16 @@ from map_reduce.execution.reduce.output_writer import (
 )
 from map_reduce.messages.work import OutputPart
 from map_reduce.system.files import delete_file
+from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import (
     EMPTY_COLUMN,
     PIPELINE,
     ColumnUnion,
     ResultColumn,
     columns_of_names,
+    columns_of_schema,
     name_columns,
+    warn_of_spellings,
 )
 from map_reduce.writers.csv_cells import looks_like_formula
 from map_reduce.writers.formats import (
@@ -58,16 +61,23 @@ def pairs_of_frame(rows: Any) -> Iterator[tuple[None, Any]]:
 
 
 def open_file_writer(
-    format: str, path: Path, *, digests: bool, metadata: dict[bytes, bytes] | None = None
+    format: str,
+    path: Path,
+    *,
+    digests: bool,
+    metadata: dict[bytes, bytes] | None = None,
+    schema: Schema = UNKNOWN,
 ) -> ResultWriter:
     """Return the writer whose values are encoded items. Its keys are not written.
 
     Only Parquet keeps ``metadata``, and its ``finish`` raises OutputError if the values of a column
-    have no common type.
+    have no common type. ``schema`` has its types, and the columns of any file without rows.
     """
     writer = _WRITERS[look_up_format(format).kind](path, as_item_format(format), digests=digests)
     if isinstance(writer, _ParquetWriter):
         writer.metadata = metadata
+    if isinstance(writer, _ParquetWriter | _CsvWriter):
+        writer.schema = schema
     return writer
 
 
@@ -93,6 +103,8 @@ class _CsvWriter(TextWriter):
     """Its values are rows of text. The header names the columns of the first batch; if later rows
     have more, the file is written again at the end."""
 
+    schema = UNKNOWN
+
     def __init__(self, path: Path, format: str, *, digests: bool) -> None:
         super().__init__(path, format, digests=digests)
         self._union = ColumnUnion()
@@ -101,17 +113,20 @@ class _CsvWriter(TextWriter):
 
     def flush(self) -> None:
         if self.values:
-            format_row = self._format_row or self._write_header()
+            format_row = self._format_row or self._write_header([row[0] for row in self.values])
             lines = [*map(format_row, map(self._union.add, self.values))]
             self.add(len(lines), encode_lines(lines))
             self.keys.clear()
             self.values.clear()
         super().flush()
 
-    def _write_header(self) -> Callable[[Sequence[Any]], str]:
+    def _write_header(
+        self, layouts: list[tuple[ResultColumn, ...]]
+    ) -> Callable[[Sequence[Any]], str]:
         from map_reduce.execution.reduce.csv_files import begin_csv  # late: it imports csv
 
-        layouts = dict.fromkeys(columns for columns, _ in self.values)
+        layouts = [*dict.fromkeys(layouts)]
+        warn_of_spellings(layouts)
         names = name_columns(chain.from_iterable(layouts), PIPELINE)
         self._header = tuple(names)
         self._union = ColumnUnion(names)
@@ -120,6 +135,8 @@ class _CsvWriter(TextWriter):
         return self._format_row
 
     def finish(self) -> OutputPart:
+        if self.schema and not (self.values or self.records):
+            self._write_header([columns_of_schema(self.schema)])
         part = replace(super().finish(), columns=self._union.columns)
         if part.columns == self._header:
             return replace(part, columns=_columns_to_report(part.columns))
@@ -150,6 +167,7 @@ class _ParquetWriter(TableWriter):
     """Its values are rows of a table, or those of :func:`pairs_of_frame`."""
 
     metadata: dict[bytes, bytes] | None = None
+    schema = UNKNOWN
 
     def __init__(self, path: Path, format: str, *, digests: bool) -> None:
         super().__init__(path, format, digests=digests)
@@ -163,14 +181,18 @@ class _ParquetWriter(TableWriter):
         )
 
     def _write_parquet(self, path: Path, batches: Callable[[], Iterator[Any]]) -> None:
+        from map_reduce.writers.arrow_table import TableTypes
         from map_reduce.writers.items import rows_to_table, to_tables
         from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
 
+        types = TableTypes("file", self.schema)
+
         def tables() -> Iterator[Any]:
-            if not self.records:
-                yield rows_to_table([], ColumnUnion([EMPTY_COLUMN]))  # readers need a column
+            if not self.records:  # readers need a column
+                columns = columns_of_schema(self.schema) or [EMPTY_COLUMN]
+                yield rows_to_table([], ColumnUnion(columns), None, types)
             for _, rows in batches():
-                yield from to_tables(rows, self._union)
+                yield from to_tables(rows, self._union, types)
 
         write_parquet(path, tables, self.metadata)
 

@@ -24,7 +24,9 @@ from map_reduce.execution.pipeline.returned_frames import as_frame_or_items
 from map_reduce.execution.pipeline.step_marks import ROWS_READ
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.readers.tables.arrow_values import simplify
+from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.arrow_rows import ArrowRows
+from map_reduce.writers.arrow_table import TableTypes
 from map_reduce.writers.items import items_to_table
 from map_reduce.writers.pandas_frames import to_pandas
 
@@ -42,9 +44,12 @@ _FRAME_MAKERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def call_with_frame(function: ItemFunction, format: str, batch: list[Any]) -> Any:
+def call_with_frame(
+    function: ItemFunction, format: str, batch: list[Any], schema: Schema = UNKNOWN
+) -> Any:
     """Return the result of a function for a batch, which it gets as a frame of this format."""
-    result = function(_FRAME_MAKERS[format](items_to_table(batch)))
+    table = items_to_table(batch, None, TableTypes("batch", schema))
+    result = function(_FRAME_MAKERS[format](table))
     return _await_result(result) if inspect.isawaitable(result) else as_frame_or_items(result)
 
 

@@ -34,6 +34,7 @@ from map_reduce.readers.tables.partition_columns import (
     name_partition_folder,
 )
 from map_reduce.system.files import delete_file
+from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import split_item
 from map_reduce.writers.formats import as_item_format, item_encoder, look_up_format, split_format
 from map_reduce.writers.unwritable import unwritable_item_error
@@ -112,10 +113,19 @@ def _partition_error(item: Any, reason: str, advice: str) -> Exception:
 class PartitionWriter(ResultWriter):
     """Its values are those of :func:`partition_encoder`."""
 
-    def __init__(self, format: str, names: Sequence[str], path: Path, *, digests: bool) -> None:
+    def __init__(
+        self,
+        format: str,
+        names: Sequence[str],
+        path: Path,
+        *,
+        digests: bool,
+        schema: Schema = UNKNOWN,
+    ) -> None:
         super().__init__(path, digests=digests)
         self._format = as_item_format(format)
         self._names = names
+        self._schema = schema
         self._file_path = path.with_name(f".{path.name}.file.unfinished")
         self._waiting_path = path.with_name(f".{path.name}.rows.unfinished")
         self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
@@ -142,7 +152,9 @@ class PartitionWriter(ResultWriter):
         metadata = {
             TYPES_KEY: msgspec.json.encode([*zip(self._names, types.split(","), strict=True)])
         }
-        writer = open_file_writer(self._format, self._file_path, digests=False, metadata=metadata)
+        writer = open_file_writer(
+            self._format, self._file_path, digests=False, metadata=metadata, schema=self._schema
+        )
         with closing(writer):
             for offset in self._offsets[partition]:
                 self._waiting.seek(offset)

@@ -239,6 +239,11 @@ class OnTypedFrames(OnFrames, frozen=True):
 
     schema: Schema
 
+    def __call__(self, batch: list[Any]) -> Any:
+        from map_reduce.execution.pipeline.frames import call_with_frame
+
+        return call_with_frame(self.function, self.format, batch, self.schema)
+
 
 class KeyItems(ItemOperation, frozen=True):
     """Makes a (key, item) pair of each item, with the key in the form that this step needs. For

@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import starmap
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -303,11 +305,12 @@ class TableWriter(ResultWriter):
 
     def _write_parquet(self, path: Path, batches: Callable[[], Iterator[Any]]) -> None:
         """Write the file. ``batches`` yields all results, as lists of keys and of values."""
-        from map_reduce.writers.arrow_table import build_table  # late: few jobs need it
+        from map_reduce.writers.arrow_table import TableTypes, build_table  # late: few jobs need it
         from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
 
+        build = partial(build_table, types=TableTypes("file"))
         try:
-            write_parquet(path, lambda: (build_table(*batch) for batch in batches()))
+            write_parquet(path, lambda: starmap(build, batches()))
         except MapReduceError as error:
             raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
 
