@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     _Key = typing_extensions.TypeVar("_Key", default=Any)
     _Record = typing_extensions.TypeVar("_Record", default=Any)
 
+    _Types = Mapping[str, Callable[..., Any] | Literal["infer"]] | Literal["infer"]
+
     class _FileKeywords(TypedDict, total=False):
         encoding: str
         errors: str
@@ -49,7 +51,8 @@ if TYPE_CHECKING:
         skip_lines: int | None
         escape: str | None
         quotes: bool
-        types: Mapping[str, Callable[..., Any]] | Literal["infer"] | None
+        types: _Types | None
+        partitions: Mapping[str, type] | None
         missing: Sequence[str] | None
         columns: Sequence[str] | None
 else:
@@ -92,6 +95,7 @@ class Files(Generic[_Key, _Record]):
     errors: str = "strict"
     storage_options: Mapping[str, Any] | None = field(default=None, repr=False, hash=False)
     members: str | None = field(default=None, repr=False)
+    partitions: tuple[tuple[str, type], ...] | None = field(default=None, repr=False)
     _found_format = ""  # set where the library has chosen this class
 
     def __init__(
@@ -126,14 +130,39 @@ class Files(Generic[_Key, _Record]):
             if (one.repr or getattr(self, one.name))
             and not one.name.startswith(("_", "storage_options"))
         }
-        if isinstance(values.get("types"), tuple):
-            values["types"] = dict(values["types"])
+        for name in ("types", "partitions"):
+            if isinstance(values.get(name), tuple):
+                values[name] = dict(values[name])
         arguments = ", ".join(f"{name}={value!r}" for name, value in values.items())
         return f"{type(self).__qualname__}({arguments})"
 
     def _rows(self) -> dict[str, Any]:
         """What the records are: fields of ``Rows``, in ``messages/splits.py``."""
         return {}
+
+    def _set_partitions(self, partitions: Mapping[str, type] | None) -> None:
+        """Only what is given becomes an attribute, since these count for the cache's keys."""
+        if partitions is None:
+            return
+        if not isinstance(partitions, Mapping) or not all(
+            type(name) is str and _is_cell_type(kind) for name, kind in partitions.items()
+        ):
+            raise ConfigError(
+                f"partitions is {partitions!r}; it has names of columns with their types, as in "
+                "{'year': int}. These can be int, float, Decimal, bool, date, datetime or str"
+            )
+        object.__setattr__(self, "partitions", tuple(partitions.items()))
+
+    def _partition_rows(self) -> dict[str, Any]:
+        if self.partitions is None:
+            return {}
+        return {"partitions": tuple((name, kind.__name__) for name, kind in self.partitions)}
+
+
+def _is_cell_type(kind: object) -> bool:
+    name = f"{kind.__module__}.{kind.__name__}" if isinstance(kind, type) else ""
+    others = ("decimal.Decimal", "datetime.date", "datetime.datetime")
+    return name in others or any(kind is known for known in (int, float, bool, str))
 
 
 @dataclass(frozen=True, init=False, repr=False)
@@ -150,10 +179,13 @@ class Csv(Files[int, _Record]):
             A list of names, for files without such a row: the same. False: a row is a list.
         types: the types of some columns, as in ``{"amount": Decimal, "day": date}``: ``int``,
             ``float``, ``Decimal``, ``bool``, ``date``, ``datetime``, ``str`` or any function of the
-            text. ``"infer"`` takes them from a sample. Other cells are text. A missing value is
-            ``None``, and a cell that does not fit is a bad record.
+            text. Other cells are text. ``"infer"`` takes all types from a sample, and
+            ``{"zip": str, "*": "infer"}`` all others. A missing value is ``None``, and a cell that
+            does not fit is a bad record.
         missing: further texts for a missing value in these columns, such as ``["N/A"]``.
         columns: names of the columns to read; by default all.
+        partitions: the columns that are in the names of folders, such as ``year=2026``, with their
+            types, as in ``{"year": int}``. Each row gets them.
         separator: text between columns; by default the one that fits the first rows: a comma,
             semicolon, bar or tab.
         skip_lines: number of lines above the first row; by default those of a title or of comments
@@ -208,9 +240,10 @@ class Csv(Files[int, _Record]):
         self,
         *paths: str | os.PathLike[str],
         header: bool | Sequence[str] = True,
-        types: Mapping[str, Callable[..., Any]] | Literal["infer"] | None = None,
+        types: _Types | None = None,
         missing: Sequence[str] | None = None,
         columns: Sequence[str] | None = None,
+        partitions: Mapping[str, type] | None = None,
         separator: str | None = None,
         skip_lines: int | None = None,
         escape: str | None = None,
@@ -264,6 +297,12 @@ class Csv(Files[int, _Record]):
             "missing": _check_missing(missing, has_types=bool(types)),
             "columns": _check_columns(columns),
         }
+        self._set_partitions(partitions)
+        if partitions and (header is False or (columns and {*cells["columns"]} <= {*partitions})):
+            raise ConfigError(
+                "partitions= adds columns to those of the files, so these need names, and columns= "
+                "has to keep one of them"
+            )
         # Only what is given becomes an attribute, since these count for the cache's key of code
         # that uses this object.
         for name in filter(cells.get, cells):
@@ -273,6 +312,10 @@ class Csv(Files[int, _Record]):
                     "them, as in header=['city', 'amount']"
                 )
             object.__setattr__(self, name, cells[name])
+
+    @property
+    def _is_inferred(self) -> bool:
+        return isinstance(self.types, str) or ("*", "infer") in self.types
 
     def _rows(self) -> dict[str, Any]:
         names = self.header if isinstance(self.header, tuple) else ()
@@ -284,6 +327,7 @@ class Csv(Files[int, _Record]):
             "has_given_names": bool(names),
             "decimal": self.decimal or "",
         }
+        form |= self._partition_rows()
         return {"kind": "csv", "quoted": self.quotes, **form, **marks, **guesses}
 
 
@@ -295,7 +339,13 @@ def _check_types(types: Any) -> tuple[tuple[str, Any], ...] | str:
             f"types is {types!r}; it is 'infer', or has names of columns, as in {{'amount': float}}"
         )
     for name, kind in types.items():
-        if not callable(kind) or hasattr(kind, "__origin__"):  # such as Optional[int]
+        if isinstance(kind, str) and kind == "infer":
+            if name != "*":
+                raise ConfigError(
+                    f"the type of {name!r} is 'infer', which is for all columns without a type, as "
+                    "in {'zip': str, '*': 'infer'}"
+                )
+        elif not callable(kind) or hasattr(kind, "__origin__"):  # such as Optional[int]
             raise ConfigError(
                 f"the type of {name!r} is {kind!r}; it can be int, float, Decimal, bool, date, "
                 "datetime or str, without quotes, or a function of the text"
@@ -330,12 +380,34 @@ class JsonLines(Files[int, Any]):
     For example: ``server.read(JsonLines("events/*.jsonl"))``. ``startup`` calls
     ``map(line_number, value)``.
 
-    Arguments are as for :class:`Files`. Empty lines are left out. Values that are written over
-    several lines, or without line ends between them, are numbered as items.
+    Args:
+        paths, encoding, errors, members, storage_options: as for :class:`Files`.
+        partitions: as for :class:`Csv`. Each value that is an object gets these columns.
+
+    Empty lines are left out. Values that are written over several lines, or without line ends
+    between them, are numbered as items.
     """
 
+    def __init__(
+        self,
+        *paths: str | os.PathLike[str],
+        partitions: Mapping[str, type] | None = None,
+        encoding: str = "utf-8",
+        errors: str = "strict",
+        members: str | None = None,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(
+            *paths,
+            encoding=encoding,
+            errors=errors,
+            members=members,
+            storage_options=storage_options,
+        )
+        self._set_partitions(partitions)
+
     def _rows(self) -> dict[str, Any]:
-        return {"kind": "json"}
+        return {"kind": "json", **self._partition_rows()}
 
 
 @dataclass(frozen=True, init=False, repr=False)
@@ -349,6 +421,7 @@ class JsonArray(Files[int, Any]):
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
         array: the key of the array, if it is inside an object: ``"results"``, or ``"data.items"``
             for an object in an object. It is needed only if there are several arrays.
+        partitions: as for :class:`JsonLines`.
 
     An array need not fit in memory. Objects that follow each other without an array are items too.
     """
@@ -359,6 +432,7 @@ class JsonArray(Files[int, Any]):
         self,
         *paths: str | os.PathLike[str],
         array: str | None = None,
+        partitions: Mapping[str, type] | None = None,
         encoding: str = "utf-8",
         errors: str = "strict",
         members: str | None = None,
@@ -374,9 +448,10 @@ class JsonArray(Files[int, Any]):
         if array is not None and not (isinstance(array, str) and array):
             raise ConfigError(f"array is {array!r}; it is a key, such as 'results' or 'data.items'")
         object.__setattr__(self, "array", array)
+        self._set_partitions(partitions)
 
     def _rows(self) -> dict[str, Any]:
-        return {"kind": "array", "part": self.array or ""}
+        return {"kind": "array", "part": self.array or "", **self._partition_rows()}
 
 
 @dataclass(frozen=True, init=False, repr=False)
@@ -600,6 +675,8 @@ class Parquet(Files[int, Any]):
         columns: names of the columns to read; by default all. Reading few is much faster.
         batches: each item is a :class:`pyarrow.RecordBatch` of many rows. Calculations on whole
             columns are many times faster this way. ``startup`` gives the number of its first row.
+        partitions: the types of columns that are only in the names of folders, as in
+            ``{"paid": bool}``. By default these are ints or text, unless ``save`` has written them.
 
     It needs pyarrow: ``pip install pyarrow``. Missing values are ``None``. Timestamps with
     nanoseconds are ``pandas.Timestamp``.
@@ -613,14 +690,17 @@ class Parquet(Files[int, Any]):
         *paths: str | os.PathLike[str],
         columns: Sequence[str] | None = None,
         batches: bool = False,
+        partitions: Mapping[str, type] | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(*paths, storage_options=storage_options)
         object.__setattr__(self, "columns", _check_columns(columns))
         object.__setattr__(self, "batches", bool(batches))
+        self._set_partitions(partitions)
 
     def _rows(self) -> dict[str, Any]:
-        return {"kind": "batches" if self.batches else "table", "columns": self.columns}
+        kind = "batches" if self.batches else "table"
+        return {"kind": kind, "columns": self.columns, **self._partition_rows()}
 
 
 INPUT_FORMATS: dict[str, Callable[..., Files]] = {

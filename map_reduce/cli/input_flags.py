@@ -65,13 +65,16 @@ def files_from_flags(
     return INPUT_FORMATS[format](*paths, **arguments)
 
 
-def _parse_types(text: str) -> dict[str, type]:
+def _parse_types(text: str) -> dict[str, type | str]:
     from datetime import date, datetime  # both late: few commands name types
     from decimal import Decimal
 
     known = {one.__name__.lower(): one for one in (int, float, Decimal, bool, date, datetime, str)}
-    types: dict[str, type] = {}
+    types: dict[str, type | str] = {}
     for part in text.split(","):
+        if part.strip() == "infer":
+            types["*"] = "infer"
+            continue
         name, _, kind = (word.strip() for word in part.rpartition("="))
         if not name or kind.lower() not in known:
             raise ConfigError(

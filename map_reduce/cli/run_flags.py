@@ -164,7 +164,7 @@ def _add_input(add: Any) -> None:
         "--types",
         action=StoreOnce,
         metavar="infer|NAME=TYPE",
-        help="the types of columns of CSV, such as amount=decimal,day=date",
+        help="the types of columns of CSV, such as amount=decimal,day=date or infer,zip=str",
     )
     add(
         "--missing",

@@ -29,6 +29,7 @@ from map_reduce.util.environment import known_secrets, receive_secrets
 if TYPE_CHECKING:
     from map_reduce.execution.calls.function import ManagedFunction
     from map_reduce.readers.columns.cells import FigureFields
+    from map_reduce.util.text_traps import GroupKeys
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""
@@ -51,6 +52,7 @@ class LoadedFunctions(NamedTuple):
             or the columns of which ``map`` makes the pairs of an ``aggregate``.
         managed: what ``map`` calls first, if its stage has limits for calls.
         converters: the functions in ``types=`` of the job's inputs, by their numbers.
+        group_keys: gets the keys that are reduced, for a warning.
     """
 
     map: Callable[[Any, Any], Any]
@@ -66,6 +68,7 @@ class LoadedFunctions(NamedTuple):
     ready_made: Callable[[Any, Any], Any] | FigureFields | None = None
     managed: ManagedFunction | None = None
     converters: Mapping[int, Callable[[str], Any]] | None = None
+    group_keys: GroupKeys | None = None
 
 
 def load_functions(

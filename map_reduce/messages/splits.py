@@ -88,6 +88,12 @@ class CellRules(msgspec.Struct, frozen=True, array_like=True):
     columns: tuple[str, ...] = ()  # () means all
     is_inferred: bool = False
     is_settled: bool = False  # whether a sample has given the decimal marks and inferred types
+    named: tuple[str, ...] = ()  # if ``is_inferred``: the columns whose types the user has named
+    unseen: tuple[str, ...] = ()  # the inferred columns that had no value in the sample
+
+    def infers(self, name: str) -> bool:
+        """Whether the type of this column is inferred, and not named by the user."""
+        return self.is_inferred and name not in self.named
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True):
@@ -113,6 +119,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     members: str = ""  # a pattern for the files to read in archives
     cells: CellRules | None = None  # of CSV; None if its rows have all cells, as text
     unread: tuple[str, ...] = ()  # of tables and CSV: columns that no step of a pipeline can see
+    partitions: tuple[tuple[str, str], ...] | None = None  # columns in names of folders, with types
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):

@@ -16,12 +16,29 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.user_warnings import Warnings, warn
-from map_reduce.util.written_numbers import EITHER, UNKNOWN_VALUE, parse_number
+from map_reduce.util.written_numbers import UNKNOWN_VALUE, read_both_ways
 
 KEYS_MAX = 256
 """A check looks at about this many keys."""
 
+GROUP_KEYS_MAX = 4 * KEYS_MAX
+
 _TEXT = "text"
+
+_MIXED = "text among numbers"
+"""One subject for ``concat`` and the groups after it, since they have the same cause."""
+
+_SHORT_NUMERAL = r"-?[0-9]{1,15}(\.[0-9]{1,6})?"
+
+_WHOLE_AND_FLOAT = ([{""}, {"0"}], [{"0"}, {""}])
+"""The digits after the point on two sides, if one has 1 and the other 1.0."""
+
+_WRITTEN_VALUES = {
+    "numbers": (("int", "float", "Decimal"), r"\s*[-+]?\d+([.,]\d+)?\s*"),
+    "dates": (("date", "datetime"), r"\d{4}-\d\d-\d\d([T ]\d.*)?"),
+    "bools": (("bool",), "(?i)true|false"),
+}
+"""For each kind of value, the names of its classes, and a pattern for it as text."""
 
 _TYPES_FOR_KINDS = {
     "numbers": "int",
@@ -34,6 +51,9 @@ _EMPTY = frozenset(("",))
 
 _NUMERAL = r"\s*[-+]?(?!0\d)[\d.,]*\d([eE][-+]?\d+)?\s*"
 """A code with a leading zero, such as 007, is no numeral."""
+
+_CURRENCY = r"[^-+\d\s.,()'eE]"
+"""What distinguishes an amount from a code or a telephone number."""
 
 
 def tell(warnings: Warnings) -> None:
@@ -69,7 +89,98 @@ def check_join_keys(
                 f"the same type, with Csv(…, {argument}) or with assign()"
             )
             return ((f"types of keys in {where}", text),)
+        if left.keys() == right.keys() == {_TEXT} and (pair := _find_other_notation(*sides)):
+            names = dict.fromkeys(_name_column(key, at) for key in keys)
+            kind = "int" if float(pair[0]).is_integer() else "float"
+            argument = " and ".join(f"types={{{name}: {kind}}}" for name in names)
+            text = (
+                f"{where}: the keys are text, and the two sides write numbers differently, such as "
+                f"{pair[0]!r} and {pair[1]!r}. These never match. Read both as numbers, with "
+                f"Csv(…, {argument}), or convert them with assign()"
+            )
+            return ((f"types of keys in {where}", text),)
     return ()
+
+
+def _find_other_notation(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[str, str] | None:
+    """Return a numeral of each side, if the sides share none because of their notations."""
+    left, right = sides = [dict.fromkeys(filter(None, side)) for side in (lefts, rights)]
+    if not left.keys().isdisjoint(right):
+        return None
+    if not all(re.fullmatch(_SHORT_NUMERAL, text) for side in sides for text in side):
+        return None
+    numerals = {float(text): text for text in right}
+    for text in left:
+        if float(text) in numerals:
+            return text, numerals[float(text)]
+    fractions = [{text.partition(".")[2] for text in side} for side in sides]
+    return (next(iter(left)), next(iter(right))) if fractions in _WHOLE_AND_FLOAT else None
+
+
+class GroupKeys:
+    """Collects some keys of the groups of a reduce task, to find text among numbers.
+
+    Args:
+        key: the key, as the user has given it.
+        where: names the step.
+    """
+
+    def __init__(self, key: Any, where: str) -> None:
+        self._key, self._where = key, where
+        self._keys: list[Any] = []
+
+    @property
+    def has_room(self) -> bool:
+        """Whether it looks at further keys."""
+        return len(self._keys) < GROUP_KEYS_MAX
+
+    def add(self, keys: Sequence[Any]) -> None:
+        """Keep some of these keys."""
+        if self.has_room:
+            self._keys += spread(keys)
+
+    def check(self) -> Warnings:
+        """Return a warning if a column of the keys has values both as such and as text."""
+        rows = [key if type(key) is tuple else (key,) for key in self._keys]
+        for at, cells in enumerate(zip(*rows, strict=False)):
+            if str not in (types := {*map(type, cells)}) or types <= {str, type(None)}:
+                continue
+            for kind, (classes, pattern) in _WRITTEN_VALUES.items():
+                values = [row for row in rows if type(row[at]).__name__ in classes]
+                texts = [row for row in rows if type(row[at]) is str] if values else []
+                texts = [row for row in texts if re.fullmatch(pattern, row[at])]
+                if texts and _can_meet(texts, values, at):
+                    return self._describe(kind, [row[at] for row in texts], values[0][at], at)
+        return ()
+
+    def _describe(self, kind: str, texts: list[str], value: Any, at: int) -> Warnings:
+        written = str(value) if str(value) in texts else texts[0]
+        text = (
+            f"{self._where}: some keys are text, such as {shown(written)}, and others are {kind}, "
+            f"such as {shown(value)}. These are never in the same group. Give all the same type, "
+            f"with Csv(…, types={{{_name_column(self._key, at)}: str}}) or with assign()"
+        )
+        return ((_MIXED, text),)
+
+
+def _can_meet(texts: list[Any], values: list[Any], mixed: int) -> bool:
+    """Whether no other column keeps these keys apart, as in ("zip", "10115") and ("year", 2026)."""
+    columns = zip(zip(*texts, strict=False), zip(*values, strict=False), strict=False)
+    return all(
+        at == mixed or {*map(type, one)} != {*map(type, other)} or not {*one}.isdisjoint(other)
+        for at, (one, other) in enumerate(columns)
+    )
+
+
+def describe_mixed_column(name: str, kind: str, where: str) -> Warnings:
+    """Return the warning for a column that is text in one input of ``concat``, and has the type
+    ``kind`` in another."""
+    text = (
+        f"{where}: the column {name!r} is text in one input and {kind} in another, and text never "
+        f"equals numbers or dates. Give it the same type in all, with "
+        f'Csv(…, types={{"{name}": str}}) or with assign()'
+    )
+    return ((_MIXED, text),)
 
 
 def _as_columns(keys: Iterable[Any]) -> Iterator[Sequence[Any]]:
@@ -145,13 +256,21 @@ def check_best(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
 
 def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:
     """Return the number of each cell, if all that are not missing are numerals."""
-    numbers: dict[str, float] = {}
+    readings: dict[str, dict[str, float]] = {}
     for cell in cells:
-        if type(cell) is str and re.fullmatch(_NUMERAL, cell):
-            try:
-                numbers[cell] = parse_number(cell, EITHER if "," in cell else ".")
-            except ValueError:  # such as 1.2.3, or 1,234 with either mark
-                continue
-        elif not (cell is None or (type(cell) is str and re.fullmatch(UNKNOWN_VALUE, cell))):
+        if type(cell) is not str:
+            if cell is not None:
+                return {}
+        elif re.fullmatch(_NUMERAL, cell):
+            if "," in cell or cell.count(".") < 2:  # not a version or an address
+                readings[cell] = read_both_ways(cell)
+        elif re.search(_CURRENCY, cell) and (amounts := read_both_ways(cell)):
+            readings[cell] = amounts
+        elif not re.fullmatch(UNKNOWN_VALUE, cell):
             return {}
-    return numbers
+    mark = "." if all("." in values for values in readings.values() if values) else ","
+    return {
+        cell: values.get(mark, next(iter(values.values())))
+        for cell, values in readings.items()
+        if values
+    }

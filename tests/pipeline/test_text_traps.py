@@ -6,10 +6,10 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce import Options, reducers
+from map_reduce import Csv, Options, reducers
 from map_reduce.errors import MapReduceWarning
 from map_reduce.jobs.scheduling import stages
-from map_reduce.util.text_traps import check_join_keys, check_ranking
+from map_reduce.util.text_traps import GroupKeys, check_join_keys, check_ranking
 
 DAY, NAIVE = date(2024, 1, 1), datetime(2024, 1, 1)
 AWARE = NAIVE.replace(tzinfo=timezone.utc)
@@ -40,6 +40,12 @@ def column(name, values):
         (["n/a", 1], [2], None),
         ([object()], [1], None),
         ([], [1], None),
+        (["1.0", "2.0", ""], ["1", "2"], '"a": int'),
+        (["8.0"], ["1", "2"], '"c": int'),
+        (["007"], ["7"], '"a": int'),
+        (["1.50"], ["1.5"], '"a": float'),
+        (["1.0", "2"], ["1", "2"], None),
+        (["1", "2"], ["3", "4"], None),
     ],
 )
 def test_kinds_of_keys(lefts, rights, advice):
@@ -60,11 +66,60 @@ def test_kinds_of_keys(lefts, rights, advice):
         (["1.2.3", "1.10.0"], None),
         (["9.1.2024", "10.1.2024"], None),
         ([9, 100], None),
+        (["$9.39", "$44.25"], '"a": float'),
+        (["9,50 €", "1.200,00 €"], '"a": float'),
+        (["9,500", "12,000"], '"a": int'),
+        (["$1.50", "$2.25"], None),
+        (["030 123", "9 100"], None),
+        (["10.100.100.100", "9.100.100.100"], None),
     ],
 )
 def test_numerals(values, advice):
     found = check_ranking(values, ("a", "b"), "sort")
     assert [f"types={{{advice}}}" in text for _, text in found] == [True] * bool(advice)
+
+
+@pytest.mark.parametrize(
+    ("keys", "name"),
+    [
+        ([10115, "10115"], "a"),
+        ([DAY, "2024-01-01"], "a"),
+        ([True, "false"], "a"),
+        ([("Rome", 1), ("Rome", "1")], "b"),
+        ([("zip", "10115"), ("year", 2026)], None),
+        ([1, 2, "total", None], None),
+        (["1", "2", None], None),
+    ],
+)
+def test_keys_of_groups(keys, name):
+    groups = GroupKeys(("a", "b"), "group_by")
+    groups.add(keys)
+    assert [f'types={{"{name}": str}}' in text for _, text in groups.check()] == [True] * bool(name)
+
+
+def test_groups(read):
+    rows = read(column("k", [1, "1", 2]))
+    for groups in (rows.count_by("k"), rows.group_by("k"), rows.aggregate("k", n=reducers.count)):
+        count, [text] = told(groups.count)
+        assert count == 3
+        assert "text, such as '1'" in text
+        assert 'types={"k": str}' in text
+    count, [text] = told(read([*range(3000), *map(str, range(3000))]).count_by(lambda k: k).count)
+    assert count == 6000
+
+
+def test_concat(read, tmp_path):
+    (tmp_path / "a.csv").write_text("zip,n\n10115,1\n")
+    (tmp_path / "b.csv").write_text("zip,n\n10115,1\n01067,1\n")
+    first, second = (read(Csv(tmp_path / name, types="infer")) for name in ("a.csv", "b.csv"))
+    both = first.concat(second)
+    count, [text] = told(both.filter(lambda row: row["zip"] == 10115).count)
+    assert count == 1
+    assert "'zip' is text in one input and int in another" in text
+    count, [text] = told(both.count_by("zip").count)
+    assert count == 3
+    assert told(both.count_by("n").collect) == ([(1, 3)], [])
+    assert told(both.assign(zip=lambda row: str(row["zip"])).count_by("zip").count) == (2, [])
 
 
 @pytest.mark.parametrize("is_shuffled", [False, True])

@@ -21,10 +21,14 @@ def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
     """Return the rules for the cells, and the user's functions that they refer to."""
     types, converters = [], {}
     for name, kind in () if isinstance(files.types, str) else files.types:
+        if isinstance(kind, str):  # it is "infer"
+            continue
         if any(kind is known for known in _TYPES):  # a subclass is a function like any other
             types.append(ColumnType(name, kind.__name__))
         else:
             converters[number := next(_function_numbers)] = kind
             types.append(ColumnType(name, "function", function=number))
-    rules = CellRules(tuple(types), files.missing, files.columns, files.types == "infer")
+    columns = tuple(name for name in files.columns if name not in dict(files.partitions or ()))
+    named = tuple(column.name for column in types) if files._is_inferred else ()
+    rules = CellRules(tuple(types), files.missing, columns, files._is_inferred, named=named)
     return rules, converters

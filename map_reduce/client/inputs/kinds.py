@@ -73,6 +73,8 @@ class FileInput(msgspec.Struct, frozen=True):
     found_format: str = ""
     """The name in ``INPUT_FORMATS`` that was recognised, if the user has given only paths."""
     converters: Converters = MappingProxyType({})
+    given_paths: tuple[str, ...] = ()
+    """The paths and patterns as the user has written them."""
 
     def with_rows(self, **changes: Any) -> FileInput:
         """Return the same files with other fields of ``Rows``."""

@@ -26,6 +26,7 @@ from msgspec.structs import asdict, replace
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.known_columns import find_schema
+from map_reduce.client.pipeline.mixed_columns import warn_of_mixed_columns
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.errors import shortened
@@ -44,6 +45,7 @@ Need = dict[KeyPath, str]
 """The parts of items that can be seen, each with a step that sees it."""
 
 _KEEPING_STEPS = (steps.SampleStep, steps.ConcatStep, steps.RebalanceStep, steps.LimitStep)
+_KEEPING_COLUMNS = (MergeRows, rows.AssignColumns, rows.WithoutColumns, rows.RenameColumns)
 _STORING_STEPS = (steps.JoinStep, steps.SortStep, steps.DistinctStep)
 
 
@@ -82,6 +84,7 @@ def prune_columns(last: Step, action: Step, options: Options, *, shows_items: bo
         pruner.needs.update({step: {(): reason} for step in ordered})
     else:
         pruner.find_needs({(): action.name} if shows_items else {})
+    warn_of_mixed_columns(ordered, pruner.is_seen)
     has_places = options.seed is not None or steps.SampleStep in map(type, ordered)
     return pruner.rewrite(narrows=not has_places)  # further steps would change the random numbers
 
@@ -116,6 +119,11 @@ class _Pruner:
             for earlier, need in zip(step.inputs, self._input_needs[step], strict=True):
                 self.needs[earlier].update(need)
 
+    def is_seen(self, step: Step, name: str) -> bool:
+        """Whether later steps can see a column of a step's rows."""
+        need = self.needs[step]
+        return not all(map(_is_column, need)) or name not in _choose_unseen(["", name], need)
+
     def _pass_need(self, step: Step, need: Need) -> list[Need]:
         """Return what later steps can see of each input of a step."""
         if isinstance(step, steps.JoinStep):
@@ -123,7 +131,10 @@ class _Pruner:
                 return [need, {}]
             return [dict(_of_side(need, side)) for side in (0, 1)]
         operation = getattr(step, "operation", None)
-        if isinstance(getattr(operation, "function", None), MergeRows | rows.AssignColumns):
+        function = getattr(operation, "function", None)
+        if isinstance(function, rows.RenameColumns):  # its error needs a column of a new name
+            need = {**{(name,): step.name for name in function.new_names}, **need}
+        if isinstance(function, _KEEPING_COLUMNS):
             return [{path if _is_column(path) else (): by for path, by in need.items()}]
         keeps_items = (
             isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
@@ -174,6 +185,8 @@ class _Pruner:
             yield from (path for part in key for path in self._find_paths(part))
         elif isinstance(key, rows.NewColumns):
             yield from self._find_paths(key.sources)
+        elif isinstance(key, rows.WithoutColumns | rows.RenameColumns):
+            yield from self._find_paths(key.names)
         elif isinstance(key, rows.KeyAndValues):
             yield from self._find_paths((key.key, key.sources))
         elif isinstance(key, rows.DirectedKey):
@@ -272,11 +285,14 @@ def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, str]]:
 
 def _choose_unseen(names: Iterable[Any], need: Need) -> tuple[str, ...]:
     """Return the names that no path can mean. One always stays, so that no row is empty."""
-    wanted = (path[0] for path in need if isinstance(path[0], str))
-    stems = {_stem(part) for name in wanted for part in _list_prefixes(name)}
-    names = [*names]
+    stems, names = _find_stems(need), [*names]
     unseen = tuple(name for name in names if isinstance(name, str) and _stem(name) not in stems)
     return unseen[len(unseen) == len(names) :]
+
+
+def _find_stems(need: Need) -> set[str]:
+    wanted = (path[0] for path in need if isinstance(path[0], str))
+    return {_stem(part) for name in wanted for part in _list_prefixes(name)}
 
 
 def _list_prefixes(name: str) -> list[str]:

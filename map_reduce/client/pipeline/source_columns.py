@@ -13,7 +13,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.cutting import open_input, to_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError
-from map_reduce.files import Files
+from map_reduce.files import Files, Parquet
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.util.column_names import find_name
@@ -36,8 +36,8 @@ _ARROW_TYPES = {
     "timedelta": ("duration",),
     "str": ("string", "large_string", "string_view"),
     "bytes": ("binary", "large_binary", "binary_view", "fixed_size_binary"),
-    "list": ("list", "large_list", "fixed_size_list"),
-    "dict": ("struct", "map"),
+    "list": ("list", "large_list", "fixed_size_list", "map"),
+    "dict": ("struct",),
 }
 """For each class of values, the tests of ``pyarrow.types`` for the columns that give it."""
 
@@ -53,6 +53,8 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
     given = _untyped(
         getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
     )
+    if given and isinstance(data, Files) and not isinstance(data, Parquet):
+        given = _untyped(dict.fromkeys([*given.names, *dict(data.partitions or ())]))
     if given and not with_types:
         return given
     if not isinstance(data, Files):
@@ -62,6 +64,7 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
         assert isinstance(files, FileInput)
         for path in files.paths[:FILES_MAX]:
             if path not in files.pipes and (found := _read_file(files, path, with_types)):
+                found = _with_partitions(found, files)
                 return _with_types_of(given, found) if given else found
     return given
 
@@ -76,6 +79,15 @@ def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
     found = (known.get(find_name(one.name, known), one) for one in wanted.columns)
     pairs = zip(found, wanted.names, strict=True)
     return Schema(tuple(replace(column, name=name) for column, name in pairs))
+
+
+def _with_partitions(found: Schema, files: FileInput) -> Schema:
+    """Add the columns that ``partitions=`` names. One that a Parquet file stores keeps its type."""
+    columns = found.by_name
+    for name, kind in files.format.rows.partitions or ():
+        if name not in columns or not columns[name].arrow:
+            columns[name] = Column(name, kind)
+    return Schema(tuple(columns.values()))
 
 
 def _read_frame(frame: Any) -> Schema:
@@ -107,7 +119,8 @@ def _read_csv(files: FileInput, names: tuple[str, ...]) -> Schema:
     columns = {name: Column(name, "str") for name in names}
     for typed in cells.types if cells else ():
         if name := find_name(typed.name, names):
-            kind = "" if typed.type == "function" else typed.type
+            is_open = typed.type == "function" or (cells and typed.name in cells.unseen)
+            kind = "" if is_open else typed.type
             columns[name] = Column(name, kind, has_zone=typed.form == ZONED)
     return Schema(tuple(columns.values()))
 

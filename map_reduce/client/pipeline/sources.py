@@ -80,7 +80,7 @@ class PipelineSource:
     def inferred_types(self) -> tuple[str, ...]:
         """Return the argument that names its types, if they are inferred. A pipe loses nothing."""
         data = self._data
-        if isinstance(data, Csv) and data.types == "infer":
+        if isinstance(data, Csv) and data._is_inferred:
             return list_inferred_types([with_types(None, describe_input(data, True))])
         return list_inferred_types([data.as_source()]) if isinstance(data, Dataset) else ()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from operator import itemgetter
@@ -134,9 +135,12 @@ class _StageProgram:
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         output = self._stage.output
-        mapper = _FusedMap(partial(self._fuse_feed, task), task.is_keyed)
+        fuse = self._fuse_for_groups if isinstance(output, plan.CollectGroups) else self._fuse_feed
+        mapper = _FusedMap(partial(fuse, task), task.is_keyed)
         if isinstance(output, plan.Shuffle):
             functions = self._shuffle_functions(mapper, output, task)
+            if task.input is None:
+                functions = functions._replace(group_keys=_watch_groups(self._stage))
         else:
             limit = output.limit if isinstance(output, plan.StoreItems) else None
             functions = LoadedFunctions(
@@ -261,6 +265,29 @@ class _StageProgram:
             return chain.end()
 
         return chain._replace(end=end)
+
+    def _fuse_for_groups(self, task: StageTask, has_batches: bool) -> ItemChain:
+        """Return a feed whose first keys are checked. Groups are spread over so many reduce tasks
+        that each may see only one key."""
+        fused, keys = self._fuse_feed(task, has_batches), _watch_groups(self._stage)
+        if keys is None:
+            return fused
+
+        def note(pair: Any) -> Any:
+            keys.add(pair[:1])
+            return pair
+
+        def many(items: Any) -> fusion.ItemPairs:
+            if not keys.has_room:
+                return fused.many(items)
+            pairs = iter(fused.many(items))
+            return itertools.chain(map(note, itertools.islice(pairs, text_traps.KEYS_MAX)), pairs)
+
+        def end() -> fusion.ItemPairs:
+            text_traps.tell(keys.check())
+            return fused.end()
+
+        return fused._replace(many=many, end=end)
 
     def _fuse_feed(self, task: StageTask, has_batches: bool) -> ItemChain:
         assert task.input is not None
@@ -434,6 +461,19 @@ def _written_key(stage: plan.PlannedStage) -> Any:
     return as_written(getattr(stage.operations[-1], "key", None))
 
 
+def _watch_groups(stage: plan.PlannedStage) -> text_traps.GroupKeys | None:
+    """Return the check for the keys of a shuffle, if a step of the user groups by them."""
+    where = stage.output.label.text
+    if isinstance(stage.output, plan.JoinGroups | plan.SortGroups) or not where.startswith("step "):
+        return None
+    last = next((feed.operations[-1] for feed in stage.feeds if feed.operations), None)
+    pairing = getattr(last, "function", last)
+    has_key = issubclass(type(pairing), plan.PlanFunction | plan.KeyItems)
+    return text_traps.GroupKeys(
+        as_written(getattr(pairing, "key", None)) if has_key else None, where
+    )
+
+
 def _first_item(key: Any, items: list[Any]) -> Iterable[Any]:
     return items[:1]
 
@@ -494,9 +534,9 @@ def _choose_writer(stage: plan.PlannedStage, is_packed: bool = False) -> Callabl
         case plan.WritePartitions():
             from map_reduce.execution.pipeline.partitions import PartitionWriter
 
-            writer = partial(PartitionWriter, output.format, output.columns)
+            writer = partial(PartitionWriter, output.format, output.columns, schema=output.schema)
         case plan.WriteFiles():
-            writer = partial(files.open_file_writer, output.format)
+            writer = partial(files.open_file_writer, output.format, schema=output.schema)
         case plan.StoreBest():
             look = partial(text_traps.check_best, key=_written_key(stage), where=output.label.text)
             writer = partial(

@@ -37,10 +37,11 @@ from map_reduce.execution.reduce.wrappers import (
 from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import Segment, SegmentHeader
-from map_reduce.execution.shuffle.serialization import read_iterator
+from map_reduce.execution.shuffle.serialization import load, read_iterator
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native import compiled
+from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.execution.bad_records import BadRecordFilter
@@ -87,6 +88,8 @@ class ReducePhase:
         tracker.origin = return_none
         self._note = note
         self._step, self._flattens = functions.step, functions.flattens
+        self._group_keys = functions.group_keys
+        self._has_watched_sums = False
         self._skips = bad_records is not None
         self._sizer = BatchSizer(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
         self._has_combiner = functions.combine is not None
@@ -134,6 +137,8 @@ class ReducePhase:
 
     def end(self) -> None:
         """Add the results that reduce gives after the last key. Raises UserCodeFailure."""
+        for subject, text in () if self._group_keys is None else self._group_keys.check():
+            warn(text, subject=subject)
         try:
             for key, result in self._end():
                 self.results.keys.append(key)
@@ -163,6 +168,8 @@ class ReducePhase:
     def _reduce_batch(self, batch: KeyBatch, bytes_before: int) -> None:
         """Reduce some keys at a time, and write the results when there are many."""
         total, partition_bytes = len(batch.keys), self.bytes_in - bytes_before
+        if self._group_keys is not None:
+            self._group_keys.add(batch.keys)
 
         def bytes_at(index: int) -> int:
             share = batch.start + (batch.end - batch.start) * index / total
@@ -240,10 +247,20 @@ class ReducePhase:
     def _write_sums(self, totals: PartitionTotals) -> None:
         self.keys += len(totals)
         if totals.table is not None and len(totals) >= PICKLED_SUMS_MIN:
-            self.results.add_pickled(totals.table.results())
+            self.results.add_pickled(self._watch_first_sums(totals.table.results()))
             return
         sums = totals.as_dict()
         keys = sorted_keys(sums) if self._context.sorts else sums
+        if self._group_keys is not None and self._group_keys.has_room:
+            self._group_keys.add([*keys])
         self.results.keys.extend(keys)
         self.results.values.extend(map(sums.__getitem__, keys))
         self.results.settle()
+
+    def _watch_first_sums(self, parts: Iterable[tuple[bytes, int]]) -> Iterator[tuple[bytes, int]]:
+        """Yield pickled sums. Only the task's first part is unpickled for ``GroupKeys``."""
+        for part in parts:
+            if self._group_keys is not None and not self._has_watched_sums:
+                self._has_watched_sums = True
+                self._group_keys.add(load(part[0], "the sums of a reduce")[0])
+            yield part

@@ -51,8 +51,12 @@ def choose_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
     """Return the scanner for a text, or None if there is none for its format or these fields."""
     if not (wanted.scans and lines.is_plain):
         return None
+    rows = lines.format.rows
+    unscanned = [*dict(rows.partitions or ()), *(rows.cells.unseen if rows.cells else ())]
+    if any(find_name(name, unscanned) for name in wanted.function.all):
+        return None
     assert compiled is not None
-    kind, read = lines.format.rows.kind, partial(get_record_kind(lines.format).read, lines)
+    kind, read = rows.kind, partial(get_record_kind(lines.format).read, lines)
     fields, positions = wanted.function.all, _find_positions(wanted)
     if kind == "csv":
         return _choose_csv_scanner(lines, wanted)

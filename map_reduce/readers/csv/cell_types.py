@@ -191,6 +191,11 @@ def format_types(columns: Iterable[ColumnType]) -> str:
     return f"types={{{', '.join(f'{column.name!r}: {column.type}' for column in columns)}}}"
 
 
+def format_override(name: str, kind: str) -> str:
+    """Return the argument of ``Csv`` that names one type, and infers the others."""
+    return f"types={{{name!r}: {kind}, '*': 'infer'}}"
+
+
 def _name_function(function: Any) -> str:
     name = getattr(function, "__qualname__", type(function).__name__)
     code = getattr(function, "__code__", None)

@@ -21,13 +21,19 @@ from map_reduce.errors import (
     shown,
 )
 from map_reduce.messages.splits import CellRules, ColumnType
-from map_reduce.readers.csv.cell_types import CellReader, Misfit, format_types, infer_type
+from map_reduce.readers.csv.cell_types import (
+    CellReader,
+    Misfit,
+    format_override,
+    format_types,
+    infer_type,
+)
 from map_reduce.readers.record_kind import NumberedRecords
 from map_reduce.readers.text.lines import Lines, bad_record
 from map_reduce.util.attempt_local import AttemptLocal
 from map_reduce.util.column_names import find_name
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import EITHER
+from map_reduce.util.written_numbers import EITHER, NULL_TEXTS
 
 CONVERTERS: AttemptLocal[Mapping[int, Callable[[str], Any]]] = AttemptLocal(
     lambda: MapReduceError("the functions in types= can be called only by the thread of a task")
@@ -43,12 +49,14 @@ def find_columns(rules: CellRules, names: Sequence[str], path: str) -> dict[str,
     Raises:
         InputUnreadableError: the file lacks a column that the user has named.
     """
-    typed = () if rules.is_inferred else [column.name for column in rules.types]
+    typed = [column.name for column in rules.types if not rules.infers(column.name)]
     found = {}
     for argument, wanted in (("columns", rules.columns), ("types", typed)):
         for name in wanted:
             if (spelled := find_name(name, names)) is None:
                 hint = did_you_mean(name, names)
+                if f"/{name}=" in path:
+                    hint = " (for a column in the names of folders, pass partitions=)"
                 raise InputUnreadableError(
                     f"{path!r} has no column {name!r}{hint}, which {argument}= names. Its columns "
                     f"are {shortened(', '.join(map(repr, names)), 300)}"
@@ -93,12 +101,13 @@ class TypedRows:
             name: CellReader(
                 column,
                 rules.missing,
-                is_inferred=rules.is_inferred,
+                is_inferred=rules.infers(column.name),
                 function=_find_function(column),
             )
             for name, column in self._types.items()
             if name not in self.unconverted
         }
+        self._unseen = {name for name in self._readers if self._types[name].name in rules.unseen}
 
     @property
     def types(self) -> Mapping[str, ColumnType]:
@@ -124,6 +133,8 @@ class TypedRows:
         misfits: dict[int, tuple[str, Misfit]] = {}
         for name, reader in self._readers.items():
             texts = list(map(itemgetter(name), rows))
+            if name in self._unseen and any(texts):
+                self._check_unseen(name, texts)
             values, can_have_misfits = reader.read(texts)
             if values is not texts and name not in self._dropped:
                 changed[name] = values
@@ -147,10 +158,25 @@ class TypedRows:
             rows[at] = record
         return rows
 
+    def _check_unseen(self, name: str, texts: list[str]) -> None:
+        """Warn if the first values of a column that was empty in the sample have a type."""
+        absent = NULL_TEXTS.union(self._rules.missing)
+        if not (cells := [text for text in texts if text.strip() not in absent]):
+            return
+        self._unseen.remove(name)
+        kinds = (infer_type(name, cells, mark, ()).type for mark in (".", ","))
+        if kind := next((kind for kind in kinds if kind != "str"), None):
+            warn(
+                f"the column {name!r} is read as text, because it has no value in the sample for "
+                f"types='infer'. But {self._lines.path!r} has {shown(cells[0])} in it. Name its "
+                f"type: Csv(…, {format_override(name, kind)})",
+                subject=f"the inferred type of {name!r}",
+            )
+
     def _refuse(self, number: int, row: dict[str, str], name: str, misfit: Misfit) -> Any:
         text, column, rules = row[name], self._types[name], self._rules
         reason = f"has {shown(text)} in column {name!r}, {misfit.reason}"
-        if rules.is_inferred:
+        if rules.infers(column.name):
             wider = _widen(column, text)
             types = format_types(wider if one is column else one for one in rules.types)
             reason += f". To read it as {wider.type}, pass Csv(…, {types})"
@@ -168,6 +194,7 @@ def _match_types(
     """Return the types by the names of a file. A column that no sample has had is text."""
     if rules.is_inferred:
         known = {column.name: column for column in rules.types}
+        known |= {spelled[name]: known[name] for name in rules.named}
         others = [name for name in known if name not in names]
         found = {
             name: known.get(name) or known.get(find_name(name, others) or name) for name in names

@@ -51,7 +51,16 @@ class JsonLine(RecordKind):
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        number = first_line
+        batches = self._read(lines, pieces, first_line)
+        if not self.rows.partitions:
+            return batches
+        from map_reduce.readers.named_partitions import add_partitions  # late: few jobs need it
+
+        return add_partitions(lines, batches)
+
+    def _read(
+        self, lines: Lines, pieces: Iterable[PieceAt], number: int
+    ) -> Iterator[NumberedRecords]:
         for data, bytes_in in lines.whole(pieces):
             numbers: Sequence[int]
             if lines.is_plain and (values := _parse_all(io.BytesIO(data))):  # no str for a line
@@ -83,7 +92,8 @@ class ArrayItems(JsonItem):
         from map_reduce.readers.json.documents import JsonItems  # late: few jobs need it
 
         items = JsonItems(lines, pieces, self.rows.part, are_values=self.rows.kind == "values")
-        return TextFormat("utf-8", "surrogatepass", rows=Rows("items")), items
+        rows = Rows("items", partitions=self.rows.partitions)
+        return TextFormat("utf-8", "surrogatepass", rows=rows), items
 
 
 def _parse_all(lines: Iterable[bytes | str]) -> list[Any]:

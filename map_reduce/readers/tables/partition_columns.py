@@ -66,6 +66,12 @@ def restore_types(
     return restored
 
 
+def find_partition_texts(path: str) -> dict[str, str | None]:
+    """Return the columns in the names of a file's folders, with their values as text."""
+    texts = {unquote(name): unquote(text) for name, text in _PARTITION_FOLDER.findall(path)}
+    return {name: None if text == _HIVE_NULL else text for name, text in texts.items()}
+
+
 def find_text_partitions(paths: Iterable[str]) -> tuple[str, ...]:
     """Return the partition columns that are numbers in some paths, and text in others."""
     kinds: dict[str, set[type]] = {}

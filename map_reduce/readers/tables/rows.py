@@ -90,6 +90,11 @@ class TableRows(RecordKind):
             split.path, columns or None, table.names, self.rows.texts
         )
         partition_values = restore_types(partition_values, split.path, table.metadata)
+        if self.rows.partitions:
+            from map_reduce.readers.named_partitions import read_partition_scalars  # seldom needed
+
+            named = read_partition_scalars(split.path, self.rows)
+            partition_values |= {name: named[name] for name in named.keys() & partition_values}
         if self.batches or is_narrow or (is_scanned and not needed):
             piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
         else:

@@ -518,3 +518,17 @@ def test_failed_jobs_of_the_history_are_shown_and_replayed(
         replayed = versions.run(None, "-m", "map_reduce", "replay", job, status=1)
         assert "in check" in replayed
         assert "Refusal: no number: two" in replayed
+
+
+COUNT_TYPED_ROWS = """
+from map_reduce import Csv, Options, ServerInterface
+
+open("padded.csv", "w").write("city,amount\\nRome,10\\n,\\n,\\n")
+with ServerInterface("embedded", quiet=True, slots=1) as server:
+    rows = server.read(Csv("padded.csv", types={"amount": int}), options=Options(cache=True))
+    print(len(rows.map(dict).collect()))
+"""
+
+
+def test_empty_rows_of_a_typed_table_are_not_reused(versions: Versions) -> None:
+    assert [versions.script(commit, COUNT_TYPED_ROWS) for commit in (FOURTH, None)] == ["3", "1"]

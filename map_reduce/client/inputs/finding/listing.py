@@ -142,7 +142,8 @@ def list_files(
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
     other_fields = skip_unreadable, tuple(unread), tuple(pipes), stored, size_bytes
-    return FileInput(tuple(absolute_paths), format, *other_fields, remote_files.versions)
+    listed = FileInput(tuple(absolute_paths), format, *other_fields, remote_files.versions)
+    return replace(listed, given_paths=tuple(user_paths))
 
 
 class _PathMatches(msgspec.Struct, frozen=True):

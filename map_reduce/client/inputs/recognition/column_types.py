@@ -6,9 +6,11 @@ They become part of the files' format, so all tasks use the same ones, and the c
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
+from itertools import islice
 from operator import itemgetter
 
 from msgspec.structs import replace
@@ -21,15 +23,31 @@ from map_reduce.client.inputs.recognition.decimal_marks import (
 )
 from map_reduce.client.inputs.recognition.notices import tell_recognised
 from map_reduce.client.inputs.recognition.samples import FileSample, describe_mark, sample_files
-from map_reduce.errors import InputUnreadableError
+from map_reduce.errors import InputUnreadableError, shown
 from map_reduce.messages.splits import CellRules, ColumnType
-from map_reduce.readers.csv.cell_types import format_types, infer_type
+from map_reduce.readers.csv.cell_types import (
+    CellReader,
+    Misfit,
+    format_override,
+    format_types,
+    infer_type,
+)
 from map_reduce.readers.csv.typed_rows import find_columns
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name
-from map_reduce.util.written_numbers import EITHER, NULL_TEXTS, UNKNOWN
+from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import EITHER, NULL_TEXTS, UNKNOWN, UNKNOWN_VALUE
 
 _NUMBERS = ("int", "float", "Decimal")
+
+ODD_MAX = 4
+"""A column with more different texts among its numbers or dates is text without a warning."""
+
+CELLS_PER_WORD, CELLS_PER_TYPO = 5, 50
+"""So is one in which words are more frequent than this, or texts with digits, such as ``12a``."""
+
+_CODE = r"\s*\+?\d+\s*"
+"""A code such as 007, which is a good reason for a column to be text."""
 
 
 class _SampledCells:
@@ -70,6 +88,46 @@ class _SampledCells:
             return ColumnType(self._name, "str")
         return infer_type(self._name, texts, mark, missing)
 
+    def is_empty(self, missing: Sequence[str]) -> bool:
+        """Return whether no cell has a value."""
+        absent = NULL_TEXTS.union(missing)
+        return all(text.strip() in absent for part in self._parts for text in part.texts)
+
+    def warn_of_odd_cells(self, given_mark: str, missing: Sequence[str]) -> None:
+        """Warn if the column is text only because of a few cells, such as ``n/a``."""
+        if not (odd := self._find_odd_cells(given_mark or EITHER, missing)):
+            return
+        if (kind := self.infer(given_mark, [*missing, *map(str.strip, odd)]).type) == "str":
+            return
+        sources = zip(self._samples, self._parts, strict=True)
+        path = next(sample.name for sample, part in sources if odd[0] in part.texts)
+        absent = sorted({*missing, *(text.strip() for text in odd)})
+        warn(
+            f"types='infer' reads the column {self._name!r} as text and not as {kind}, because "
+            f"{path!r} has {shown(odd[0])} in it. If that means that there is no value, pass "
+            f"Csv(…, missing={absent!r}). If the column is text, pass "
+            f"{format_override(self._name, 'str')}",
+            subject=f"the inferred type of {self._name!r}",
+        )
+
+    def _find_odd_cells(self, mark: str, missing: Sequence[str]) -> list[str]:
+        """Return the texts that lack the type of the others, if they are rare or mean "unknown"."""
+        absent = NULL_TEXTS.union(missing)
+        cells = (text for part in self._parts for text in part.texts if text.strip() not in absent)
+        first = (infer_type(self._name, [one], mark, ()) for one in islice(cells, 2 * ODD_MAX))
+        if (usual := next((column for column in first if column.type != "str"), None)) is None:
+            return []
+        usual = replace(usual, type="float") if usual.type == "int" else usual
+        counts = sum((part.texts for part in self._parts), Counter[str]())
+        read = CellReader(usual, missing, is_inferred=True).read_cell
+        odd = [*islice((text for text in counts if type(read(text)) is Misfit), ODD_MAX + 1)]
+        others = [text for text in odd if not re.fullmatch(UNKNOWN_VALUE, text.strip())]
+        if len(odd) > ODD_MAX or any(re.fullmatch(_CODE, text) for text in others):
+            return []
+        cells_per_odd = CELLS_PER_TYPO if re.search(r"\d", "".join(others)) else CELLS_PER_WORD
+        values = sum(count for text, count in counts.items() if text.strip() not in absent)
+        return odd if cells_per_odd * sum(counts[text] for text in others) <= values else []
+
     def describe(self, mark: str) -> list[str]:
         """Return the findings about the mark that are worth telling."""
         marks = filter(None, (describe_mark(mark, part) for part in self._parts))
@@ -96,8 +154,12 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
     samples = [sample for sample in sampled if sample.format.rows.columns]
     _check_names(rules, samples, needs_all=not files.skip_unreadable)
     named = {column.name: column for column in rules.types}
-    names = [*(rules.columns or _list_names(samples))] if rules.is_inferred else [*named]
-    types, findings = [], []
+    names = [*named]
+    if rules.is_inferred:
+        names = [*(rules.columns or _list_names(samples))]
+        spellings = {find_name(name, names): name for name in named}
+        names = [*dict.fromkeys([*(spellings.get(name, name) for name in names), *named])]
+    types, findings, unseen = [], [], []
     for name in names:
         cells = _SampledCells(name, names, samples)
         column = named.get(name) or cells.infer(given, rules.missing)
@@ -105,13 +167,19 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
             column = replace(column, form=given or cells.find_mark())
         if column.type in _NUMBERS and not given:
             findings += cells.describe(column.form)
+        if name not in named and column.type == "str":
+            if cells.is_empty(rules.missing):
+                unseen.append(name)
+            elif session is not None and name not in files.format.rows.unread:
+                cells.warn_of_odd_cells(given, rules.missing)
         types.append(column)
     if rules.is_inferred:
         findings.append(format_types(types))
     if session is not None and samples:
         path, has_others = samples[0].name, len(samples) > 1
         tell_recognised(session, path, dict.fromkeys(findings), has_others=has_others)
-    return files.with_rows(cells=replace(rules, types=tuple(types), is_settled=True))
+    settled = replace(rules, types=tuple(types), is_settled=True, unseen=tuple(unseen))
+    return files.with_rows(cells=settled)
 
 
 def _check_names(rules: CellRules, samples: Sequence[FileSample], *, needs_all: bool) -> None:

@@ -42,9 +42,13 @@ def format_for_keys(format: TextFormat) -> tuple[object, ...]:
     Without rules for cells, that is what the releases before them have encoded. The numbers of
     converters mean nothing in another run: :func:`with_converters` adds their code instead.
     """
-    *rows, cells, _ = astuple(format.rows)  # with a cache, no columns are unread
+    *rows, cells, _, partitions = astuple(format.rows)  # with a cache, no columns are unread
     if cells is not None:
-        rows.append(replace(cells, types=tuple(replace(one, function=0) for one in cells.types)))
+        types = tuple(replace(one, function=0) for one in cells.types)
+        *rules, named, _ = astuple(replace(cells, types=types))  # the last is only for a warning
+        rows.append([*rules, named] if named else rules)
+    if partitions:
+        rows.append({"partitions": partitions})
     return (*astuple(format)[:-1], rows)
 
 

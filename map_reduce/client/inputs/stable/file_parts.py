@@ -19,13 +19,16 @@ from map_reduce.client.inputs.stable.contents import (
     format_for_keys,
     place_of,
 )
-from map_reduce.client.inputs.stable.file_scans import FileScan, scan_files
+from map_reduce.client.inputs.stable.file_scans import FileScan, has_empty_rows, scan_files
 from map_reduce.errors import InputError, is_missing_package
-from map_reduce.messages import FileStamp, FileText, FileTexts, UnreadFile
+from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
 from map_reduce.messages.cache import ContentStamp
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.stamps import hash_bytes
-from map_reduce.readers.tables.partition_columns import parse_partition_columns
+from map_reduce.readers.tables.partition_columns import (
+    find_partition_texts,
+    parse_partition_columns,
+)
 
 TINY_BYTES_MAX = 64 << 10
 
@@ -41,6 +44,9 @@ BLOCK_BYTES = 4 << 20
 
 UNPACKING_VERSION = 2
 """Raise it when the same archive or workbook would give other records or warnings."""
+
+WITHOUT_EMPTY_ROWS = "without empty rows"
+"""What the digest of a text gets for which ``has_empty_rows`` holds."""
 
 
 class _FilePart(NamedTuple):
@@ -85,7 +91,16 @@ def describe_block(block: TextBlock) -> SplitContent:
     data = hash_bytes(block.data)
     format = format_for_keys(block.format)
     digest = digest_values("block", data, format, block.first_line, block.start > 0, key)
+    if has_empty_rows(block):
+        digest = digest_values(digest, WITHOUT_EMPTY_ROWS)
+    if folders := _list_folders(block.path, block.format):
+        digest = digest_values(digest, *folders)
     return SplitContent(digest, place_of(block.path, block.start), (block.path,))
+
+
+def _list_folders(path: str, format: TextFormat) -> list[str | None]:
+    """Return the texts in a path that become cells, because ``partitions=`` names them."""
+    return [find_partition_texts(path).get(name, "") for name, _ in format.rows.partitions or ()]
 
 
 def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
@@ -112,6 +127,8 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
                 else []
             ),
             *([("title", scan.title_lines)] if scan.title_lines else []),
+            *([WITHOUT_EMPTY_ROWS] if text.start in scan.empty_rows else []),
+            *_list_folders(text.path, text.format),
         )
         stamp = None
         if scan.stamp is not None:

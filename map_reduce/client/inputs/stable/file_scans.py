@@ -21,27 +21,29 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from itertools import takewhile
 
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.files.cutting import split_file
+from map_reduce.client.inputs.files.cutting import TextBlock, read_split_blocks, split_file
 from map_reduce.client.inputs.files.growing import snapshot_file
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.stable import file_memo
 from map_reduce.errors import InputError
-from map_reduce.messages import FileStamp, FileText, Storage
+from map_reduce.messages import FileStamp, FileText, Storage, TextFormat
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.readers.csv.header import DOUBTFUL_TITLE
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_counts import THREADS_MAX
-from map_reduce.readers.split_reader import SplitStream, open_split, read_text_streams
+from map_reduce.readers.split_reader import PIECE_BYTES, SplitStream, open_split, read_text_streams
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.stamps import hash_range
 from map_reduce.readers.storage.unpacking import has_members
@@ -64,7 +66,7 @@ COARSE_SETTLED_NS = 3_000_000_000
 THREAD_BYTES_MIN = 128 << 10
 """A smaller file is hashed sooner than it is handed to a thread."""
 
-_SCAN_VERSION = 3
+_SCAN_VERSION = 4
 """Raise it when the same file would get another scan."""
 
 
@@ -81,6 +83,7 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
         is_archive: whether it has members. Of a remote file, only the name is looked at.
         title_lines: of a local CSV file in one part, the lines that are left out although they can
             be rows. Releases differ in these, and the format of the part does not have them.
+        empty_rows: the starts of the parts for which :func:`has_empty_rows` holds.
     """
 
     size_bytes: int
@@ -90,6 +93,7 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
     changed_ns: int = 0
     is_archive: bool = False
     title_lines: int = 0
+    empty_rows: tuple[int, ...] = ()
 
 
 _encode = msgspec.msgpack.encode
@@ -120,8 +124,8 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
 
 
 def _is_worth_keeping(scan: FileScan) -> bool:
-    if scan.stamp is None:  # a remote file is read only to be cut
-        return len(scan.digests) > 1
+    if scan.stamp is None:  # a remote file is read only to be cut, or for its empty rows
+        return len(scan.digests) > 1 or bool(scan.digests and _is_typed(scan.parts[0].format))
     return scan.changed_ns > 0
 
 
@@ -169,6 +173,21 @@ def _count_doubtful_title_lines(whole: FileText) -> int:
             if DOUBTFUL_TITLE in dict(said.as_tuple()):
                 return text.format.rows.title_lines
     return 0
+
+
+def _is_typed(format: TextFormat) -> bool:
+    cells = format.rows.cells
+    return cells is not None and bool(cells.types or cells.is_inferred)
+
+
+def has_empty_rows(block: TextBlock) -> bool:
+    """Return whether CSV with types can have rows of bare separators. Release 0.4.0 has kept these
+    rows, so such a text needs another key than it had there."""
+    if not _is_typed(format := block.format):
+        return False
+    end, sign = format.line_end, re.escape((format.rows.separator or ",")[0])
+    text = f"{end}{block.data.decode(format.encoding, 'replace')}{end}"
+    return bool(re.search(f'{end}["\ufeff]*{sign}[{sign}" ]*\r?{end}', text))
 
 
 def _part_sizes(size_bytes: int) -> Iterator[int]:
@@ -223,7 +242,10 @@ class _Scanner:
         version = self._files.versions.get(address)
         digests = (version,) * len(parts) if version else ()
         is_archive = self._kind.is_text and is_archive_name(whole.path.partition("?")[0])
-        return FileScan(whole.end, tuple(parts), digests, is_archive=is_archive)
+        empty_rows = self._find_empty_rows(parts) if version else ()
+        return FileScan(
+            whole.end, tuple(parts), digests, is_archive=is_archive, empty_rows=empty_rows
+        )
 
     def _scan_local(self, path: str) -> FileScan:
         now_ns = time.time_ns()
@@ -239,6 +261,7 @@ class _Scanner:
                 parts, digests = self._hash_and_number(file, parts)
             is_archive = self._kind.is_text and has_members(SplitStream(file, whole), path)
             title_lines = _count_doubtful_title_lines(whole) if len(parts) == 1 else 0
+            empty_rows = self._find_empty_rows(parts)
             after = os.fstat(file.fileno())
         is_trusted = (
             _is_settled(changed_at_ns(before), now_ns)
@@ -246,8 +269,20 @@ class _Scanner:
             and stamp == _stamp_of(path, after)  # no unfinished line was left out
         )
         changed_ns = changed_at_ns(before) if is_trusted else 0
-        found = stamp, changed_ns, is_archive, title_lines
+        found = stamp, changed_ns, is_archive, title_lines, empty_rows
         return FileScan(whole.end, tuple(parts), tuple(digests), *found)
+
+    def _find_empty_rows(self, parts: list[FileText]) -> tuple[int, ...]:
+        starts = []
+        for part in parts if _is_typed(self._files.format) else ():
+            with (
+                no_warnings(),
+                contextlib.suppress(InputError),  # its task reports that
+                contextlib.closing(read_split_blocks(part, PIECE_BYTES)) as blocks,
+            ):
+                if any(map(has_empty_rows, takewhile(lambda _: not self._closed.is_set(), blocks))):
+                    starts.append(part.start)
+        return tuple(starts)
 
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]

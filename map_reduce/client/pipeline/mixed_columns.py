@@ -1,0 +1,40 @@
+"""Warns of a column that is text in one input of ``concat``, and numbers or dates in another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.known_columns import find_schema
+from map_reduce.execution.pipeline.rows import AssignColumns
+from map_reduce.util import text_traps
+from map_reduce.util.schema import Schema
+
+_WRITTEN_TYPES = ("int", "float", "Decimal", "bool", "date", "datetime")
+
+
+def warn_of_mixed_columns(
+    ordered: list[steps.Step], is_seen: Callable[[steps.Step, str], bool]
+) -> None:
+    """Warn of the first such column that later steps can see, unless they assign it anew.
+
+    Args:
+        ordered: the steps of a pipeline, in their running order.
+    """
+    known: dict[steps.Step, Schema] = {}
+    for at, step in enumerate(ordered):
+        if not isinstance(step, steps.ConcatStep):
+            continue
+        columns = [one for part in step.inputs for one in find_schema(part, known).columns]
+        texts = {column.name for column in columns if column.type == "str"}
+        for column in columns:
+            is_mixed = column.name in texts and column.type in _WRITTEN_TYPES
+            if is_mixed and is_seen(step, column.name) and not _assign(ordered[at:], column.name):
+                where = f"{step.name} at {step.place}"
+                text_traps.tell(text_traps.describe_mixed_column(column.name, column.type, where))
+                return
+
+
+def _assign(later: list[steps.Step], name: str) -> bool:
+    functions = (getattr(getattr(step, "operation", None), "function", None) for step in later)
+    return any(isinstance(one, AssignColumns) and name in one.names for one in functions)

@@ -1,0 +1,71 @@
+"""Gives rows the columns that ``partitions=`` names, from folders such as ``year=2026``.
+
+This module is imported only if an input has that argument.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from map_reduce.errors import InputUnreadableError, did_you_mean, shown
+from map_reduce.messages.splits import ColumnType, Rows
+from map_reduce.readers.csv.cell_types import CellReader, Misfit
+from map_reduce.readers.record_kind import NumberedRecords
+from map_reduce.readers.tables.partition_columns import find_partition_texts
+from map_reduce.readers.tables.pyarrow_import import import_pyarrow
+from map_reduce.readers.text.lines import Lines
+
+_ARROW_TYPES = {
+    "int": "int64",
+    "float": "float64",
+    "bool": "bool",
+    "date": "date32",
+    "datetime": "timestamp[us]",
+    "str": "string",
+}
+
+
+def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
+    """Return the values that all rows of a file have.
+
+    Raises:
+        InputUnreadableError: the path lacks a column, or its text does not fit the type.
+    """
+    texts, values = find_partition_texts(path), {}
+    for name, kind in rows.partitions or ():
+        if name not in texts:
+            raise InputUnreadableError(
+                f"{path!r} is in no folder such as {name}=…, but partitions= names the column "
+                f"{name!r}{did_you_mean(name, [*texts])}"
+            )
+        value = text = texts[name]
+        if text is not None and kind != "str":
+            value = CellReader(ColumnType(name, kind, ".")).read_cell(text)
+        if isinstance(value, Misfit):
+            raise InputUnreadableError(
+                f"the folder of {path!r} has {shown(text)} for {name!r}, "
+                f"{value.reason.partition(';')[0]}. To read it as text, pass "
+                f"partitions={{{name!r}: str}}"
+            )
+        values[name] = value
+    return values
+
+
+def read_partition_scalars(path: str, rows: Rows) -> dict[str, Any]:
+    """Do what :func:`read_partitions` does, for Arrow: a missing value has its column's type."""
+    pa, values = import_pyarrow(), read_partitions(path, rows)
+    for name, kind in rows.partitions or ():
+        if values[name] is None and kind in _ARROW_TYPES:
+            values[name] = pa.scalar(None, pa.type_for_alias(_ARROW_TYPES[kind]))
+    return values
+
+
+def add_partitions(lines: Lines, batches: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
+    """Yield the same batches, whose dicts have these columns. Raises as :func:`read_partitions`."""
+    values = read_partitions(lines.path, lines.format.rows)
+    for batch in batches:
+        for record in batch[1]:
+            if type(record) is dict:
+                record.update(values)
+        yield batch

@@ -1,0 +1,147 @@
+"""``partitions=``, overrides of ``types="infer"``, and the warnings that ask for them."""
+
+import gzip
+import warnings
+from datetime import date
+
+import pytest
+
+from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Parquet, reducers
+from map_reduce.cli.input_flags import files_from_flags
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.recognition import with_types
+from map_reduce.client.inputs.stable.file_scans import scan_files
+from map_reduce.errors import ConfigError, InputUnreadableError, MapReduceWarning
+from map_reduce.testing.input_records import read_records
+
+FOLDERS = ("paid=true/day=2026-01-02", "paid=false/day=__HIVE_DEFAULT_PARTITION__")
+TYPES = {"paid": bool, "day": date}
+ROWS = [{"n": "1", "paid": False, "day": None}, {"n": "1", "paid": True, "day": date(2026, 1, 2)}]
+TEXTS = {Csv: "n\n1\n", JsonLines: '{"n": "1"}\n', JsonArray: '[{"n": "1"}]'}
+
+
+def told(action):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        result = action()
+    return result, [str(one.message) for one in caught if one.category is MapReduceWarning]
+
+
+def write_folders(root, kind):
+    for folder in FOLDERS:
+        (root / folder).mkdir(parents=True)
+        if kind is Parquet:
+            parquet, pyarrow = map(pytest.importorskip, ("pyarrow.parquet", "pyarrow"))
+            parquet.write_table(pyarrow.table({"n": ["1"]}), root / folder / "data")
+        else:
+            (root / folder / "data").write_text(TEXTS[kind])
+    return root if kind is Parquet else root / "**" / "data"
+
+
+@pytest.mark.parametrize("kind", [Csv, JsonLines, JsonArray, Parquet])
+def test_partitions_get_their_types(read, tmp_path, kind):
+    path = write_folders(tmp_path, kind)
+    rows = read(kind(path, partitions=TYPES))
+    assert told(rows.collect) == (ROWS, [])
+    assert sorted(rows.count_by("paid").collect()) == [(False, 1), (True, 1)]
+    plain, [text] = told(read(kind(path)).collect)
+    assert f"{kind.__name__}(…, partitions={{'paid': bool, 'day': date}})" in text
+    assert [row.get("paid") for row in plain] == (
+        ["false", "true"] if kind is Parquet else [None] * 2
+    )
+    assert told(read(kind(path, partitions={})).collect) == (plain, [])
+
+
+def test_folders_that_need_no_warning(read, tmp_path):
+    path = write_folders(tmp_path, Csv)
+    assert told(read(Csv(tmp_path / FOLDERS[0] / "*")).collect) == ([{"n": "1"}], [])
+    for folder in FOLDERS:
+        (tmp_path / folder / "data").write_text("paid,day\nx,y\n")
+    assert told(read(Csv(path)).collect) == ([{"paid": "x", "day": "y"}] * 2, [])
+
+
+def test_equal_files_in_other_partitions_have_their_own_entries(read, tmp_path):
+    files = Csv(write_folders(tmp_path / "in", Csv), partitions=TYPES, columns=["n", "paid"])
+    options = Options(cache=Cache(version=str(tmp_path)))
+    for path in ("paid=true", "paid=false"):
+        one = Csv(tmp_path / "in" / path / "*" / "data", partitions={"paid": bool})
+        assert read(one, options=options).map(dict).collect()[0]["paid"] == ("true" in path)
+    assert read(files).collect() == ROWS
+
+
+@pytest.mark.parametrize(
+    ("partitions", "message"),
+    [({"payd": bool}, "no folder such as payd=.*'paid'"), ({"paid": int}, "'false' for 'paid'")],
+)
+def test_partitions_that_do_not_fit(tmp_path, partitions, message):
+    with pytest.raises(InputUnreadableError, match=message):
+        list(read_records(Csv(write_folders(tmp_path, Csv), partitions=partitions)))
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"partitions": ["year"]},
+        {"partitions": {"year": "int"}},
+        {"partitions": {"year": int}, "header": False},
+        {"partitions": {"year": int}, "columns": ["year"]},
+        {"types": {"year": "infer"}},
+    ],
+)
+def test_wrong_arguments(arguments):
+    with pytest.raises(ConfigError):
+        Csv("a.csv", **arguments)
+
+
+def test_named_types_override_inferred_ones(tmp_path):
+    (path := tmp_path / "a.csv").write_text("Zip Code,n,id,ok\n10115,1,007,yes\n")
+    files = Csv(path, types={"zip_code": str, "id": int, "ok": bool, "*": "infer"})
+    [record] = read_records(files)
+    assert record.value == {"Zip Code": "10115", "n": 1, "id": 7, "ok": True}
+    flags = {"types": "infer,zip_code=str,id=int,ok=bool"}
+    [same] = read_records(files_from_flags("csv", [str(path)], None, flags))
+    assert same.value == record.value
+    with pytest.raises(InputUnreadableError, match="no column 'town'"):
+        list(read_records(Csv(path, types={"town": str, "*": "infer"})))
+
+
+def test_cells_that_prevent_a_type(read, tmp_path):
+    columns = {
+        "marker": ["1.5", "n/a"] * 30,
+        "word": ["2026-01-02"] * 59 + ["soon"],
+        "typo": ["1O"] + ["10"] * 59,
+        "code": ["10115"] * 59 + ["01067"],
+        "house": ["12", "12a", "3"] * 20,
+        "name": ["Ann", "7", "Bo"] * 20,
+        "empty": [""] * 60,
+    }
+    lines = map(",".join, [columns, *zip(*columns.values(), strict=True)])
+    (path := tmp_path / "a.csv").write_text("\n".join(lines))
+    _, [marker, word, typo] = told(read(Csv(path, types="infer")).collect)
+    assert "'marker' as text and not as float" in marker
+    assert "missing=['n/a']" in marker
+    assert "'soon'" in word
+    assert "'1O'" in typo
+    types = {"word": str, "typo": str, "*": "infer"}
+    rows, texts = told(read(Csv(path, types=types, missing=["n/a"])).collect)
+    assert ([row["marker"] for row in rows[:2]], texts) == ([1.5, None], [])
+
+
+def test_a_column_that_is_empty_in_the_sample(read, tmp_path):
+    text = "id,stars,note\n" + f"{'x' * 999},,\n" * 700 + "y,5,fine\n"
+    (path := tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))
+    rows = read(Csv(path, types="infer"))
+    for pipeline in (rows, rows.aggregate(last=("stars", reducers.last))):
+        _, [text] = told(pipeline.collect)
+        assert "types={'stars': int, '*': 'infer'}" in text
+
+
+@pytest.mark.parametrize(
+    ("text", "is_corrected"),
+    [("a,b\n1,\n,2\n\n", False), ("a,b\r\n1,2\r\n,\r\n", True), ('a;b\n1;2\n"";""', True)],
+)
+def test_only_files_with_empty_rows_get_new_keys(tmp_path, text, is_corrected):
+    (path := tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))
+    [typed] = scan_files(with_types(None, describe_input(Csv(path, types={"a": int}))))
+    [plain] = scan_files(describe_input(Csv(path)))
+    assert (bool(typed.empty_rows), plain.empty_rows) == (is_corrected, ())
