@@ -32,6 +32,7 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import flags_for
+from map_reduce.util.schema import UNKNOWN, Column, Schema
 from map_reduce.writers.formats import format_by_ending, look_up_format
 
 if TYPE_CHECKING:
@@ -191,7 +192,19 @@ def _start_pipeline(
         return nullcontext(results._start_as_job(format))
     convert = query.layout.to_row if options.partition_by else query.layout.converter(format)
     saving = choose_save_options(options)
-    return results.map(convert)._start_to_save(options.output, format, saving, options.write_header)
+    schema = _find_columns(results, query) if look_up_format(format).kind != "text" else UNKNOWN
+    return results.map(convert)._start_to_save(
+        options.output, format, saving, options.write_header, schema=schema
+    )
+
+
+def _find_columns(results: Pipeline[Any], query: Query) -> Schema:
+    """Return the columns that the flags name, or else those of the input's rows."""
+    from map_reduce.client.pipeline.known_columns import find_schema
+
+    if query.layout.value_names is None and query.layout.names == ("line",):
+        return find_schema(results._step)
+    return Schema(tuple(map(Column, query.layout.header())))
 
 
 def _preview(

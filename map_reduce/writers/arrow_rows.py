@@ -8,11 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from map_reduce.errors import shortened
-from map_reduce.writers.arrow_table import TableUse, require_pyarrow
+from map_reduce.writers.arrow_table import require_pyarrow
 from map_reduce.writers.columns import (
     PIPELINE,
     ColumnUnion,
     ResultRow,
+    TableUse,
     columns_of_names,
     name_columns,
 )

@@ -5,19 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import date
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from map_reduce.errors import ConfigError, OutputError, shortened
 from map_reduce.util import advice
 from map_reduce.util.schema import UNKNOWN, Schema
-from map_reduce.writers.columns import JOB_TABLE, name_columns, split_all
+from map_reduce.writers.columns import JOB_TABLE, TableUse, name_columns, split_all
 from map_reduce.writers.text import valid_text
 from map_reduce.writers.unwritable import unwritable_error
 
 _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
-
-TableUse = Literal["file", "result", "batch"]
-"""Whether a table is saved, returned to the script, or passed to a function."""
 
 
 class TableTypes(NamedTuple):

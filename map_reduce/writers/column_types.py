@@ -12,16 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.util.schema import Column
 from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, array_of_type
-
-if TYPE_CHECKING:
-    from map_reduce.writers.arrow_table import TableUse
+from map_reduce.writers.columns import TableUse
 
 DECIMAL_DIGITS = 38
 """The most that DuckDB, Polars and Spark read as exact numbers."""

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from map_reduce.writers.text import valid_text
 from map_reduce.writers.unwritable import unwritable_item_error
@@ -38,6 +38,9 @@ ResultColumn = tuple[str, str]
 
 ResultRow = tuple[tuple[ResultColumn, ...], list[Any]]
 """The columns of a result, and its cell for each."""
+
+TableUse = Literal["file", "result", "batch"]
+"""Whether a table is saved, returned to the script, or passed to a function."""
 
 SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
 

@@ -175,7 +175,6 @@ def unify_fields(fields: Sequence[Any]) -> Any:
 def field_for_values(name: str, tables: Iterable[Any]) -> Any:
     """Return a field that holds this column of all tables. Raises OutputError if there is none."""
     pa = require_pyarrow()
-    from map_reduce.readers.tables.arrow_values import simplify_column
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.column_types import roomy_type
 
@@ -183,7 +182,7 @@ def field_for_values(name: str, tables: Iterable[Any]) -> Any:
     for table in tables:
         if name in table.column_names:
             try:
-                kind = array_of_cells(simplify_column(table[name]).to_pylist()).type
+                kind = array_of_cells(table[name].to_pylist()).type
             except CONVERSION_ERRORS as error:
                 raise _schema_error(name, error) from error
             common = _promote([common, pa.field(name, kind)])

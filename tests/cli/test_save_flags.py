@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
+from pyarrow import parquet
 
 
 @pytest.fixture(autouse=True)
@@ -27,6 +29,14 @@ def test_partitions_are_appended(shell):
     shell("t.csv --key city --value n --output o --partition-by city --mode append")
     rows = [json.loads(path.read_text()) for path in sorted(Path("o/city=Rome").glob("part-*"))]
     assert [row["n"] for row in rows] == ["1", "1"]
+
+
+def test_files_without_rows_have_their_columns(shell):
+    shell("t.csv --where False --key city --reduce count --output o.csv --single-file")
+    assert Path("o.csv").read_text() == "city,count\n"
+    parquet.write_table(table := pa.table({"n": pa.array([1], pa.int8())}), "t.parquet")
+    shell("t.parquet --where 'row[\"n\"] > 5' --output o.parquet")
+    assert parquet.read_table("o.parquet") == table[:0]
 
 
 @pytest.mark.parametrize(

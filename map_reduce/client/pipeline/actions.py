@@ -383,8 +383,12 @@ class Actions(Generic[T_co]):
         options: SaveOptions,
         header: Header,
         storage_options: Mapping[str, Any] | None = None,
+        schema: Schema = UNKNOWN,
     ) -> Iterator[PipelineHandle[T_co]]:
-        """Start a run whose tasks stage their files in this folder. The block must save them."""
+        """Start a run whose tasks stage their files in this folder. The block must save them.
+
+        ``schema`` is for columns that the steps do not show.
+        """
         from map_reduce.client.pipeline import saving
 
         check_format(format, TASK_FORMATS)
@@ -394,7 +398,7 @@ class Actions(Generic[T_co]):
             return handle is not None and not self._runner.session.is_embedded
 
         with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
-            handle = self._run_to_write(format, options.partition_by, staging=staging)
+            handle = self._run_to_write(format, options.partition_by, "", staging, schema)
             yield handle
             handle.release()
 
@@ -404,10 +408,13 @@ class Actions(Generic[T_co]):
         partition_by: tuple[str, ...],
         name: str = "",
         staging: Staging | None = None,
+        schema: Schema = UNKNOWN,
     ) -> PipelineHandle[T_co]:
         """Start a run whose tasks write files."""
-        schema = _find_schema(self._step) if format == "parquet" else UNKNOWN
-        typed = schema if any(column.is_typed for column in schema.columns) else UNKNOWN
+        typed = UNKNOWN
+        if format == "parquet":
+            schema = schema or _find_schema(self._step)
+            typed = schema if any(column.is_typed for column in schema.columns) else UNKNOWN
         output = plan.WriteFiles(format, schema=typed)
         if partition_by:
             output = plan.WritePartitions(format, partition_by, schema=typed)
