@@ -277,7 +277,7 @@ class _StageProgram:
             keys.add(pair[:1])
             return pair
 
-        def many(items: Any) -> fusion.ItemPairs:
+        def many(items: Iterable[Any]) -> Iterator[Any]:
             if not keys.has_room:
                 return fused.many(items)
             pairs = iter(fused.many(items))
