@@ -121,6 +121,11 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     unread: tuple[str, ...] = ()  # of tables and CSV: columns that no step of a pipeline can see
     partitions: tuple[tuple[str, str], ...] | None = None  # columns in names of folders, with types
 
+    @property
+    def has_types(self) -> bool:
+        """Whether it is CSV with ``types=``."""
+        return self.cells is not None and bool(self.cells.types or self.cells.is_inferred)
+
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):
     """The rules that turn a file's bytes into records, for all code in ``map_reduce/readers``.

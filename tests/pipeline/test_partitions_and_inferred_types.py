@@ -138,7 +138,7 @@ def test_a_column_that_is_empty_in_the_sample(read, tmp_path):
 
 @pytest.mark.parametrize(
     ("text", "is_corrected"),
-    [("a,b\n1,\n,2\n\n", False), ("a,b\r\n1,2\r\n,\r\n", True), ('a;b\n1;2\n"";""', True)],
+    [("a,b\n,\n,2\n\n", False), ("a,b\r\n1,2\r\n,\r\n", True), ('a;b\n1;2\n"";""', True)],
 )
 def test_only_files_with_empty_rows_get_new_keys(tmp_path, text, is_corrected):
     (path := tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))

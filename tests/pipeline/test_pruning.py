@@ -198,11 +198,11 @@ def test_a_bad_row_of_csv_is_bad_in_any_column(read, tmp_path, line, problem):
         ids.collect()
 
 
-def test_a_row_of_empty_cells_is_left_out_with_types_too(read, tmp_path):
-    (path := tmp_path / "a.csv").write_text("id,text\n1,a\n,\n\n2,b\n")
+def test_with_types_a_row_of_empty_cells_has_missing_values(read, tmp_path):
+    (path := tmp_path / "a.csv").write_text("id,text\n1,a\n,\n\n2,b\n,\n")
     rows = read(Csv(path, types={"id": int, "text": str})).collect()
-    assert [tuple(row.values()) for row in rows] == [(1, "a"), (2, "b")]
-    assert read(Csv(path, types="infer")).count() == 2
+    assert [tuple(row.values()) for row in rows] == [(1, "a"), (None, None), (2, "b")]
+    assert read(Csv(path, types="infer")).count() == 3
     assert read(Csv(path, columns=["id"])).count() == 2
 
 

@@ -164,6 +164,7 @@ class CsvReader:
         self._header = [*rows.header] if self._names and rows.header else None
         self._has_warned = False
         self._has_rows = False
+        self._keeps_empty = rows.has_types  # ``empty_end.py`` cuts off those below the table
         self._skipped = frozenset[str]()
         self._typed = None
         if rows.cells is not None and rows.columns:
@@ -369,13 +370,13 @@ class CsvReader:
         return self._to_dicts(rows) if self._named else rows
 
     def _finish_row(self, row: Any, number: int, text: str) -> Any:
-        """Finish one row. Returns None for an empty one, such as ``,,,``."""
+        """Finish one row. Returns None for an empty one; without types, that includes ``,,,``."""
         if isinstance(row, csv.Error):
             return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
         width = len(self._columns)
         is_empty_cell = width == len(row) == 1 and text.startswith('""')  # as pandas writes it
         if (
-            not (any(row) or is_empty_cell)
+            not (any(row) or is_empty_cell or (self._keeps_empty and len(row) > 1))
             or row in (self._names, self._header)
             or (len(row) == 1 < width and not row[0].strip(_END_OF_DOS).strip())
         ):

@@ -120,9 +120,9 @@ def test_a_cell_that_does_not_fit_is_a_bad_record(server: ServerInterface, tmp_p
 
 @pytest.mark.parametrize(
     ("text", "values", "untyped"),
-    [("a,b\n1,x\n,\n\n,y\n", [1, None], 2), ('a\n1\n\n""\n3\n', [1, None, 3], 3)],
+    [("a,b\n1,x\n,\n\n,y\n", [1, None, None], 2), ('a\n1\n\n""\n3\n', [1, None, 3], 3)],
 )
-def test_types_do_not_change_the_number_of_rows(
+def test_with_types_empty_cells_are_a_row(
     tmp_path: Path, text: str, values: Any, untyped: int
 ) -> None:
     path = write(tmp_path, text)

@@ -19,7 +19,7 @@ from map_reduce.client.inputs.stable.contents import (
     format_for_keys,
     place_of,
 )
-from map_reduce.client.inputs.stable.file_scans import FileScan, has_empty_rows, scan_files
+from map_reduce.client.inputs.stable.file_scans import FileScan, scan_files
 from map_reduce.errors import InputError, is_missing_package
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
 from map_reduce.messages.cache import ContentStamp
@@ -44,9 +44,6 @@ BLOCK_BYTES = 4 << 20
 
 UNPACKING_VERSION = 2
 """Raise it when the same archive or workbook would give other records or warnings."""
-
-WITHOUT_EMPTY_ROWS = "without empty rows"
-"""What the digest of a text gets for which ``has_empty_rows`` holds."""
 
 
 class _FilePart(NamedTuple):
@@ -91,8 +88,6 @@ def describe_block(block: TextBlock) -> SplitContent:
     data = hash_bytes(block.data)
     format = format_for_keys(block.format)
     digest = digest_values("block", data, format, block.first_line, block.start > 0, key)
-    if has_empty_rows(block):
-        digest = digest_values(digest, WITHOUT_EMPTY_ROWS)
     if folders := _list_folders(block.path, block.format):
         digest = digest_values(digest, *folders)
     return SplitContent(digest, place_of(block.path, block.start), (block.path,))
@@ -127,7 +122,7 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
                 else []
             ),
             *([("title", scan.title_lines)] if scan.title_lines else []),
-            *([WITHOUT_EMPTY_ROWS] if text.start in scan.empty_rows else []),
+            *(["without empty end"] if text.start in scan.empty_rows else []),
             *_list_folders(text.path, text.format),
         )
         stamp = None

@@ -21,29 +21,27 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from itertools import takewhile
 
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.files.cutting import TextBlock, read_split_blocks, split_file
+from map_reduce.client.inputs.files.cutting import split_file
 from map_reduce.client.inputs.files.growing import snapshot_file
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.stable import file_memo
 from map_reduce.errors import InputError
-from map_reduce.messages import FileStamp, FileText, Storage, TextFormat
+from map_reduce.messages import FileStamp, FileText, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.readers.csv.header import DOUBTFUL_TITLE
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_counts import THREADS_MAX
-from map_reduce.readers.split_reader import PIECE_BYTES, SplitStream, open_split, read_text_streams
+from map_reduce.readers.split_reader import SplitStream, open_split, read_text_streams
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.stamps import hash_range
 from map_reduce.readers.storage.unpacking import has_members
@@ -66,7 +64,10 @@ COARSE_SETTLED_NS = 3_000_000_000
 THREAD_BYTES_MIN = 128 << 10
 """A smaller file is hashed sooner than it is handed to a thread."""
 
-_SCAN_VERSION = 4
+BLANK_BYTES_MAX = 1 << 16
+"""A part that is no longer than this can consist of the empty lines at the end of its file."""
+
+_SCAN_VERSION = 5
 """Raise it when the same file would get another scan."""
 
 
@@ -83,7 +84,8 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
         is_archive: whether it has members. Of a remote file, only the name is looked at.
         title_lines: of a local CSV file in one part, the lines that are left out although they can
             be rows. Releases differ in these, and the format of the part does not have them.
-        empty_rows: the starts of the parts for which :func:`has_empty_rows` holds.
+        empty_rows: the starts of the parts with rows of bare separators below a table with types.
+            Release 0.4.0 has kept these rows, so such a part needs another key than it had there.
     """
 
     size_bytes: int
@@ -125,7 +127,7 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
 
 def _is_worth_keeping(scan: FileScan) -> bool:
     if scan.stamp is None:  # a remote file is read only to be cut, or for its empty rows
-        return len(scan.digests) > 1 or bool(scan.digests and _is_typed(scan.parts[0].format))
+        return len(scan.digests) > 1 or bool(scan.digests and scan.parts[0].format.rows.has_types)
     return scan.changed_ns > 0
 
 
@@ -173,21 +175,6 @@ def _count_doubtful_title_lines(whole: FileText) -> int:
             if DOUBTFUL_TITLE in dict(said.as_tuple()):
                 return text.format.rows.title_lines
     return 0
-
-
-def _is_typed(format: TextFormat) -> bool:
-    cells = format.rows.cells
-    return cells is not None and bool(cells.types or cells.is_inferred)
-
-
-def has_empty_rows(block: TextBlock) -> bool:
-    """Return whether CSV with types can have rows of bare separators. Release 0.4.0 has kept these
-    rows, so such a text needs another key than it had there."""
-    if not _is_typed(format := block.format):
-        return False
-    end, sign = format.line_end, re.escape((format.rows.separator or ",")[0])
-    text = f"{end}{block.data.decode(format.encoding, 'replace')}{end}"
-    return bool(re.search(f'{end}["\ufeff]*{sign}[{sign}" ]*\r?{end}', text))
 
 
 def _part_sizes(size_bytes: int) -> Iterator[int]:
@@ -273,16 +260,30 @@ class _Scanner:
         return FileScan(whole.end, tuple(parts), tuple(digests), *found)
 
     def _find_empty_rows(self, parts: list[FileText]) -> tuple[int, ...]:
+        """Read the last parts with and without types, since only types leave bytes out."""
         starts = []
-        for part in parts if _is_typed(self._files.format) else ():
-            with (
-                no_warnings(),
-                contextlib.suppress(InputError),  # its task reports that
-                contextlib.closing(read_split_blocks(part, PIECE_BYTES)) as blocks,
-            ):
-                if any(map(has_empty_rows, takewhile(lambda _: not self._closed.is_set(), blocks))):
-                    starts.append(part.start)
+        for part in reversed(parts) if self._files.format.rows.has_types else ():
+            untyped = replace(part.format, rows=replace(part.format.rows, cells=None))
+            kept_bytes = self._measure(part)
+            if kept_bytes < self._measure(replace(part, format=untyped)):
+                starts.append(part.start)
+            elif kept_bytes > BLANK_BYTES_MAX:
+                break
         return tuple(starts)
+
+    def _measure(self, part: FileText) -> int:
+        """Return the number of bytes that the reader of a part gets."""
+        size_bytes = 0
+        with (
+            no_warnings(),
+            contextlib.suppress(InputError),  # its task reports that
+            contextlib.closing(read_text_streams(part)) as texts,
+        ):
+            for data, _ in (piece for text in texts for piece in text.pieces):
+                if self._closed.is_set():
+                    break
+                size_bytes += len(data)
+        return size_bytes
 
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]
