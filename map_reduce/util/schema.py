@@ -22,12 +22,14 @@ class Column(msgspec.Struct, frozen=True):
             "datetime", "str", "bytes" or "list"; "" if it is unknown.
         arrow: the serialized field of its source, if that is Parquet or Arrow.
         has_zone: whether its timestamps are known to have a time zone.
+        is_unseen: whether it is text only because the sample for ``"infer"`` had no value of it.
     """
 
     name: Any
     type: str = ""
     arrow: bytes = b""
     has_zone: bool = False
+    is_unseen: bool = False
 
     @property
     def is_typed(self) -> bool:

@@ -65,15 +65,16 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
         array: has the ``cells``, in the type that they need.
     """
     stored, of_class = (None, None) if known is None else _find_types(known)
-    if use == "batch" and of_class is not None:  # a function can overflow a narrower type
+    if use == "frame" and of_class is not None:  # calculations can overflow a narrower type
         stored = None
     if types.is_null(array.type):
         kind = of_class if stored is None else stored
         return array if kind is None else pa.nulls(len(array), _for_gaps(kind, len(array)))
-    if stored is not None and use != "batch":
+    if stored is not None and use != "frame":
         with suppress(*CONVERSION_ERRORS):
             return _convert(array, cells, _for_gaps(stored, array.null_count))
-    if types.is_integer(array.type) and known and known.type in ("float", "Decimal"):
+    wider = ("float", "Decimal") if use == "file" else ("float",)
+    if types.is_integer(array.type) and known and known.type in wider:
         with suppress(*CONVERSION_ERRORS):
             array = array.cast(of_class)
     return with_room(array) if use == "file" else array

@@ -39,8 +39,8 @@ ResultColumn = tuple[str, str]
 ResultRow = tuple[tuple[ResultColumn, ...], list[Any]]
 """The columns of a result, and its cell for each."""
 
-TableUse = Literal["file", "result", "batch"]
-"""Whether a table is saved, returned to the script, or passed to a function."""
+TableUse = Literal["file", "result", "frame"]
+"""Whether a table is saved, returned as Arrow, or becomes a frame for pandas or a function."""
 
 SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
 

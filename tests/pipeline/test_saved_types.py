@@ -121,6 +121,7 @@ def test_untouched_columns_keep_the_types_of_their_source(server):
         rows.save(f"{number}.parquet")
         assert parquet.read_table(f"{number}.parquet") == source[number - 1 : number]
     assert rows.to_arrow() == source[:0]
+    assert (server.read("in.parquet").select("id").to_pandas()["id"] * 100).tolist() == [100, 200]
 
 
 @pytest.mark.long
@@ -134,6 +135,17 @@ def test_decimals_of_pandas_get_room_and_selected_spellings_are_one_column(serve
     rows.select("City", "price").map_batches(lambda frame: frame, format="pandas").save("1.parquet")
     table = parquet.read_table("1.parquet")
     assert (table["City"].to_pylist(), table["price"].type) == (["Rome", "Oslo"], MONEY)
+
+
+@pytest.mark.long
+def test_an_inferred_column_without_values_is_saved_as_text(server):
+    Path("1.csv").write_text("id,note\n1,\n")
+    Path("2.csv").write_text("id,note\n2,5\n")
+    empty, filled = (server.read(Csv(name, types="infer")) for name in ("1.csv", "2.csv"))
+    assert parquet.read_schema(empty.save("1.parquet")[0]).field("note").type == pa.string()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        assert empty.concat(filled).to_arrow()["note"].to_pylist() == [None, 5]
 
 
 def append(rows, format="parquet", *known, header=None, partition_by=()):

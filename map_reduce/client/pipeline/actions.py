@@ -231,6 +231,8 @@ class Actions(Generic[T_co]):
     def to_pandas(self, names: Sequence[str] | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
 
+        Narrow numbers, such as ``int8`` from Parquet, get 64 bits, so that sums do not overflow.
+
         >>> server.read([{"city": "Rome", "sales": 2}]).to_pandas()
            city  sales
         0  Rome      2

@@ -26,7 +26,7 @@ def warn_of_mixed_columns(
         if not isinstance(step, steps.ConcatStep):
             continue
         columns = [one for part in step.inputs for one in find_schema(part, known).columns]
-        texts = {column.name for column in columns if column.type == "str"}
+        texts = {one.name for one in columns if one.type == "str" and not one.is_unseen}
         for column in columns:
             is_mixed = column.name in texts and column.type in _WRITTEN_TYPES
             if is_mixed and is_seen(step, column.name) and not _assign(ordered[at:], column.name):

@@ -119,9 +119,9 @@ def _read_csv(files: FileInput, names: tuple[str, ...]) -> Schema:
     columns = {name: Column(name, "str") for name in names}
     for typed in cells.types if cells else ():
         if name := find_name(typed.name, names):
-            is_open = typed.type == "function" or (cells and typed.name in cells.unseen)
-            kind = "" if is_open else typed.type
-            columns[name] = Column(name, kind, has_zone=typed.form == ZONED)
+            kind = "" if typed.type == "function" else typed.type
+            is_unseen = cells is not None and typed.name in cells.unseen
+            columns[name] = Column(name, kind, has_zone=typed.form == ZONED, is_unseen=is_unseen)
     return Schema(tuple(columns.values()))
 
 

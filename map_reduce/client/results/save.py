@@ -92,7 +92,6 @@ def save_task_files(
     format: str,
     session: Session,
     header: Header = None,
-    rule: ColumnRule = JOB,
 ) -> list[Any]:
     """Fetch each part, which is in this format, into its own file. All get the same columns.
 
@@ -102,7 +101,7 @@ def save_task_files(
         ClusterError: no node that answers has a part.
         Exception: any exception that ``parts`` raises.
     """
-    files = NewFiles(destination, format, header, rule)
+    files = NewFiles(destination, format, header, JOB)
     with files.saving():
         for part in parts:
             files.add_fetched(part, session)

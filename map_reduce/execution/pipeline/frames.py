@@ -48,7 +48,7 @@ def call_with_frame(
     function: ItemFunction, format: str, batch: list[Any], schema: Schema = UNKNOWN
 ) -> Any:
     """Return the result of a function for a batch, which it gets as a frame of this format."""
-    table = items_to_table(batch, None, TableTypes("batch", schema))
+    table = items_to_table(batch, None, TableTypes("frame", schema))
     result = function(_FRAME_MAKERS[format](table))
     return _await_result(result) if inspect.isawaitable(result) else as_frame_or_items(result)
 
