@@ -26,6 +26,7 @@ _NODE_MESSAGES = re.compile(
     r"|\.so[.\d]*: (file too short|failed to map|cannot )|version `\w+_[\d.]+' not found|dlopen\("
     r"|[Cc]annot load library|No space left on device|Disk quota exceeded|Too many open files"
     r"|database or disk is full|can't start new thread|No usable temporary directory"
+    r"|\(or one of its dependencies\)"
 )
 """For libraries that report these faults without an error number."""
 

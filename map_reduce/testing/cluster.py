@@ -28,6 +28,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session, connect
 from map_reduce.session.node_process import NodeLaunch, NodeProcess, terminate_all
+from map_reduce.system import refuse_on_windows
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.scratch import remove_abandoned
 
@@ -94,6 +95,7 @@ class ChaosCluster:
 
     Raises:
         NoNodeError: a node did not start; the message has the last lines of the log.
+        ConfigError: this is Windows, which has no nodes.
     """
 
     def __init__(
@@ -105,6 +107,7 @@ class ChaosCluster:
         keep_data: bool = False,
         settings: Mapping[str, str] | None = None,
     ) -> None:
+        refuse_on_windows("a ChaosCluster")
         self.seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
         self.draw = random.Random(self.seed)
         self.nodes: list[ChaosNode] = []

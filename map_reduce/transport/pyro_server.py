@@ -73,8 +73,6 @@ ACCEPT_PAUSE_S = 0.05  # after a failed accept, for example without free file de
 WARN_INTERVAL_S = 10.0  # between two lines in the log about a full server
 EVICTED_MAX = 64  # threads of cut connections that have not ended yet
 
-_PEER_CLOSED = getattr(select, "POLLRDHUP", select.POLLHUP)  # only Linux has the first
-
 
 @dataclass(frozen=True)
 class ConnectionLimits:
@@ -137,7 +135,7 @@ class ServedChannel(Channel):
 def has_left(sock: socket.socket) -> bool:
     """Whether the other end has closed or reset the connection, even behind unread bytes."""
     poller = select.poll()
-    poller.register(sock, _PEER_CLOSED)
+    poller.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))  # only Linux has the first
     return bool(poller.poll(0))
 
 

@@ -105,9 +105,8 @@ def _rewrite(path: Path, schema: Any, convert: Callable[[Any], Any]) -> None:
 
     temporary = path.with_name(f".{path.name}.parquet.unfinished")
     try:
-        with parquet.ParquetFile(path) as file:
-            tables = (_cast_table(convert(table), schema) for table in _groups(file))
-            _write(temporary, tables, schema, file.schema_arrow.metadata)
+        tables = (_cast_table(convert(table), schema) for table in read_tables(path))
+        _write(temporary, tables, schema, parquet.read_schema(path).metadata)
         replace_file(temporary, path)
     finally:
         delete_file(temporary)
@@ -134,17 +133,19 @@ def concat_tables(tables: Sequence[Any]) -> Any:
     return require_pyarrow().concat_tables(tables)
 
 
-def _groups(file: Any) -> Iterable[Any]:
-    return map(file.read_row_group, range(file.num_row_groups))
-
-
 def read_tables(path: Path, fetch: Callable[[Path], object] = bool) -> Iterator[Any]:
-    """Yield the rows of a file, some at a time. ``fetch``: see :func:`align_schemas`."""
+    """Yield the rows of a file, some at a time. ``fetch``: see :func:`align_schemas`.
+
+    The file is closed in between: a caller that fails deletes it, and Windows deletes no open file.
+    """
     from pyarrow import parquet
 
     fetch(path)
-    with parquet.ParquetFile(path) as file:
-        yield from _groups(file)
+    metadata = parquet.read_metadata(path)
+    for group in range(metadata.num_row_groups):
+        with parquet.ParquetFile(path, metadata=metadata) as file:
+            table = file.read_row_group(group)
+        yield table
 
 
 def unify_schemas(schemas: set[Any], tables: Callable[[], Iterable[Any]]) -> Any:

@@ -29,7 +29,9 @@ def shares_a_ring():
     """Makes the look for leftovers wait for the module's end: ``store`` asks for the ring late."""
 
 
-@pytest.fixture(params=["folder", pytest.param("ring", marks=pytest.mark.long)])
+@pytest.fixture(
+    params=["folder", pytest.param("ring", marks=[pytest.mark.long, pytest.mark.posix])]
+)
 def store(request, tmp_path, monkeypatch):
     if request.param == "folder":
         monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)  # its thread is waited for at the end
@@ -114,6 +116,7 @@ class TestBothStores:
 
 
 @pytest.mark.long
+@pytest.mark.posix
 def test_a_ring_keeps_entries_over_deaths_and_restarts(ring, put, read, capsys):
     with ring.access() as session:
         session.cache.clear()

@@ -179,7 +179,7 @@ def test_a_save_that_is_killed_stops_no_other(tmp_path):
     out = tmp_path / "out"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", KILLED, out], **pipes) as process:
-        assert process.stdout.readline() == b"begun\n"
+        assert process.stdout.readline().strip() == b"begun"
         with pytest.raises(OutputError, match=r"results are already being saved in"):
             open_destination(out).check()
         process.kill()

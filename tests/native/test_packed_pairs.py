@@ -354,6 +354,7 @@ def test_neighbours_are_one_key_only_if_they_are_equal(keys):
     ]
 
 
+@pytest.mark.posix  # the least size of a stack
 def test_long_texts_that_begin_alike_sort_on_a_small_stack():
     keys = ["a" * 7 * times for times in range(1000, 0, -1)]
     made = held([(key, None) for key in keys])

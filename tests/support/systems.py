@@ -18,6 +18,7 @@ NEEDS = {
     "posix": ("workers/test_worker_user.py",),
     "linux": (
         "workers/test_fork_server.py",
+        "workers/test_oom_guard.py",
         "workers/test_preload.py",
     ),
 }

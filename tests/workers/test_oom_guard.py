@@ -205,7 +205,6 @@ def start() -> Iterator[Start]:
         process.communicate(b"\n")
 
 
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="other systems have no such limit")
 def test_the_largest_worker_is_found_with_all_that_it_has_started(start: Start) -> None:
     script, small, large = start(90, "script"), start(1), start(30)
     assert find_largest_worker([small, large], [script, small, large]).pid == large
@@ -219,7 +218,6 @@ def test_the_largest_worker_is_found_with_all_that_it_has_started(start: Start) 
     )
 
 
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux has this")
 def test_workers_and_all_that_they_have_started_share_a_processor_for_a_while(start: Start) -> None:
     usual = os.sched_getaffinity(0)
     worker, other = start(1), start(1, "script")
@@ -251,7 +249,6 @@ with open(path) as file:
 """
 
 
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="other systems have no scores")
 def test_the_kernel_prefers_workers_also_of_a_node_with_a_high_score_as_in_kubernetes() -> None:
     output_text = subprocess.run(
         [sys.executable, "-c", SCORES], capture_output=True, text=True

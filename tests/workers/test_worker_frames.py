@@ -96,6 +96,7 @@ def test_text_that_is_not_unicode_is_not_sent() -> None:
         encode_frame(Report(1, 2, 3, "\udcff"))
 
 
+@pytest.mark.posix  # on Windows, a path is text
 def test_an_order_arrives_with_its_paths_whatever_their_bytes() -> None:
     strange = Path(os.fsdecode(b"/tmp/\xff strange"))
     local = LocalInput(strange, strange / "split", (LocalSource(strange / "source", 3, 4),))
