@@ -54,6 +54,8 @@ def draw_table(chance, database, name, folder, format):
         [None if chance.random() < missing else DRAWS[kind](chance) for kind in types.values()]
         for _ in range(chance.choice([0, 1, 5, 30, 30, 60]))
     ]
+    while format == "csv" and [None] * len(types) in rows[-2:]:
+        rows.pop()  # at the end of a file, bare separators are no row
     columns = ", ".join(f"{column} {SQL_TYPES[kind]}" for column, kind in types.items())
     database.execute(f"CREATE TABLE {name} ({columns})")
     if rows:
