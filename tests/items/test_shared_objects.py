@@ -1,6 +1,7 @@
 """The objects of a manager work on the script's machine. The other objects that
 ``multiprocessing`` shares get an error that says what to do."""
 
+import gc
 import multiprocessing
 import os
 import pickle
@@ -24,6 +25,13 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 KEY = b"the key of another manager"
 
 ADVICE = "Workers share no objects.*return the results"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def collect_proxies():
+    """A connection to a manager ends with its last proxy, and tracebacks hold some in cycles."""
+    yield
+    gc.collect()
 
 
 @pytest.fixture(scope="module")
