@@ -20,6 +20,7 @@ version = release = __version__
 
 extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
+exclude_patterns = [".*"]  # Sphinx follows links, and the files of Wine have one to the root
 include_patterns = [
     *(
         "*.md",
