@@ -54,6 +54,7 @@ if TYPE_CHECKING:
         types: _Types | None
         partitions: Mapping[str, type] | None
         missing: Sequence[str] | None
+        empty_rows: Literal["skip", "keep"] | None
         columns: Sequence[str] | None
 else:
     _Key, _Record = TypeVar("_Key"), TypeVar("_Record")
@@ -183,6 +184,8 @@ class Csv(Files[int, _Record]):
             ``{"zip": str, "*": "infer"}`` all others. A missing value is ``None``, and a cell that
             does not fit is a bad record.
         missing: further texts for a missing value in these columns, such as ``["N/A"]``.
+        empty_rows: ``"skip"`` or ``"keep"`` lines of bare separators, such as ``,,,``. With
+            ``types``, the default keeps them as rows of missing values, and warns.
         columns: names of the columns to read; by default all.
         partitions: the columns that are in the names of folders, such as ``year=2026``, with their
             types, as in ``{"year": int}``. Each row gets them.
@@ -210,6 +213,7 @@ class Csv(Files[int, _Record]):
     _guessed: tuple[str, ...] = field(default=(), repr=False)
     types: tuple[tuple[str, Any], ...] | str = field(default=(), repr=False, hash=False)
     missing: tuple[str, ...] = field(default=(), repr=False)
+    empty_rows: str = field(default="", repr=False)
     columns: tuple[str, ...] = field(default=(), repr=False)
 
     @overload
@@ -242,6 +246,7 @@ class Csv(Files[int, _Record]):
         header: bool | Sequence[str] = True,
         types: _Types | None = None,
         missing: Sequence[str] | None = None,
+        empty_rows: Literal["skip", "keep"] | None = None,
         columns: Sequence[str] | None = None,
         partitions: Mapping[str, type] | None = None,
         separator: str | None = None,
@@ -295,6 +300,7 @@ class Csv(Files[int, _Record]):
         cells = {
             "types": _check_types(types),
             "missing": _check_missing(missing, has_types=bool(types)),
+            "empty_rows": _check_empty_rows(empty_rows, has_types=bool(types)),
             "columns": _check_columns(columns),
         }
         self._set_partitions(partitions)
@@ -351,6 +357,17 @@ def _check_types(types: Any) -> tuple[tuple[str, Any], ...] | str:
                 "datetime or str, without quotes, or a function of the text"
             )
     return tuple(types.items())
+
+
+def _check_empty_rows(empty_rows: Any, *, has_types: bool) -> str:
+    if empty_rows not in (None, "skip", "keep"):
+        raise ConfigError(f"empty_rows is {empty_rows!r}; it is 'skip' or 'keep'")
+    if empty_rows == "keep" and not has_types:
+        raise ConfigError(
+            "only columns with a type have missing values; to keep empty rows, also pass "
+            "types='infer' or --types infer"
+        )
+    return empty_rows if empty_rows and has_types else ""
 
 
 def _check_missing(missing: Any, *, has_types: bool) -> tuple[str, ...]:

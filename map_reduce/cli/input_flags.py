@@ -24,6 +24,7 @@ INPUT_FLAGS = (
     "members",
     "types",
     "missing",
+    "empty_rows",
 )
 
 _ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}

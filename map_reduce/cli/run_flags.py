@@ -173,6 +173,12 @@ def _add_input(add: Any) -> None:
         help="further texts for a missing value in columns with a type, such as N/A,-999",
     )
     add(
+        "--empty-rows",
+        action=StoreOnce,
+        choices=("skip", "keep"),
+        help="with --types: whether lines of bare separators are rows of missing values",
+    )
+    add(
         "--skip-lines",
         action=StoreOnce,
         type=int,

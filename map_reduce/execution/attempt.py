@@ -51,7 +51,8 @@ from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.map.task import MappedSplit, MapPhase
 from map_reduce.execution.progress import ProgressTracker, return_none
-from map_reduce.execution.reduce.output_writer import ResultWriter, create_result_writer
+from map_reduce.execution.reduce.formatting import create_result_writer
+from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.reduce.reducer import ReducePhase
 from map_reduce.execution.shuffle.key_errors import to_key_failure
 from map_reduce.execution.shuffle.memory import MemoryGauge, SpillGauge, spill_threshold
@@ -104,6 +105,7 @@ GC_THRESHOLD = (200_000, 20, 100)
 of the time of typical jobs."""
 
 
+@logged_warnings(raises=False)  # a failure shows them too, since they can be its cause
 def run_attempt(
     order: StartAttempt,
     local: LocalInput,
@@ -143,7 +145,6 @@ def run_attempt(
         with (
             _rare_garbage_collection(),
             counting() as counters,
-            logged_warnings(raises=False),
             providing_origins(tracker.tell_origin),
             using_clock_pause(lambda: tracker.window.paused()),
             running(TaskView(order, local, tracker)),

@@ -189,7 +189,8 @@ class UserCodeFailure(Exception):
 
 
 def _list_explanations(error: BaseException | None) -> list[str]:
-    """Say in what this process differs from the script. A failed job raises no warnings of it."""
+    """Return what can explain an error: the warnings, which a failed job does not raise, and in
+    what this process differs from the script."""
     texts, explanation = [text for _, text in warnings_so_far()], PROCESS.explain(error)
     return texts if any(explanation in text for text in texts) else [explanation, *texts]
 

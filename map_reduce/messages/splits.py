@@ -81,7 +81,7 @@ class ColumnType(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CellRules(msgspec.Struct, frozen=True, array_like=True):
-    """The arguments ``types``, ``missing`` and ``columns`` of ``Csv``."""
+    """The arguments ``types``, ``missing``, ``columns`` and ``empty_rows`` of ``Csv``."""
 
     types: tuple[ColumnType, ...] = ()
     missing: tuple[str, ...] = ()
@@ -90,6 +90,7 @@ class CellRules(msgspec.Struct, frozen=True, array_like=True):
     is_settled: bool = False  # whether a sample has given the decimal marks and inferred types
     named: tuple[str, ...] = ()  # if ``is_inferred``: the columns whose types the user has named
     unseen: tuple[str, ...] = ()  # the inferred columns that had no value in the sample
+    empty_rows: str = ""  # "skip" or "keep"; "" keeps them, with a warning
 
     def infers(self, name: str) -> bool:
         """Whether the type of this column is inferred, and not named by the user."""

@@ -95,8 +95,7 @@ def read_text_streams(
                 yield _cut_to_split(text, split)
         elif split.start:  # its format was detected when it was cut
             pieces = _read_pieces(source, source, size)
-            text = Text(split.path, split.format, split.start, split.first_line, pieces, False)
-            yield _without_empty_end(text, source)
+            yield Text(split.path, split.format, split.start, split.first_line, pieces, False)
         else:
             for text in _unpack_texts(source, split.path, split.format, source, size):
                 if (
@@ -201,8 +200,7 @@ def _unpack_texts(
         lines = Lines(path, format, start, packed=depth > 0)
         kind = get_record_kind(format)
         format, pieces = kind.unwrapped(lines, raw_pieces)
-        text = Text(path, format, start, line, pieces, depth > 0 or kind.is_packed)
-        yield _without_empty_end(text, stream)
+        yield Text(path, format, start, line, pieces, depth > 0 or kind.is_packed)
     elif depth == NESTED_MAX:
         raise InputUnreadableError(
             f"{path!r} is compressed or archived more than {NESTED_MAX} times"
@@ -214,8 +212,8 @@ def _unpack_texts(
         else:
             packed = PushbackStream(first, stream)
         if packing not in ARCHIVE_READERS:
-            plain = decompress(packed, packing, path)
-            yield from _unpack_texts(plain, path, format, source, piece_bytes, depth + 1, is_member)
+            text = decompress(packed, packing, path)
+            yield from _unpack_texts(text, path, format, source, piece_bytes, depth + 1, is_member)
             return
         from map_reduce.readers.members import choose_members  # late: few jobs need it
 
@@ -224,16 +222,6 @@ def _unpack_texts(
             name = f"{path}/{own_name}"
             texts = _unpack_texts(member, name, format, source, piece_bytes, depth + 1, True)
             yield from _member_texts(texts, name, format)
-
-
-def _without_empty_end(text: Text, stream: Stream) -> Text:
-    """Leave out the rows of bare separators below a table with types."""
-    if not text.format.rows.has_types:
-        return text
-    from map_reduce.readers.csv.empty_end import without_empty_end  # late: few jobs need it
-
-    read_rest = stream.read_rest if isinstance(stream, SplitStream) else tuple
-    return text._replace(pieces=without_empty_end(text.lines(), text.pieces, read_rest))
 
 
 def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
@@ -306,7 +294,6 @@ class SplitStream:
 
     def __init__(self, file: OpenFile | RemoteFile, split: FileText) -> None:
         self._file = file
-        self._split = split
         self._path = split.path
         self._start = split.start
         self._length = split.end - split.start
@@ -328,15 +315,6 @@ class SplitStream:
             )
         self._position += len(data)
         return data
-
-    def read_rest(self) -> Iterator[PieceAt]:
-        """Yield the bytes of the file after the split."""
-        split = self._split
-        if split.end < split.file_size:
-            rest = msgspec.structs.replace(split, start=split.end, end=split.file_size)
-            with open_split(rest) as file:
-                stream = SplitStream(file, rest)
-                yield from _read_pieces(stream, stream, PIECE_BYTES)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._length}[whence]

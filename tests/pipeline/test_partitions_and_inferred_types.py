@@ -8,10 +8,7 @@ import pytest
 
 from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Parquet, reducers
 from map_reduce.cli.input_flags import files_from_flags
-from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.recognition import with_types
-from map_reduce.client.inputs.stable.file_scans import scan_files
-from map_reduce.errors import ConfigError, InputUnreadableError, MapReduceWarning
+from map_reduce.errors import ConfigError, InputUnreadableError, MapError, MapReduceWarning
 from map_reduce.testing.input_records import read_records
 
 FOLDERS = ("paid=true/day=2026-01-02", "paid=false/day=__HIVE_DEFAULT_PARTITION__")
@@ -136,12 +133,13 @@ def test_a_column_that_is_empty_in_the_sample(read, tmp_path):
         assert "types={'stars': int, '*': 'infer'}" in text
 
 
-@pytest.mark.parametrize(
-    ("text", "is_corrected"),
-    [("a,b\n,\n,2\n\n", False), ("a,b\r\n1,2\r\n,\r\n", True), ('a;b\n1;2\n"";""', True)],
-)
-def test_only_files_with_empty_rows_get_new_keys(tmp_path, text, is_corrected):
-    (path := tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))
-    [typed] = scan_files(with_types(None, describe_input(Csv(path, types={"a": int}))))
-    [plain] = scan_files(describe_input(Csv(path)))
-    assert (bool(typed.empty_rows), plain.empty_rows) == (is_corrected, ())
+def test_empty_rows_are_kept_with_a_warning_that_says_how_to_skip_them(read, tmp_path):
+    (path := tmp_path / "a.csv").write_text("a,b\n1,2\n,\n,\n")
+    count, [text] = told(read(Csv(path, types={"a": int})).count)
+    assert (count, "line 3 of" in text, "empty_rows='skip'" in text) == (3, True, True)
+    with pytest.raises(MapError, match="empty_rows='skip'"):
+        read(Csv(path, types={"a": int})).filter(lambda row: row["a"] > 0).count()
+    options = Options(cache=Cache(version=str(tmp_path)))
+    for empty_rows, count in (("keep", 3), ("skip", 1), ("keep", 3)):
+        rows = read(Csv(path, types={"a": int}, empty_rows=empty_rows), options=options)
+        assert told(rows.count) == (count, [])

@@ -200,9 +200,11 @@ def test_a_bad_row_of_csv_is_bad_in_any_column(read, tmp_path, line, problem):
 
 def test_with_types_a_row_of_empty_cells_has_missing_values(read, tmp_path):
     (path := tmp_path / "a.csv").write_text("id,text\n1,a\n,\n\n2,b\n,\n")
-    rows = read(Csv(path, types={"id": int, "text": str})).collect()
-    assert [tuple(row.values()) for row in rows] == [(1, "a"), (None, None), (2, "b")]
-    assert read(Csv(path, types="infer")).count() == 3
+    rows = read(Csv(path, types={"id": int, "text": str}, empty_rows="keep")).collect()
+    empty = None, None
+    assert [tuple(row.values()) for row in rows] == [(1, "a"), empty, (2, "b"), empty]
+    assert read(Csv(path, types="infer", empty_rows="keep")).count() == 4
+    assert read(Csv(path, types="infer", empty_rows="skip")).count() == 2
     assert read(Csv(path, columns=["id"])).count() == 2
 
 

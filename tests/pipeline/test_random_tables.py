@@ -54,8 +54,6 @@ def draw_table(chance, database, name, folder, format):
         [None if chance.random() < missing else DRAWS[kind](chance) for kind in types.values()]
         for _ in range(chance.choice([0, 1, 5, 30, 30, 60]))
     ]
-    while format == "csv" and [None] * len(types) in rows[-2:]:
-        rows.pop()  # at the end of a file, bare separators are no row
     columns = ", ".join(f"{column} {SQL_TYPES[kind]}" for column, kind in types.items())
     database.execute(f"CREATE TABLE {name} ({columns})")
     if rows:
@@ -65,7 +63,7 @@ def draw_table(chance, database, name, folder, format):
         part = f"FROM {name} WHERE rowid % {files} = {number}"
         database.execute(f"COPY ({part}) TO '{folder}/{name}-{number}.{format}'")
     pattern = f"{folder}/{name}-*.{format}"
-    return Csv(pattern, types=types) if format == "csv" else Parquet(pattern)
+    return Csv(pattern, types=types, empty_rows="keep") if format == "csv" else Parquet(pattern)
 
 
 def fetch(database, query):

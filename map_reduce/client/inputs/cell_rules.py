@@ -30,5 +30,12 @@ def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
             types.append(ColumnType(name, "function", function=number))
     columns = tuple(name for name in files.columns if name not in dict(files.partitions or ()))
     named = tuple(column.name for column in types) if files._is_inferred else ()
-    rules = CellRules(tuple(types), files.missing, columns, files._is_inferred, named=named)
+    rules = CellRules(
+        tuple(types),
+        files.missing,
+        columns,
+        files._is_inferred,
+        named=named,
+        empty_rows=files.empty_rows,
+    )
     return rules, converters

@@ -164,7 +164,7 @@ class CsvReader:
         self._header = [*rows.header] if self._names and rows.header else None
         self._has_warned = False
         self._has_rows = False
-        self._keeps_empty = rows.has_types  # ``empty_end.py`` cuts off those below the table
+        self._empty_rows = rows.cells.empty_rows if rows.cells and rows.has_types else "skip"
         self._skipped = frozenset[str]()
         self._typed = None
         if rows.cells is not None and rows.columns:
@@ -370,13 +370,13 @@ class CsvReader:
         return self._to_dicts(rows) if self._named else rows
 
     def _finish_row(self, row: Any, number: int, text: str) -> Any:
-        """Finish one row. Returns None for an empty one; without types, that includes ``,,,``."""
+        """Finish one row. Returns None for one that is left out."""
         if isinstance(row, csv.Error):
             return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
         width = len(self._columns)
         is_empty_cell = width == len(row) == 1 and text.startswith('""')  # as pandas writes it
         if (
-            not (any(row) or is_empty_cell or (self._keeps_empty and len(row) > 1))
+            not (any(row) or is_empty_cell or (len(row) > 1 and self._keeps_empty_row(number)))
             or row in (self._names, self._header)
             or (len(row) == 1 < width and not row[0].strip(_END_OF_DOS).strip())
         ):
@@ -389,6 +389,20 @@ class CsvReader:
             return bad_record(self._lines, number, text, reason)
         self._has_rows = True
         return self._finish([(row + [""] * width)[: width or None]])[0]
+
+    def _keeps_empty_row(self, number: int) -> bool:
+        """Return whether a line such as ``,,,`` is a row. It can be a database's row of NULLs, or
+        what a spreadsheet leaves below a table, and only the user knows which."""
+        if not self._empty_rows and not self._lines.is_sample:
+            self._empty_rows = "keep"
+            warn(
+                f"line {number + 1} of {self._lines.path!r} has only separators, and is read as a "
+                "row of missing values. To skip such lines, which spreadsheets leave below tables, "
+                "pass Csv(…, empty_rows='skip') or --empty-rows skip. If they are rows, pass "
+                "'keep'",
+                subject="rows of bare separators",
+            )
+        return self._empty_rows != "skip"
 
     def _advice(self, row: list[str], number: int) -> str:
         """What to do about a row with a wrong number of columns."""

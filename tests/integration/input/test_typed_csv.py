@@ -126,7 +126,7 @@ def test_with_types_empty_cells_are_a_row(
     tmp_path: Path, text: str, values: Any, untyped: int
 ) -> None:
     path = write(tmp_path, text)
-    assert [row["a"] for row in rows_of(Csv(path, types={"a": int}))] == values
+    assert [row["a"] for row in rows_of(Csv(path, types={"a": int}, empty_rows="keep"))] == values
     assert len(rows_of(Csv(path))) == untyped
 
 

@@ -45,8 +45,10 @@ def format_for_keys(format: TextFormat) -> tuple[object, ...]:
     *rows, cells, _, partitions = astuple(format.rows)  # with a cache, no columns are unread
     if cells is not None:
         types = tuple(replace(one, function=0) for one in cells.types)
-        *rules, named, _ = astuple(replace(cells, types=types))  # the last is only for a warning
+        *rules, named, _, empty_rows = astuple(replace(cells, types=types))  # _ is for a warning
         rows.append([*rules, named] if named else rules)
+        if empty_rows == "skip":
+            rows.append({"empty_rows": empty_rows})
     if partitions:
         rows.append({"partitions": partitions})
     return (*astuple(format)[:-1], rows)

@@ -122,7 +122,6 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
                 else []
             ),
             *([("title", scan.title_lines)] if scan.title_lines else []),
-            *(["without empty end"] if text.start in scan.empty_rows else []),
             *_list_folders(text.path, text.format),
         )
         stamp = None

@@ -64,10 +64,7 @@ COARSE_SETTLED_NS = 3_000_000_000
 THREAD_BYTES_MIN = 128 << 10
 """A smaller file is hashed sooner than it is handed to a thread."""
 
-BLANK_BYTES_MAX = 1 << 16
-"""A part that is no longer than this can consist of the empty lines at the end of its file."""
-
-_SCAN_VERSION = 5
+_SCAN_VERSION = 6
 """Raise it when the same file would get another scan."""
 
 
@@ -84,8 +81,6 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
         is_archive: whether it has members. Of a remote file, only the name is looked at.
         title_lines: of a local CSV file in one part, the lines that are left out although they can
             be rows. Releases differ in these, and the format of the part does not have them.
-        empty_rows: the starts of the parts with rows of bare separators below a table with types.
-            Release 0.4.0 has kept these rows, so such a part needs another key than it had there.
     """
 
     size_bytes: int
@@ -95,7 +90,6 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
     changed_ns: int = 0
     is_archive: bool = False
     title_lines: int = 0
-    empty_rows: tuple[int, ...] = ()
 
 
 _encode = msgspec.msgpack.encode
@@ -126,8 +120,8 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
 
 
 def _is_worth_keeping(scan: FileScan) -> bool:
-    if scan.stamp is None:  # a remote file is read only to be cut, or for its empty rows
-        return len(scan.digests) > 1 or bool(scan.digests and scan.parts[0].format.rows.has_types)
+    if scan.stamp is None:  # a remote file is read only to be cut
+        return len(scan.digests) > 1
     return scan.changed_ns > 0
 
 
@@ -229,10 +223,7 @@ class _Scanner:
         version = self._files.versions.get(address)
         digests = (version,) * len(parts) if version else ()
         is_archive = self._kind.is_text and is_archive_name(whole.path.partition("?")[0])
-        empty_rows = self._find_empty_rows(parts) if version else ()
-        return FileScan(
-            whole.end, tuple(parts), digests, is_archive=is_archive, empty_rows=empty_rows
-        )
+        return FileScan(whole.end, tuple(parts), digests, is_archive=is_archive)
 
     def _scan_local(self, path: str) -> FileScan:
         now_ns = time.time_ns()
@@ -248,7 +239,6 @@ class _Scanner:
                 parts, digests = self._hash_and_number(file, parts)
             is_archive = self._kind.is_text and has_members(SplitStream(file, whole), path)
             title_lines = _count_doubtful_title_lines(whole) if len(parts) == 1 else 0
-            empty_rows = self._find_empty_rows(parts)
             after = os.fstat(file.fileno())
         is_trusted = (
             _is_settled(changed_at_ns(before), now_ns)
@@ -256,34 +246,8 @@ class _Scanner:
             and stamp == _stamp_of(path, after)  # no unfinished line was left out
         )
         changed_ns = changed_at_ns(before) if is_trusted else 0
-        found = stamp, changed_ns, is_archive, title_lines, empty_rows
+        found = stamp, changed_ns, is_archive, title_lines
         return FileScan(whole.end, tuple(parts), tuple(digests), *found)
-
-    def _find_empty_rows(self, parts: list[FileText]) -> tuple[int, ...]:
-        """Read the last parts with and without types, since only types leave bytes out."""
-        starts = []
-        for part in reversed(parts) if self._files.format.rows.has_types else ():
-            untyped = replace(part.format, rows=replace(part.format.rows, cells=None))
-            kept_bytes = self._measure(part)
-            if kept_bytes < self._measure(replace(part, format=untyped)):
-                starts.append(part.start)
-            elif kept_bytes > BLANK_BYTES_MAX:
-                break
-        return tuple(starts)
-
-    def _measure(self, part: FileText) -> int:
-        """Return the number of bytes that the reader of a part gets."""
-        size_bytes = 0
-        with (
-            no_warnings(),
-            contextlib.suppress(InputError),  # its task reports that
-            contextlib.closing(read_text_streams(part)) as texts,
-        ):
-            for data, _ in (piece for text in texts for piece in text.pieces):
-                if self._closed.is_set():
-                    break
-                size_bytes += len(data)
-        return size_bytes
 
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]
