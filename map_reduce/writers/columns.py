@@ -61,13 +61,17 @@ class ColumnRule:
     Attributes:
         divided_values: the sequences that get a column for each element, if they are the value.
             Without joins, the same applies to the key.
+        has_keys: whether a writer gets keys beside its values. A table is then divided column by
+            column (:func:`split_all`), and otherwise item by item.
         has_joins: whether a pair can be that of a join, with a missing side or further pairs.
         repeated_name: the pattern for the name of a column whose field is that of an earlier one.
-        has_header: whether CSV has a header by default. The tasks then write it themselves.
+        has_header: whether CSV has a header by default. The tasks then write it themselves, and
+            give every row all columns. Without it, a row has only its own cells.
         least_columns: those of a header if there are no others.
     """
 
     divided_values: tuple[type, ...]
+    has_keys: bool
     has_joins: bool
     repeated_name: str
     has_header: bool
@@ -76,6 +80,7 @@ class ColumnRule:
 
 JOB = ColumnRule(
     divided_values=(tuple, list),
+    has_keys=True,
     has_joins=False,
     repeated_name="{side}_{name}",
     has_header=False,
@@ -86,7 +91,7 @@ JOB_TABLE = dataclasses.replace(JOB, divided_values=(tuple,))
 """Unlike a cell of CSV, that of a table can hold a list."""
 
 PIPELINE = ColumnRule(
-    divided_values=(), has_joins=True, repeated_name="{name}_right", has_header=True
+    divided_values=(), has_keys=False, has_joins=True, repeated_name="{name}_right", has_header=True
 )
 
 

@@ -1,8 +1,8 @@
 """Encodes results and items for CSV, and keeps track of the columns of a job's rows.
 
 Whether a job's file gets a header, and which columns it has, is known only after all tasks have
-ended. So its rows are written as they come, and a :class:`RowShapes` notes what their cells mean.
-``client/results/alignment.py`` uses that note.
+ended. So its rows are written as they come, and a :class:`FileColumns` notes what their cells
+mean. ``client/results/alignment.py`` uses that note.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sys
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, repeat
 from typing import Any
 
@@ -122,40 +122,33 @@ def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
     return encode
 
 
-class RowShapes:
+class FileColumns:
     """The columns of each row of a file.
 
     Attributes:
-        has_names: whether a key or a value was a dict or a dataclass.
+        has_names: whether a key or a value of an added row was a dict or a dataclass.
+
+    Args:
+        runs: in turns, an index of ``layouts`` and the number of rows in a run that have it.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self, layouts: Iterable[tuple[ResultColumn, ...]] = (), runs: list[int] | None = None
+    ) -> None:
         self.has_names = False
-        self._numbers: dict[tuple[ResultColumn, ...], int] = {}
-        self._runs = array("I")  # in turns: the number of a layout, and how many rows have it
+        self._numbers = {layout: number for number, layout in enumerate(layouts)}
+        self._runs = runs or array("I")
+
+    @property
+    def layouts(self) -> list[tuple[ResultColumn, ...]]:
+        """The different lists of columns."""
+        return [*self._numbers]
 
     def add(self, lines: Sequence[str]) -> None:
         """Note more rows, as :func:`csv_result_encoder` has returned them."""
         self.has_names |= any(map(getattr, lines, repeat("has_names"), repeat(False)))
         for layout, rows in groupby(map(getattr, lines, repeat("columns"), repeat(_SINGLE_CELLS))):
             self._runs.extend((self._numbers.setdefault(layout, len(self._numbers)), len([*rows])))
-
-    def summarize(self) -> FileColumns:
-        """Return the columns of the rows so far."""
-        return FileColumns([*self._numbers], self._runs)
-
-
-class FileColumns:
-    """The columns of the rows of a finished file.
-
-    Args:
-        layouts: the different lists of columns.
-        runs: in turns, an index of ``layouts`` and the number of rows in a run that have it.
-    """
-
-    def __init__(self, layouts: Sequence[tuple[ResultColumn, ...]], runs: Sequence[int]) -> None:
-        self.layouts = layouts
-        self._runs = runs
 
     def runs(self) -> Iterator[tuple[int, int]]:
         """Return, for each run of rows in turn, its index of ``layouts`` and its length."""

@@ -19,11 +19,12 @@ from map_reduce.client.pipeline.saving import save_parts
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import OutputError
 from map_reduce.execution.batch_reader import read_batches
-from map_reduce.execution.pipeline.files import open_file_writer
+from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.files import Csv, Files, JsonLines, Parquet
 from map_reduce.jobs.scheduling.stored import part_bytes
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import new_digest
+from map_reduce.writers.columns import PIPELINE
 from map_reduce.writers.formats import item_encoder
 from map_reduce.writers.items import items_to_table
 
@@ -35,7 +36,7 @@ TABLE_FORMATS = ["csv", "csv.gz", "csv-raw.zst", "parquet"]
 
 def write_part(items, format, path, batch):
     """Do what a task and its node do."""
-    encode, writer = item_encoder(format), open_file_writer(format, path, digests=True)
+    encode, writer = item_encoder(format), open_file_writer(format, PIPELINE, path, digests=True)
     with closing(writer):
         for item in items:
             writer.values.append(encode(item))
@@ -252,7 +253,7 @@ def circle():
 )
 def test_an_unwritable_item_leaves_no_trace(format, item, tmp_path):
     encode = item_encoder(format)
-    writer = open_file_writer(format, tmp_path / "part", digests=False)
+    writer = open_file_writer(format, PIPELINE, tmp_path / "part", digests=False)
     with closing(writer):
         with pytest.raises(OutputError, match=r"an item cannot be written as .* It is .*map\(\)"):
             encode(item)

@@ -10,9 +10,8 @@ import pytest
 from pyarrow import parquet
 
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.reduce import output_writer
-from map_reduce.execution.reduce.formatting import FormattingReduce
-from map_reduce.execution.reduce.output_writer import create_result_writer
+from map_reduce.execution.reduce import file_writers, output_writer
+from map_reduce.execution.reduce.formatting import FormattingReduce, create_result_writer
 
 
 def written(folder: Path, *parts: dict[Any, Any]) -> Any:
@@ -38,6 +37,7 @@ def test_parts_with_other_columns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline_bytes_max: int
 ) -> None:
     monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", inline_bytes_max)
+    monkeypatch.setattr(file_writers, "INLINE_BYTES_MAX", inline_bytes_max)
     table = written(tmp_path, {"a": 1, "b": None}, {"c": 2.5}, {"d": {"x": "y"}})
     assert table.to_pydict() == {
         "key": ["a", "b", "c", "d"],

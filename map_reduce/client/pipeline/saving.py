@@ -24,7 +24,6 @@ from map_reduce.client.results.staged_files import (
 )
 from map_reduce.errors import NoNodeError, Unreachable
 from map_reduce.execution.pipeline import partitions
-from map_reduce.execution.pipeline.files import open_file_writer
 from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_header
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages import OutputPart, Storage
@@ -131,10 +130,8 @@ def save_items(
                 _add_partitions(files, output)
         else:
             name = files.new_part()
-            writer = open_file_writer(format, files.paths[name], digests=False, schema=schema)
-            with closing(writer):
+            with files.writing(name, schema) as writer:
                 _write(chain(first, items), item_encoder(format), writer)
-                files.add_written(name, writer)
         return files.publish()
 
 

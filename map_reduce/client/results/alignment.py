@@ -19,7 +19,6 @@ from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
 from map_reduce.messages import OutputPart
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.columns import (
-    JOB,
     ColumnRule,
     ResultColumn,
     columns_of_names,
@@ -78,7 +77,7 @@ def _align_csv(
 def _name_all(
     layouts: Collection[tuple[ResultColumn, ...]], rule: ColumnRule
 ) -> dict[ResultColumn, str]:
-    if rule is not JOB:
+    if not rule.has_keys:
         with one_run():
             warn_of_spellings(layouts)
     return name_columns(chain(*layouts, rule.least_columns), rule)
@@ -105,7 +104,7 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines:
 
     from map_reduce.writers.parquet import align_schemas
 
-    if rule is JOB:  # its parts list no columns, so the names in the files count
+    if rule.has_keys:  # its parts list no columns, so the names in the files count
         align_schemas([*files])
         return
     layouts = {

@@ -22,7 +22,8 @@ from map_reduce.client.results.fetch import ResultPairs, fetch_result
 from map_reduce.client.results.publishing import Destination
 from map_reduce.errors import OutputError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.reduce.output_writer import RESULT_WRITERS, CsvWriter, ResultWriter
+from map_reduce.execution.reduce.file_writers import CsvWriter, open_file_writer
+from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
@@ -30,6 +31,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.system.files import delete_file, replace_file
 from map_reduce.system.paths import is_reserved_name
+from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB, ColumnRule
 from map_reduce.writers.formats import (
     Header,
@@ -71,10 +73,9 @@ def save(
     kind = look_up_format(format).kind
 
     def write(name: str, batches: Iterable[ResultPairs]) -> None:
-        with closing(RESULT_WRITERS[kind](files.paths[name], format, digests=False)) as writer:
+        with files.writing(name) as writer:
             for pairs in batches:
                 add_pairs(writer, pairs)
-            files.add_written(name, writer)
 
     with files.saving():
         if by is None:  # readers need a file with the columns
@@ -160,11 +161,16 @@ class NewFiles:
         else:
             self._complete(name, has_header=False)
 
-    def add_written(self, name: str, writer: ResultWriter) -> None:
-        """Finish the writer of a file, and add that."""
-        self.add(name, finish_file(writer, self.paths[name]))
-        if isinstance(writer, CsvWriter):  # a part has no room for rows of different forms
-            self._columns[self.paths[name]] = writer.summarize()
+    @contextmanager
+    def writing(self, name: str, schema: Schema = UNKNOWN) -> Iterator[ResultWriter]:
+        """Yield the writer of a file, and add that file at the end of the block."""
+        path, rule = self.paths[name], self._rule
+        writer = open_file_writer(self.format, rule, path, digests=False, schema=schema)
+        with closing(writer):
+            yield writer
+            self.add(name, finish_file(writer, path))
+        if isinstance(writer, CsvWriter) and not rule.has_header:
+            self._columns[path] = writer.columns  # a part has no room for rows of different forms
 
     def add_fetched(self, part: OutputPart, session: Session) -> None:
         """Add the file that a task has written."""

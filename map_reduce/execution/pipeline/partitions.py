@@ -24,7 +24,7 @@ from typing import Any, BinaryIO
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.execution.pipeline.files import open_file_writer
+from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.work import OutputPart
@@ -35,7 +35,7 @@ from map_reduce.readers.tables.partition_columns import (
 )
 from map_reduce.system.files import delete_file
 from map_reduce.util.schema import UNKNOWN, Schema
-from map_reduce.writers.columns import split_item
+from map_reduce.writers.columns import PIPELINE, split_item
 from map_reduce.writers.formats import as_item_format, item_encoder, look_up_format, split_format
 from map_reduce.writers.unwritable import unwritable_item_error
 from map_reduce.writers.values import to_scalar
@@ -153,7 +153,12 @@ class PartitionWriter(ResultWriter):
             TYPES_KEY: msgspec.json.encode([*zip(self._names, types.split(","), strict=True)])
         }
         writer = open_file_writer(
-            self._format, self._file_path, digests=False, metadata=metadata, schema=self._schema
+            self._format,
+            PIPELINE,
+            self._file_path,
+            digests=False,
+            metadata=metadata,
+            schema=self._schema,
         )
         with closing(writer):
             for offset in self._offsets[partition]:

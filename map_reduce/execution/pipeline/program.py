@@ -18,6 +18,7 @@ from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
+from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import StepLabel
@@ -25,6 +26,7 @@ from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.readers.columns.cells import FigureFields
 from map_reduce.util import text_traps
 from map_reduce.util.user_warnings import Warnings
+from map_reduce.writers.columns import JOB, PIPELINE
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
@@ -530,13 +532,13 @@ def _choose_writer(stage: plan.PlannedStage, is_packed: bool = False) -> Callabl
     output = stage.output
     match output:
         case plan.WriteResults():
-            writer = partial(files.open_result_writer, output.format)
+            writer = partial(open_file_writer, output.format, JOB)
         case plan.WritePartitions():
             from map_reduce.execution.pipeline.partitions import PartitionWriter
 
             writer = partial(PartitionWriter, output.format, output.columns, schema=output.schema)
         case plan.WriteFiles():
-            writer = partial(files.open_file_writer, output.format, schema=output.schema)
+            writer = partial(open_file_writer, output.format, PIPELINE, schema=output.schema)
         case plan.StoreBest():
             look = partial(text_traps.check_best, key=_written_key(stage), where=output.label.text)
             writer = partial(

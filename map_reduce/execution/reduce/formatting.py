@@ -10,8 +10,10 @@ for each task, however many attempts it had.
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.writers.formats import look_up_format, result_encoder, split_format
 
@@ -31,6 +33,16 @@ class FormattingReduce:
     def text(self, key: Any, result: Any) -> Any:
         """A result as it is written to the file."""
         return self._format_result(key, read_iterator(result))
+
+
+def create_result_writer(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
+    """The writer for the results of this reduce function."""
+    if not isinstance(reduce, FormattingReduce):
+        return ResultWriter(path, digests=digests)
+    from map_reduce.execution.reduce.file_writers import open_file_writer  # late: few jobs save
+    from map_reduce.writers.columns import JOB
+
+    return open_file_writer(reduce.format, JOB, path, digests=digests)
 
 
 def get_text_format(reduce: Any) -> str | None:

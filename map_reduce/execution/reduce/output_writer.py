@@ -13,39 +13,30 @@ outcome itself. More go to a file as they are made.
 
 from __future__ import annotations
 
-import io
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
-from itertools import starmap
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
 
 from msgspec.structs import replace
 
-from map_reduce.errors import MapReduceError, ReduceError, with_article
+from map_reduce.errors import ReduceError, with_article
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.reduce.formatting import FormattingReduce
 from map_reduce.execution.shuffle.serialization import (
     PIECE_BYTES,
     count_that_fits,
     dump_lists,
-    load,
     pickling_error,
     read_iterator,
 )
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
-from map_reduce.system.files import delete_file, replace_file
 from map_reduce.util.native import compiled
 from map_reduce.writers.compressors import make_compressor
-from map_reduce.writers.formats import FileKind, look_up_format, split_format
+from map_reduce.writers.formats import split_format
 from map_reduce.writers.text import encode_lines as bytes_of_lines
 from map_reduce.writers.text import result_to_lines
-
-if TYPE_CHECKING:
-    from map_reduce.writers.csv_results import FileColumns
 
 INLINE_BYTES_MAX = 64 << 10
 """Results up to this size are sent in the outcome itself."""
@@ -70,9 +61,6 @@ class ResultWriter:
 
     EMPTY_OUTPUT = dump_lists([], [])
     """The bytes if there are no results."""
-
-    is_as_job = False
-    """For the field of :class:`OutputPart`."""
 
     def __init__(self, path: Path, *, digests: bool = True) -> None:
         self.keys: list[Any] = []
@@ -233,102 +221,7 @@ class TextWriter(ResultWriter):
         if self._packer is not None:
             super()._append(self._packer.flush())
         form, packing = split_format(self._format)
-        return replace(super().finish(), form=form, packing=packing, is_as_job=self.is_as_job)
-
-
-class CsvWriter(TextWriter):
-    """A TextWriter for rows of CSV. It tells the client their columns, for the header.
-
-    Results with names can have any number of columns, and the client writes their file again
-    anyway. So these columns follow the rows, instead of being in the part.
-    """
-
-    def __init__(self, path: Path, format: str, *, digests: bool) -> None:
-        from map_reduce.writers.csv_results import RowShapes  # late: few jobs write CSV
-
-        super().__init__(path, format, digests=digests)
-        self._shapes = RowShapes()
-
-    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        self._shapes.add(values)
-        return super()._encode(keys, values)
-
-    def summarize(self) -> FileColumns:
-        """Return the columns of the rows that are written."""
-        return self._shapes.summarize()
-
-    def finish(self) -> OutputPart:
-        self.flush()
-        columns = self.summarize()
-        if self._shapes.has_names:
-            self.add(0, columns.encode())
-            return replace(super().finish(), ends_with_columns=True)
-        common = columns.find_common()
-        return replace(super().finish(), columns=common if len(common) <= PART_COLUMNS_MAX else ())
-
-
-class TableWriter(ResultWriter):
-    """A ResultWriter that writes the results as a Parquet file at the end, since only then the type
-    of each column is known."""
-
-    def __init__(self, path: Path, format: str, *, digests: bool) -> None:
-        super().__init__(path, digests=False)  # it always computes that of the finished file
-
-    def finish(self) -> OutputPart:
-        """See ResultWriter. Also raises UserCodeFailure if the results have no common columns."""
-        pickled_part = super().finish()
-
-        def batches() -> Iterator[Any]:
-            with (
-                io.BytesIO(pickled_part.inline)
-                if pickled_part.ref is None
-                else open(self._path, "rb") as file
-            ):
-                while file.tell() < size:
-                    yield load(file, "the results")
-
-        size = self.bytes
-        path = self._path.with_name(f".{self._path.name}.parquet.unfinished")
-        self._write_parquet(path, batches)
-        self.bytes = path.stat().st_size
-        replace_file(path, self._path)
-        part = OutputPart(pickled_part.records, b"", None, "parquet", is_as_job=self.is_as_job)
-        if self.bytes <= INLINE_BYTES_MAX:
-            data = self._path.read_bytes()
-            delete_file(self._path)
-            return replace(part, inline=data)
-        digest = new_digest()
-        with open(self._path, "rb") as file:
-            while data := file.read(PIECE_BYTES):
-                digest.update(data)
-        return replace(part, ref=BlockRef("", self.bytes, digest.digest()))
-
-    def _write_parquet(self, path: Path, batches: Callable[[], Iterator[Any]]) -> None:
-        """Write the file. ``batches`` yields all results, as lists of keys and of values."""
-        from map_reduce.writers.arrow_table import TableTypes, build_table  # late: few jobs need it
-        from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
-
-        build = partial(build_table, types=TableTypes("file"))
-        try:
-            write_parquet(path, lambda: starmap(build, batches()))
-        except MapReduceError as error:
-            raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
-
-
-RESULT_WRITERS: dict[FileKind, Callable[..., ResultWriter]] = {
-    "text": TextWriter,
-    "csv": CsvWriter,
-    "parquet": TableWriter,
-    "pickle": TextWriter,
-}
-"""The writers for the encoded results of a job."""
-
-
-def create_result_writer(reduce: Any, path: Path, *, digests: bool = True) -> ResultWriter:
-    """The writer for the results of this reduce function."""
-    if not isinstance(reduce, FormattingReduce):
-        return ResultWriter(path, digests=digests)
-    return RESULT_WRITERS[look_up_format(reduce.format).kind](path, reduce.format, digests=digests)
+        return replace(super().finish(), form=form, packing=packing)
 
 
 def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> int:

@@ -14,7 +14,7 @@ from map_reduce import ServerInterface, reducers
 from map_reduce.cli import main
 from map_reduce.client.results.alignment import align_parts
 from map_reduce.errors import ConfigError, OutputError
-from map_reduce.execution.reduce.output_writer import CsvWriter
+from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.writers.arrow_table import build_table
 from map_reduce.writers.columns import JOB
 from map_reduce.writers.formats import result_encoder
@@ -89,7 +89,7 @@ def test_a_file_for_each_key_has_all_columns(server, tmp_path):
 
 def test_the_files_of_several_tasks_get_the_same_columns(tmp_path):
     def write(name, *values):
-        writer, path = CsvWriter(tmp_path / name, "csv", digests=False), tmp_path / name
+        writer, path = open_file_writer("csv", JOB, tmp_path / name, digests=False), tmp_path / name
         writer.keys += [name] * len(values)
         writer.values += [result_encoder("csv")(name, value) for value in values]
         part = writer.finish()

@@ -1,0 +1,220 @@
+"""One writer for each kind of file, for tasks and the script alike.
+
+A writer takes the values that the encoders of ``writers/formats.py`` return. Its
+:class:`ColumnRule` says whether these are the results of a job or the items of a pipeline.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.errors import MapReduceError, ReduceError
+from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.reduce.output_writer import (
+    INLINE_BYTES_MAX,
+    PART_COLUMNS_MAX,
+    ResultWriter,
+    TextWriter,
+)
+from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load
+from map_reduce.messages.identifiers import new_digest
+from map_reduce.messages.splits import BlockRef
+from map_reduce.messages.work import OutputPart
+from map_reduce.system.files import delete_file, replace_file
+from map_reduce.util.schema import UNKNOWN, Schema
+from map_reduce.writers.columns import (
+    EMPTY_COLUMN,
+    ColumnRule,
+    ColumnUnion,
+    ResultColumn,
+    columns_of_names,
+    columns_of_schema,
+    name_columns,
+    warn_of_spellings,
+)
+from map_reduce.writers.csv_cells import looks_like_formula
+from map_reduce.writers.csv_results import FileColumns
+from map_reduce.writers.formats import as_item_format, look_up_format
+from map_reduce.writers.text import encode_lines
+
+
+def open_file_writer(
+    format: str,
+    rule: ColumnRule,
+    path: Path,
+    *,
+    digests: bool,
+    schema: Schema = UNKNOWN,
+    metadata: dict[bytes, bytes] | None = None,
+) -> ResultWriter:
+    """Return the writer for a file in this format.
+
+    ``schema`` has the types for Parquet, and the columns of any file without rows. Only Parquet
+    keeps ``metadata``.
+    """
+    kind = look_up_format(format).kind
+    if kind == "parquet":
+        return ParquetWriter(path, rule, schema, metadata)
+    if kind == "csv":
+        return CsvWriter(path, format, rule, schema, digests=digests)
+    return TextWriter(path, format if rule.has_keys else as_item_format(format), digests=digests)
+
+
+class CsvWriter(TextWriter):
+    """Writes rows of CSV, and tells the client their columns.
+
+    If the rule has a header, the values are cells, which are placed below it. The header names the
+    columns of the first batch; if later rows have more, the file is written again at the end.
+    Otherwise the values are finished lines, and ``columns`` notes what their cells mean.
+    """
+
+    def __init__(
+        self, path: Path, format: str, rule: ColumnRule, schema: Schema, *, digests: bool
+    ) -> None:
+        super().__init__(path, format, digests=digests)
+        self.columns = FileColumns()
+        self._rule, self._schema = rule, schema
+        self._union = ColumnUnion()
+        self._header: tuple[ResultColumn, ...] = ()
+        self._format_row: Callable[[Sequence[Any]], str] | None = None
+
+    def flush(self) -> None:
+        if not self._rule.has_header:
+            self.columns.add(self.values)
+        elif self.values:
+            format_row = self._format_row or self._write_header(row[0] for row in self.values)
+            lines = [*map(format_row, map(self._union.add, self.values))]
+            self.add(len(lines), encode_lines(lines))
+            self.keys.clear()
+            self.values.clear()
+        super().flush()
+
+    def _write_header(
+        self, layouts: Iterable[tuple[ResultColumn, ...]]
+    ) -> Callable[[Sequence[Any]], str]:
+        from map_reduce.execution.reduce.csv_files import begin_csv  # late: it imports csv
+
+        layouts = dict.fromkeys(layouts)
+        warn_of_spellings(layouts)
+        names = name_columns(chain.from_iterable(layouts), self._rule)
+        self._header = tuple(names)
+        self._union = ColumnUnion(names)
+        header, self._format_row = begin_csv([*names.values()], self._format)
+        self.add(0, encode_lines([header]))
+        return self._format_row
+
+    def finish(self) -> OutputPart:
+        self.flush()
+        if self._schema and not self.records:
+            self._write_header([columns_of_schema(self._schema)])
+        if self.columns.has_names:  # they can be too many for a part, so they follow the rows
+            self.add(0, self.columns.encode())
+        part = replace(super().finish(), is_as_job=self._rule.has_keys)
+        if self.columns.has_names:
+            return replace(part, ends_with_columns=True)
+        if not self._rule.has_header:
+            common = self.columns.find_common()
+            return replace(part, columns=common if len(common) <= PART_COLUMNS_MAX else ())
+        names = name_columns(self._union.columns, self._rule)
+        if self._union.columns != self._header:
+            part = self._rewrite(part, names)
+        return replace(part, columns=_columns_to_report(names))
+
+    def _rewrite(self, part: OutputPart, names: dict[ResultColumn, str]) -> OutputPart:
+        from map_reduce.execution.reduce.csv_files import rewrite_csv  # late: it imports csv
+
+        path, digests = self._path, self._digest is not None
+        if part.ref is None:
+            path.write_bytes(part.inline)
+        written = FileColumns([self._union.columns], [0, part.records])
+        part = rewrite_csv(
+            path, self._format, written, names, [*names.values()], has_header=True, digests=digests
+        )
+        self.bytes = part.size_bytes
+        if part.ref is None:
+            delete_file(path)
+        return part
+
+
+class ParquetWriter(ResultWriter):
+    """Keeps its rows as pickles, and writes the file at the end, when their types are known.
+
+    If the rule has no keys, the values are rows of cells, or those of ``files.pairs_of_frame``.
+    """
+
+    def __init__(
+        self, path: Path, rule: ColumnRule, schema: Schema, metadata: dict[bytes, bytes] | None
+    ) -> None:
+        super().__init__(path, digests=False)  # it always computes that of the finished file
+        self._rule, self._schema, self._metadata = rule, schema, metadata
+        self._union = ColumnUnion()
+
+    def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        from map_reduce.writers.arrow_rows import add_to_union  # late: few jobs need it
+
+        if not self._rule.has_keys:
+            keys, values = [], [add_to_union(self._union, rows) for rows in filter(None, values)]
+        return super()._encode(keys, values)
+
+    def finish(self) -> OutputPart:
+        """See ResultWriter. If the values of a column have no common type, it raises OutputError;
+        for a job, as a failure of reduce."""
+        from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
+
+        path = self._path.with_name(f".{self._path.name}.parquet.unfinished")
+        pickles = super().finish()
+        try:
+            write_parquet(path, partial(self._tables, pickles), self._metadata)
+        except MapReduceError as error:
+            if not self._rule.has_keys:
+                raise
+            raise UserCodeFailure(ReduceError, "from reduce", original=error) from error
+        self.bytes = path.stat().st_size
+        replace_file(path, self._path)
+        columns = _columns_to_report(name_columns(self._union.columns, self._rule))
+        part = OutputPart(
+            self.records, b"", None, "parquet", columns=columns, is_as_job=self._rule.has_keys
+        )
+        if self.bytes <= INLINE_BYTES_MAX:
+            data = self._path.read_bytes()
+            delete_file(self._path)
+            return replace(part, inline=data)
+        digest = new_digest()
+        with open(self._path, "rb") as file:
+            while data := file.read(PIECE_BYTES):
+                digest.update(data)
+        return replace(part, ref=BlockRef("", self.bytes, digest.digest()))
+
+    def _tables(self, pickles: OutputPart) -> Iterator[Any]:
+        from map_reduce.writers.arrow_table import TableTypes, build_table  # late: few jobs need it
+        from map_reduce.writers.items import rows_to_table, to_tables
+
+        types = TableTypes("file", self._schema)
+        if not (self.records or self._rule.has_keys):  # readers need a column
+            columns = columns_of_schema(self._schema) or [EMPTY_COLUMN]
+            yield rows_to_table([], ColumnUnion(columns), None, types)
+        with io.BytesIO(pickles.inline) if pickles.ref is None else open(self._path, "rb") as file:
+            while file.tell() < pickles.size_bytes:
+                keys, values = load(file, "the results")
+                if self._rule.has_keys:
+                    yield build_table(keys, values, types=types)
+                else:
+                    yield from to_tables(values, self._union, types)
+
+
+def _columns_to_report(columns: Iterable[ResultColumn]) -> tuple[ResultColumn, ...]:
+    """Return the columns for a task's part, or none if the names in its file say the same.
+
+    Parts are kept in the job's records, which have little room.
+    """
+    columns = tuple(columns)
+    fields = [field for _, field in columns]
+    is_plain = columns == columns_of_names(fields) and not any(map(looks_like_formula, fields))
+    return () if is_plain else columns
