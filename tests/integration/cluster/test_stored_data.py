@@ -530,5 +530,5 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
-def test_empty_rows_of_a_typed_table_are_not_reused(versions: Versions) -> None:
-    assert [versions.script(commit, COUNT_TYPED_ROWS) for commit in (FOURTH, None)] == ["3", "1"]
+def test_empty_rows_of_a_typed_table_stay_rows(versions: Versions) -> None:
+    assert [versions.script(commit, COUNT_TYPED_ROWS) for commit in (FOURTH, None)] == ["3", "3"]
