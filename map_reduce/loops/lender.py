@@ -59,6 +59,7 @@ from map_reduce.messages.work import (
     StartAttempt,
     WrittenLine,
 )
+from map_reduce.system.files import discard_file
 from map_reduce.workers.call_link import LaneLink
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
@@ -191,7 +192,7 @@ class Lender:
             files, loop.files = [*loop.files.values()], {}
         self._pool.stop(loop.job_id)
         for path in files:
-            path.unlink(missing_ok=True)
+            discard_file(path)
         self._hooks.on_news(loop.job_id)
 
     def _is_current(self, loop: _LentLoop) -> bool:
@@ -247,7 +248,7 @@ class Lender:
                 [prefix] = names.stage_prefixes(loop.job_id, (), [0])
                 block = names.loop_data(loop.job_id, order.name)
                 self._pool.forget_outputs([block, prefix + path.name])
-                path.unlink()
+                discard_file(path)
             case ShowLoop():
                 self.board.show(loop.job_id, order)
             case EndLoop():
@@ -297,7 +298,7 @@ class Lender:
     def _on_entry(self, loop: _LentLoop, id_: AttemptId, name: str, path: Path) -> None:
         """Keep the large result of a lane's item. Nobody reads the records that are left out."""
         if name == BAD_RECORDS_FILE:
-            path.unlink()
+            discard_file(path)
         else:
             self._keep(loop, f"item-{id_.task}-{name}", path)
 
@@ -306,7 +307,7 @@ class Lender:
             if self._is_current(loop):
                 loop.files[name] = path
                 return
-        path.unlink()
+        discard_file(path)
 
     def _on_answers(self, loop: _LentLoop, news: LaneAnswers) -> None:
         answers, kept = [*news.answers], []
@@ -345,7 +346,7 @@ class Lender:
                 loop.received += 1
             waiting = [news for news, _ in loop.news]
         for path in filter(None, fetched):
-            path.unlink()
+            discard_file(path)
         size_bytes = 0
         for count, news in enumerate(waiting[:-1], 1):
             size_bytes += len(msgspec.msgpack.encode(news))

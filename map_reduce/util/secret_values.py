@@ -26,6 +26,7 @@ from urllib.parse import quote, quote_plus
 import msgspec
 
 from map_reduce.errors import ConfigError
+from map_reduce.system.files import delete_file
 from map_reduce.util.environment import SECRET_LENGTH_MIN, Secrets, known_secrets
 
 MARK = b"\xc1concealed\n"
@@ -107,10 +108,12 @@ def conceal_file(path: Path, secrets: Secrets) -> None:
         while more := file.read(CHUNK_BYTES):
             chunk = chunk[-overlap:] + more
             if find_secrets(chunk, secrets):
-                file.seek(0)
-                path.unlink()
-                path.write_bytes(conceal(file.read(), secrets))
-                return
+                break
+        else:
+            return
+    data = path.read_bytes()
+    delete_file(path)  # Windows deletes no open file
+    path.write_bytes(conceal(data, secrets))
 
 
 def reveal(data: bytes, *, accepts_others: bool = False) -> bytes:

@@ -17,7 +17,7 @@ NOT_ON_WINDOWS = (
     *("workers/pool/forkserver_client.py", "workers/stream_pipes.py"),
     # Nodes and their clients
     *("cli/init_process.py", "client/cluster/stop.py", "records/parallel.py", "server/serve.py"),
-    *("session/cluster_command.py", "testing/cluster.py"),
+    *("server/node_count.py", "session/cluster_command.py", "testing/cluster.py"),
     *("transport/", "workers/user.py"),
     # `up`, the tunnel and engines
     *("ssh_setup/", "session/ssh_master.py", "engines/host.py"),
@@ -28,7 +28,7 @@ SPECIFIC = re.compile(
     r"""\b(sys\.platform | os\.name | platform\.system\( | ctypes\.(CDLL\(None|windll|WinDLL)
     | (import|from)\ (fcntl|resource|pwd|grp|termios|msvcrt|winreg|_winapi|psutil)
     | os\.(fork|killpg|setsid|getpg\w+|gete?[ug]id|waitid|WNOHANG|register_at_fork|getloadavg
-        |sysconf|nice|uname|pread|pwrite|chown|statvfs|mkfifo|sched_\w+|[gs]etxattr
+        |sysconf|nice|uname|pread|pwrite|chown|statvfs|mkfifo|sched_\w+|[gs]etxattr|replace|rename
         |O_(CLOEXEC|NOFOLLOW|NONBLOCK|DIRECTORY|BINARY))
     | signal\.(SIG(KILL|HUP|ALRM|USR\d|STOP|CONT|CHLD|QUIT|PIPE)|setitimer|alarm|pthread_\w+)
     | select\.poll | socket\.(AF_UNIX|send_fds) | time\.tzset)\b

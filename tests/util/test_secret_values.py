@@ -64,6 +64,27 @@ def test_a_value_is_found_between_two_chunks_of_a_file(tmp_path: Path) -> None:
     assert reveal(path.read_bytes()) == data
 
 
+def test_a_file_is_closed_before_it_is_deleted_as_windows_demands(tmp_path, monkeypatch):
+    (path := tmp_path / "entry").write_bytes(KEY.encode())
+    os.link(path, other := tmp_path / "other")
+    opened, unlink = [], os.unlink
+
+    def noting_open(*arguments):
+        opened.append(open(*arguments))  # noqa: SIM115
+        return opened[-1]
+
+    def refusing_unlink(name):
+        assert [file.closed for file in opened] == [True]
+        unlink(name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(secret_values, "open", noting_open, raising=False)
+        patch.setattr(os, "unlink", refusing_unlink)
+        conceal_file(path, known_secrets())
+    assert KEY.encode() not in path.read_bytes()
+    assert other.read_bytes() == KEY.encode()
+
+
 def test_texts_lose_the_value_and_its_shortened_ends() -> None:
     assert redact(f"{KEY} has expired") == "… has expired"
     assert redact(shown(f"key {KEY}", 20)) == "'key '…"

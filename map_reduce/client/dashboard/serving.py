@@ -21,6 +21,7 @@ from map_reduce.errors import NoNodeError
 from map_reduce.server.status_file import current_command
 from map_reduce.session.cluster import Session
 from map_reduce.system import IS_LINUX, signals
+from map_reduce.system.files import discard_file
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, state_folder
 
 DRAIN_S_MAX = 2.5
@@ -97,11 +98,14 @@ def open_in_browser(link: str) -> Iterator[None]:
 
     folder = state_folder()
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with tempfile.NamedTemporaryFile("w", dir=folder, suffix=".html", encoding="utf-8") as file:
-        file.write(
-            f'<!doctype html><meta http-equiv="refresh" content="0; url={escape(link)}">'
-            f'<a href="{escape(link)}">map-reduce</a>'
-        )
-        file.flush()
-        webbrowser.open(Path(file.name).as_uri())
+    descriptor, path = tempfile.mkstemp(dir=folder, suffix=".html")  # mode 600
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            file.write(
+                f'<!doctype html><meta http-equiv="refresh" content="0; url={escape(link)}">'
+                f'<a href="{escape(link)}">map-reduce</a>'
+            )
+        webbrowser.open(Path(path).as_uri())  # on Windows, an open file can keep others out
         yield
+    finally:
+        discard_file(path)

@@ -88,7 +88,7 @@ class BadRecords:
 
         try:
             os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
-            with open(path, "w", encoding="utf-8", errors="backslashreplace") as file:
+            with open(path, "w", encoding="utf-8", errors="backslashreplace", newline="") as file:
                 for bad in self:
                     fields = (f'"{name}": {encode_field(getattr(bad, name))}' for name in names)
                     file.write(f"{{{', '.join(fields)}}}\n")

@@ -34,6 +34,7 @@ from pathlib import Path
 from map_reduce.errors import Refused
 from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, WrittenLine
 from map_reduce.system import processes
+from map_reduce.system.files import discard_file
 from map_reduce.system.machine import CgroupMemory, has_memory_for, read_process_memory
 from map_reduce.workers.interface import Assignment, OutputData, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
@@ -307,7 +308,7 @@ class ProcessWorkerPool:
             self._unreported.discard(task)
         if not wanted:
             if isinstance(output, Path):
-                output.unlink(missing_ok=True)
+                discard_file(output)
             return
         try:
             task.ended(outcome, output)

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -31,6 +30,7 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
+from map_reduce.system.files import discard_file, replace_file
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
 from map_reduce.workers.call_link import LaneLink
 from map_reduce.workers.capture import EVERYTHING
@@ -309,7 +309,7 @@ class Slot:
                 worker.was_fast = awake_s() - began_s < FAST_ATTEMPT_S
                 output = self._deliver(task, message, folder)
                 if task.order.careful:
-                    trace_file_path(folder, task.number).unlink(missing_ok=True)
+                    discard_file(trace_file_path(folder, task.number))
                 self._recycle_after(task, message)
                 return message.outcome, output
             if isinstance(message, Report):
@@ -411,14 +411,14 @@ class Slot:
             return ended.small
         if not ended.output:
             if isinstance(ended.outcome, Failed):
-                output_path(folder, task.number).unlink(missing_ok=True)
+                discard_file(output_path(folder, task.number))
             return None
         return self._take_file(
             output_path(folder, task.number), task.delivery(self._launch.scratch)
         )
 
     def _take_file(self, written: Path, path: Path) -> Path:
-        os.replace(written, path)
+        replace_file(written, path)
         if self._launch.user is not None:
             self._launch.user.take_back(path)
         return path
