@@ -20,7 +20,7 @@ _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 class TableTypes(NamedTuple):
     """What decides the types of columns besides their values. See ``column_types.py``."""
 
-    use: TableUse = "result"
+    use: TableUse = "frame"
     schema: Schema = UNKNOWN
 
 

@@ -70,7 +70,7 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
     if types.is_null(array.type):
         kind = of_class if stored is None else stored
         return array if kind is None else pa.nulls(len(array), _for_gaps(kind, len(array)))
-    if stored is not None and use != "frame":
+    if stored is not None and use == "file":
         with suppress(*CONVERSION_ERRORS):
             return _convert(array, cells, _for_gaps(stored, array.null_count))
     wider = ("float", "Decimal") if use == "file" else ("float",)

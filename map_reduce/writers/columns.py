@@ -39,8 +39,8 @@ ResultColumn = tuple[str, str]
 ResultRow = tuple[tuple[ResultColumn, ...], list[Any]]
 """The columns of a result, and its cell for each."""
 
-TableUse = Literal["file", "result", "frame"]
-"""Whether a table is saved, returned as Arrow, or becomes a frame for pandas or a function."""
+TableUse = Literal["file", "frame"]
+"""Whether a table is saved, or given to the script or a function, which can calculate with it."""
 
 SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
 

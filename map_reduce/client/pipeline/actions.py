@@ -217,6 +217,8 @@ class Actions(Generic[T_co]):
     def to_arrow(self, names: Sequence[str] | None = None) -> Any:
         """Return the items as a :class:`pyarrow.Table`, with the columns that :meth:`save` writes.
 
+        Narrow numbers, such as ``int8`` from Parquet, get 64 bits, so that sums do not overflow.
+
         >>> server.read([("Rome", 2)]).to_arrow(["city", "sales"]).to_pylist()
         [{'city': 'Rome', 'sales': 2}]
 
@@ -230,8 +232,6 @@ class Actions(Generic[T_co]):
 
     def to_pandas(self, names: Sequence[str] | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
-
-        Narrow numbers, such as ``int8`` from Parquet, get 64 bits, so that sums do not overflow.
 
         >>> server.read([{"city": "Rome", "sales": 2}]).to_pandas()
            city  sales

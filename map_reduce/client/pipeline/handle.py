@@ -19,7 +19,6 @@ from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, pa
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
 from map_reduce.util.user_warnings import one_run
-from map_reduce.writers.columns import TableUse
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
 T = TypeVar("T")
@@ -80,21 +79,18 @@ class PipelineHandle(JobControl, Generic[T]):
 
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the items as a :class:`pyarrow.Table`. See :meth:`Pipeline.to_arrow`."""
-        return self._to_table("result", names, timeout_s)
-
-    def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
-        """Return the items as a :class:`pandas.DataFrame`. See :meth:`Pipeline.to_pandas`."""
-        from map_reduce.writers import pandas_frames
-
-        return pandas_frames.to_pandas(self._to_table("frame", names, timeout_s))
-
-    def _to_table(self, use: TableUse, names: Sequence[str] | None, timeout_s: float | None) -> Any:
         from map_reduce.writers.arrow_table import TableTypes
         from map_reduce.writers.items import items_to_table
 
         items = self.result(timeout_s)
         with one_run():
-            return items_to_table(items, names, TableTypes(use, self._find_schema()))
+            return items_to_table(items, names, TableTypes("frame", self._find_schema()))
+
+    def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
+        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        from map_reduce.writers import pandas_frames
+
+        return pandas_frames.to_pandas(self.to_arrow(names, timeout_s))
 
     def save(
         self,
