@@ -1,4 +1,5 @@
-# Builds the wheels, and runs the everyday tests on Linux, macOS and Windows. .ci/run is the full check.
+# Builds the wheels, and runs the everyday tests on Linux and macOS, and on Windows those that
+# tests/support/windows.txt lists. .ci/run is the full check.
 name: systems
 
 on:
