@@ -58,6 +58,14 @@ def test_types_follow_the_steps(read, orders, path):
     assert orders.map(dict).schema() is None
 
 
+@pytest.mark.long
+def test_a_join_without_pairs_has_the_columns_of_one_with_pairs(orders):
+    pytest.importorskip("pyarrow")
+    pairs = orders.select("id", "City").join(orders.select("id", "City"), "id")
+    assert pairs.filter(lambda pair: False).to_arrow().schema == pairs.to_arrow().schema
+    assert pairs.schema() is None
+
+
 def test_the_types_of_parquet_and_of_partitions(read, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     table = pa.table({"n": pa.array([1], pa.int8()), "note": pa.array([None], pa.string())})

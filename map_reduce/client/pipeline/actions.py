@@ -333,9 +333,9 @@ class Actions(Generic[T_co]):
         >>> server.read([{"city": "Rome"}]).aggregate("city", sales=reducers.count).schema()
         {'city': None, 'sales': <class 'int'>}
         """
-        from map_reduce.client.pipeline.known_columns import CLASSES
+        from map_reduce.client.pipeline.known_columns import CLASSES, find_schema
 
-        columns = _find_schema(self._step).columns
+        columns = find_schema(self._step).columns
         return {column.name: CLASSES.get(column.type) for column in columns} or None
 
     def explain(self) -> str:
@@ -564,9 +564,9 @@ class Actions(Generic[T_co]):
 
 
 def _find_schema(last: steps.Step) -> Schema:
-    from map_reduce.client.pipeline.known_columns import find_schema  # late: few runs need it
+    from map_reduce.client.pipeline.known_columns import find_table_schema  # late: few need it
 
-    return find_schema(last)
+    return find_table_schema(last)
 
 
 def _has_limit_or_persist(last: steps.Step) -> bool:

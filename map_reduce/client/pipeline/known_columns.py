@@ -66,15 +66,14 @@ def find_schema(
         return of_step(step, depth).by_name if with_types else {}
 
     def derive(step: steps.Step, depth: int) -> Schema:
-        operation = getattr(step, "operation", None)
-        function = getattr(operation, "function", None)
+        function = _get_function(step)
         if isinstance(step, steps.ReadStep):
             return _unite([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
             return _unite([of_step(earlier, depth) for earlier in step.inputs])
         if isinstance(function, MergeRows):
             left, right = (of_step(side, depth) for side in step.inputs[0].inputs)
-            return _merge(left, right, function) if left and right else UNKNOWN
+            return _merge(left, right, function.shared) if left and right else UNKNOWN
         if isinstance(function, rows.SelectColumns):
             before = for_types(step.inputs[0], depth)
             pairs = zip(function.names, function.sources, strict=True)
@@ -91,15 +90,30 @@ def find_schema(
             before = for_types(pairing.inputs[0], depth) if pairing.inputs else {}
             figures = step.inputs[0].reduce.figures
             return Schema(tuple(_aggregate(function.key, _get_function(pairing), figures, before)))
-        keeps_rows = (
-            isinstance(step, _KEEPING_STEPS)
-            or isinstance(operation, plan.FilterItems)
-            or getattr(operation, "method", "") == "filter"
-            or getattr(step, "how", "") in ("semi", "anti")
-        )
-        return of_step(step.inputs[0], depth) if keeps_rows else UNKNOWN
+        return of_step(step.inputs[0], depth) if _keeps_items(step) else UNKNOWN
 
     return of_step(last, 0)
+
+
+def find_table_schema(last: steps.Step) -> Schema:
+    """Return the columns of a file or frame with a step's items, which can be pairs of a join."""
+    step = last
+    while _keeps_items(step):
+        step = step.inputs[0]
+    if getattr(step, "how", "") not in ("inner", "left"):  # only these always have a left row
+        return find_schema(last)
+    left, right = map(find_schema, step.inputs)
+    return _merge(left, right, ()) if left and right else UNKNOWN
+
+
+def _keeps_items(step: steps.Step) -> bool:
+    operation = getattr(step, "operation", None)
+    return (
+        isinstance(step, _KEEPING_STEPS)
+        or isinstance(operation, plan.FilterItems)
+        or getattr(operation, "method", "") == "filter"
+        or getattr(step, "how", "") in ("semi", "anti")
+    )
 
 
 def _get_function(step: steps.Step) -> Any:
@@ -129,9 +143,9 @@ def _widen(one: Column, other: Column) -> Column:
     return Column(one.name, "float" if {one.type, other.type} == {"int", "float"} else "")
 
 
-def _merge(left: Schema, right: Schema, merge: MergeRows) -> Schema:
+def _merge(left: Schema, right: Schema, shared: ColumnNames) -> Schema:
     of_right = right.by_name
-    pairs = name_right_columns(left.names, right.names, merge.shared)
+    pairs = name_right_columns(left.names, right.names, shared)
     return Schema((*left.columns, *(replace(of_right[old], name=new) for old, new in pairs)))
 
 
