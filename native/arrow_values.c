@@ -16,25 +16,28 @@ enum { SIGNED = 'i', UNSIGNED = 'u', FLOAT = 'f', TEXT = 's', VIEW = 'v', DATE =
 
 typedef struct {
     int64_t number;
+    int scale;
     PyObject *value;
 } CachedNumber;
 
 typedef struct {
+    PyObject_HEAD
     int kind;
     Py_ssize_t width;       /* the bytes of a number, a view, or the position of a text */
     int scale;              /* the decimal places of a decimal, or of the seconds of a timestamp */
     PyObject *type;         /* the class of decimals, dates or timestamps */
+    Py_ssize_t offset, rows;
     Py_buffer valid, items; /* without the former, there are no nulls */
     Py_buffer *texts;
     Py_ssize_t text_count;
-    TextCache *text_cache;
     int misses;
-    int defers;             /* whether decimals may stay texts */
-    CachedNumber *numbers;
 } Array;
 
-/* The dates of a column are nearly the same in each batch, so they are kept from call to call. */
-static CachedNumber dates[1 << NUMBER_BITS];
+static PyTypeObject *array_type;
+
+/* The values that repeat are nearly the same in each batch, so all arrays share the caches. */
+static CachedNumber dates[1 << NUMBER_BITS], decimals[1 << NUMBER_BITS];
+static TextCache text_cache;
 
 #define READ(type, at) (*(type *)memcpy(&(type){0}, at, sizeof(type)))
 
@@ -61,7 +64,7 @@ put_digits_before(char *end, int64_t number)
 
 /* Only a text gives an exact Decimal in every context. */
 static PyObject *
-new_decimal(const Array *array, int64_t number, int stays_text)
+new_decimal(const Array *array, int64_t number)
 {
     char digits[48], *end = digits + sizeof digits, *start = put_digits_before(end, -(int64_t)array->scale);
     *--start = 'E';
@@ -71,48 +74,45 @@ new_decimal(const Array *array, int64_t number, int stays_text)
         return NULL;
     }
     memcpy(PyUnicode_1BYTE_DATA(text), start, (size_t)(end - start));
-    if (stays_text) {
-        return text;
-    }
     PyObject *value = PyObject_CallOneArg(array->type, text);
     Py_DECREF(text);
     return value;
 }
 
-/* Write the 4 bytes by which pickle makes a date. 0: Python has no such date. The method is Howard Hinnant's
- * civil_from_days, whose years begin in March. */
-static int
+/* Write the 4 bytes by which pickle makes a date. The method is Howard Hinnant's civil_from_days, whose years begin
+ * in March. */
+static void
 put_day(char *state, int64_t days)
 {
-    if (days < FIRST_DAY || days > LAST_DAY) {
-        return 0;
-    }
     int since_zero = (int)days + 719468, era = since_zero / 146097, of_era = since_zero % 146097;
     int years = (of_era - of_era / 1460 + of_era / 36524 - of_era / 146096) / 365;
     int of_year = of_era - (365 * years + years / 4 - years / 100), months = (5 * of_year + 2) / 153;
     int year = 400 * era + years + (months >= 10), month = (months + 2) % 12 + 1;
     memcpy(state, (unsigned char[]){year >> 8, year & 255, month, of_year - (153 * months + 2) / 5 + 1}, 4);
-    return 1;
 }
 
-/* Here and below, NULL without an exception means that the value is not plain. */
 static PyObject *
 new_date(const Array *array, int64_t days)
 {
     char state[4];
-    return put_day(state, days) ? PyObject_CallFunction(array->type, "y#", state, (Py_ssize_t)sizeof state) : NULL;
+    put_day(state, days);
+    return PyObject_CallFunction(array->type, "y#", state, (Py_ssize_t)sizeof state);
+}
+
+static inline int64_t
+unit_us(const Array *array)
+{
+    return array->scale == 6 ? 1 : array->scale == 3 ? 1000 : 1000000;
 }
 
 static PyObject *
 new_datetime(const Array *array, int64_t units)
 {
-    int64_t unit_us = array->scale == 6 ? 1 : array->scale == 3 ? 1000 : 1000000, per_day = DAY_US / unit_us;
-    int64_t rest = units % per_day, of_day_us = (rest < 0 ? rest + per_day : rest) * unit_us;
+    int64_t per_day = DAY_US / unit_us(array), rest = units % per_day;
+    int64_t of_day_us = (rest < 0 ? rest + per_day : rest) * unit_us(array);
     int seconds = (int)(of_day_us / 1000000), us = (int)(of_day_us % 1000000);
     unsigned char state[10] = {[4] = seconds / 3600, seconds / 60 % 60, seconds % 60, us >> 16, us >> 8 & 255, us & 255};
-    if (!put_day((char *)state, units / per_day - (rest < 0))) {
-        return NULL;
-    }
+    put_day((char *)state, units / per_day - (rest < 0));
     return PyObject_CallFunction(array->type, "y#", state, (Py_ssize_t)sizeof state);
 }
 
@@ -120,32 +120,39 @@ static inline PyObject *
 cached_number(Array *array, int64_t number)
 {
     if (array->misses > DECIMAL_MISSES_MAX) {
-        return new_decimal(array, number, array->defers);
+        return new_decimal(array, number);
     }
     int is_date = array->kind == DATE;
     CachedNumber *place = is_date ? &dates[(uint64_t)number % Py_ARRAY_LENGTH(dates)]
-                                  : &array->numbers[(uint64_t)number * 0x9e3779b97f4a7c15u >> (64 - NUMBER_BITS)];
-    if (place->value != NULL && place->number == number) {
+                                  : &decimals[(uint64_t)number * 0x9e3779b97f4a7c15u >> (64 - NUMBER_BITS)];
+    if (place->value != NULL && place->number == number && place->scale == array->scale) {
         array->misses -= array->misses > 0;
         return Py_NewRef(place->value);
     }
     array->misses += !is_date;
-    PyObject *value = is_date ? new_date(array, number) : new_decimal(array, number, 0);
+    PyObject *value = is_date ? new_date(array, number) : new_decimal(array, number);
     if (value != NULL) {
         place->number = number;
+        place->scale = array->scale;
         Py_XSETREF(place->value, Py_NewRef(value));
     }
     return value;
+}
+
+static PyObject *
+raise_outside(void)
+{
+    return PyErr_Format(PyExc_ValueError, "a text is outside of its buffer");
 }
 
 static inline PyObject *
 text_in(Array *array, const Py_buffer *buffer, int64_t start, int64_t length)
 {
     if (start < 0 || length < 0 || length > buffer->len - start) {
-        return NULL;
+        return raise_outside();
     }
     const char *data = buffer->len ? buffer->buf : "";
-    return cached_text(array->text_cache, &array->misses, data + start, length, data + buffer->len, NULL);
+    return cached_text(&text_cache, &array->misses, data + start, length, data + buffer->len, NULL);
 }
 
 /* A view has the length, and then either the text, or its first bytes, its buffer and its position. */
@@ -157,13 +164,23 @@ text_of_view(Array *array, const char *view)
         return text_in(array, &array->items, view + 4 - (const char *)array->items.buf, length);
     }
     int has_buffer = 0 <= buffer && buffer < array->text_count;
-    return has_buffer ? text_in(array, &array->texts[buffer], READ(int32_t, view + 12), length) : NULL;
+    return has_buffer ? text_in(array, &array->texts[buffer], READ(int32_t, view + 12), length) : raise_outside();
 }
 
-static inline PyObject *
-value_at(Array *array, Py_ssize_t row)
+static inline int
+is_null(const Array *array, Py_ssize_t row)
 {
-    if (array->valid.len && !(((const unsigned char *)array->valid.buf)[row / 8] >> row % 8 & 1)) {
+    return array->valid.len && !(((const unsigned char *)array->valid.buf)[row / 8] >> row % 8 & 1);
+}
+
+static PyObject *
+array_at(Array *array, Py_ssize_t index)
+{
+    if (index < 0 || index >= array->rows) {
+        return PyErr_Format(PyExc_IndexError, "there is no such row");
+    }
+    Py_ssize_t row = array->offset + index;
+    if (is_null(array, row)) {
         Py_RETURN_NONE;
     }
     Py_ssize_t width = array->width;
@@ -172,8 +189,7 @@ value_at(Array *array, Py_ssize_t row)
         return text_of_view(array, at);
     }
     if (width == 16) {
-        Wide wide = read_wide(at);
-        return fits_int64(wide) ? cached_number(array, (int64_t)wide.low) : NULL;
+        return cached_number(array, (int64_t)read_wide(at).low);
     }
     int64_t number = signed_at(at, width), end;
     switch (array->kind) {
@@ -185,7 +201,7 @@ value_at(Array *array, Py_ssize_t row)
         return PyFloat_FromDouble(width == 4 ? READ(float, at) : READ(double, at));
     case TEXT:
         end = signed_at(at + width, width);
-        return 0 <= number && number <= end ? text_in(array, array->texts, number, end - number) : NULL;
+        return 0 <= number && number <= end ? text_in(array, array->texts, number, end - number) : raise_outside();
     case TIMESTAMP:
         return new_datetime(array, number);
     default:
@@ -194,9 +210,9 @@ value_at(Array *array, Py_ssize_t row)
 }
 
 static int
-fits_description(const Array *array, Py_ssize_t offset, Py_ssize_t rows)
+fits_description(const Array *array)
 {
-    Py_ssize_t width = array->width;
+    Py_ssize_t width = array->width, offset = array->offset, rows = array->rows;
     int kind = array->kind, is_word = width == 4 || width == 8;
     int is_known = kind == SIGNED || kind == UNSIGNED ? is_word || width == 1 || width == 2
                    : kind == VIEW                     ? width == VIEW_BYTES
@@ -208,15 +224,31 @@ fits_description(const Array *array, Py_ssize_t offset, Py_ssize_t rows)
            (!array->valid.len || (end + 7) / 8 <= (size_t)array->valid.len);
 }
 
-/* Take the buffers of the texts, and make the cache. -1: an exception. */
+/* Whether each decimal fits 64 bits, and each date or timestamp is in Python's calendar. */
 static int
-prepare(Array *array, PyObject *texts)
+has_plain_numbers(const Array *array)
 {
-    int is_text = array->kind == TEXT || array->kind == VIEW, is_decimal = array->kind == DECIMAL;
-    array->texts = PyMem_New(Py_buffer, PyTuple_GET_SIZE(texts) + 1);
-    array->text_cache = is_text ? PyMem_Calloc(1, sizeof(TextCache)) : NULL;
-    array->numbers = is_decimal ? PyMem_Calloc(1 << NUMBER_BITS, sizeof(CachedNumber)) : NULL;
-    if (array->texts == NULL || (is_text && array->text_cache == NULL) || (is_decimal && array->numbers == NULL)) {
+    int is_wide = array->kind == DECIMAL && array->width == 16;
+    if (!is_wide && array->kind != DATE && array->kind != TIMESTAMP) {
+        return 1;
+    }
+    int64_t per_day = array->kind == TIMESTAMP ? DAY_US / unit_us(array) : 1;
+    int64_t least = FIRST_DAY * per_day, end = (LAST_DAY + 1) * per_day;
+    for (Py_ssize_t row = array->offset; row < array->offset + array->rows; row++) {
+        const char *at = (const char *)array->items.buf + row * array->width;
+        int64_t number = is_wide ? 0 : signed_at(at, array->width);
+        if (!(is_wide ? fits_int64(read_wide(at)) : least <= number && number < end) && !is_null(array, row)) {
+            return 0;
+        }
+    }
+    return 1;
+}
+
+/* -1: an exception. */
+static int
+take_texts(Array *array, PyObject *texts)
+{
+    if ((array->texts = PyMem_New(Py_buffer, PyTuple_GET_SIZE(texts) + 1)) == NULL) {
         PyErr_NoMemory();
         return -1;
     }
@@ -229,54 +261,71 @@ prepare(Array *array, PyObject *texts)
 }
 
 static void
-release(Array *array)
+array_dealloc(Array *array)
 {
-    if (array->text_cache != NULL) {
-        clear_text_cache(array->text_cache);
-    }
-    for (size_t at = 0; array->numbers != NULL && at < 1 << NUMBER_BITS; at++) {
-        Py_XDECREF(array->numbers[at].value);
-    }
+    PyTypeObject *type = Py_TYPE(array);
     while (array->text_count) {
         PyBuffer_Release(&array->texts[--array->text_count]);
     }
-    PyMem_Free(array->text_cache);
-    PyMem_Free(array->numbers);
     PyMem_Free(array->texts);
     PyBuffer_Release(&array->valid);
     PyBuffer_Release(&array->items);
+    Py_XDECREF(array->type);
+    type->tp_free(array);
+    Py_DECREF(type);
+}
+
+static Py_ssize_t
+array_length(Array *array)
+{
+    return array->rows;
 }
 
 static PyObject *
-list_values(Array *array, Py_ssize_t offset, Py_ssize_t rows)
-{
-    PyObject *values = fits_description(array, offset, rows) ? PyList_New(rows) : NULL;
-    for (Py_ssize_t row = 0; values != NULL && row < rows; row++) {
-        PyObject *value = value_at(array, offset + row);
-        if (value == NULL) {
-            Py_CLEAR(values);
-        }
-        else {
-            PyList_SET_ITEM(values, row, value);
-        }
-    }
-    if (values == NULL && PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) {
-        PyErr_Clear();
-    }
-    return values != NULL || PyErr_Occurred() ? values : Py_NewRef(Py_None);
-}
-
-PyObject *
 arrow_values(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    Array array = {0};
-    Py_ssize_t offset, rows;
-    PyObject *texts;
-    if (!PyArg_ParseTuple(args, "CniOnny*y*O!p", &array.kind, &array.width, &array.scale, &array.type, &offset,
-                          &rows, &array.valid, &array.items, &PyTuple_Type, &texts, &array.defers)) {
+    PyObject *type, *texts;
+    Array *array = (Array *)array_type->tp_alloc(array_type, 0);
+    if (array == NULL ||
+        !PyArg_ParseTuple(args, "CniOnny*y*O!", &array->kind, &array->width, &array->scale, &type, &array->offset,
+                          &array->rows, &array->valid, &array->items, &PyTuple_Type, &texts) ||
+        take_texts(array, texts) < 0) {
+        Py_XDECREF(array);
         return NULL;
     }
-    PyObject *values = prepare(&array, texts) < 0 ? NULL : list_values(&array, offset, rows);
-    release(&array);
-    return values;
+    array->type = Py_NewRef(type);
+    if (fits_description(array) && has_plain_numbers(array)) {
+        return (PyObject *)array;
+    }
+    Py_DECREF(array);
+    Py_RETURN_NONE;
+}
+
+static PyType_Slot array_slots[] = {
+    {Py_tp_dealloc, array_dealloc},
+    {Py_sq_length, array_length},
+    {Py_sq_item, array_at},
+    {0, NULL},
+};
+
+static PyType_Spec array_spec = {
+    .name = "map_reduce._kernel.ArrowValues",
+    .basicsize = sizeof(Array),
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_IMMUTABLETYPE | Py_TPFLAGS_DISALLOW_INSTANTIATION,
+    .slots = array_slots,
+};
+
+static PyMethodDef functions[] = {
+    {"arrow_values", arrow_values, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+int
+add_arrow_values(PyObject *module)
+{
+    if (add_type(module, &array_spec) < 0) {
+        return -1;
+    }
+    array_type = (PyTypeObject *)PyObject_GetAttrString(module, "ArrowValues");
+    return array_type == NULL ? -1 : PyModule_AddFunctions(module, functions);
 }

@@ -1,4 +1,4 @@
-/* Makes the Python values of an array of Arrow, straight from its buffers.
+/* An array of Arrow as a sequence, which makes a Python value from the buffers whenever one is taken.
  *
  * readers/tables/plain_columns.py describes the array. All positions are checked against the sizes of the buffers.
  * Dates, decimals and short texts that repeat are made once, as far as a small cache finds them.
@@ -9,7 +9,7 @@
 
 #include "support.h"
 
-/* Return a list of the values, or None if one of them is not plain. */
-PyObject *arrow_values(PyObject *module, PyObject *args);
+/* Add the function arrow_values and its type to the module. -1: an exception. */
+int add_arrow_values(PyObject *module);
 
 #endif

@@ -28,14 +28,13 @@
 #include "table_type.h"
 
 /* Increase this if a function comes, goes or changes its signature; util/native.py accepts no other version. */
-#define VERSION 25
+#define VERSION 26
 
 static PyMethodDef scanners[] = {
     {"scan_lines", scan_lines, METH_VARARGS, NULL},
     {"scan_csv", scan_csv, METH_VARARGS, NULL},
     {"scan_json", scan_json, METH_VARARGS, NULL},
     {"scan_arrow", scan_arrow, METH_VARARGS, NULL},
-    {"arrow_values", arrow_values, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 
@@ -47,6 +46,7 @@ init_module(PyObject *module)
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0 || add_lazy_rows_types(module) < 0;
+    failed = failed || add_arrow_values(module) < 0;
     failed = failed || add_cells_type(module) < 0 || add_column_groups_type(module) < 0;
     failed = failed || PyModule_AddFunctions(module, scanners) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;

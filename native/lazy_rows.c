@@ -2,7 +2,7 @@
 
 #include "lazy_rows.h"
 
-/* Both types. A column is a tuple of its name, its list, and its function or None. */
+/* Both types. A column is a tuple of its name and its values. */
 typedef struct {
     PyObject_HEAD
     PyObject *columns, *template;
@@ -10,7 +10,7 @@ typedef struct {
     /* Only an iterator has the rest. */
     Py_ssize_t last;                       /* the row that it gave last, or -1 */
     PyObject *narrow, *narrow_template;    /* the columns that it gives, if not all */
-    PyObject *keys, *table;                /* it skips rows by a column's values, if these are not NULL */
+    PyObject *keys, *table;                /* it skips rows by a tuple of columns, if these are not NULL */
     int keeps_matches;
 } Rows;
 
@@ -18,7 +18,13 @@ static PyTypeObject *iterator_type;
 
 #define NAME(column) PyTuple_GET_ITEM(column, 0)
 #define VALUES(column) PyTuple_GET_ITEM(column, 1)
-#define MAKE(column) PyTuple_GET_ITEM(column, 2)
+
+/* The caller has checked that the values are a sequence. NULL: an exception. */
+static inline PyObject *
+cell_at(PyObject *column, Py_ssize_t number)
+{
+    return Py_TYPE(VALUES(column))->tp_as_sequence->sq_item(VALUES(column), number);
+}
 
 /* A dict with the names of the columns (rows.h). NULL: an exception. */
 static PyObject *
@@ -27,8 +33,8 @@ new_template(PyObject *columns)
     PyObject *template = PyDict_New();
     for (Py_ssize_t at = 0; template != NULL && at < PyTuple_GET_SIZE(columns); at++) {
         PyObject *column = PyTuple_GET_ITEM(columns, at);
-        if (!PyTuple_Check(column) || PyTuple_GET_SIZE(column) != 3 || !PyList_Check(VALUES(column))) {
-            PyErr_SetString(PyExc_TypeError, "expected a name, a list and a function");
+        if (!PyTuple_Check(column) || PyTuple_GET_SIZE(column) != 2 || !PySequence_Check(VALUES(column))) {
+            PyErr_SetString(PyExc_TypeError, "expected a name and a sequence");
             Py_CLEAR(template);
         }
         else if (PyDict_SetItem(template, NAME(column), Py_None) < 0) {
@@ -43,10 +49,7 @@ row_at(PyObject *columns, PyObject *template, Py_ssize_t number)
 {
     PyObject *row = PyDict_Copy(template);
     for (Py_ssize_t at = 0; row != NULL && at < PyTuple_GET_SIZE(columns); at++) {
-        PyObject *column = PyTuple_GET_ITEM(columns, at), *value = Py_XNewRef(PyList_GetItem(VALUES(column), number));
-        if (value != NULL && MAKE(column) != Py_None && PyUnicode_CheckExact(value)) {
-            Py_SETREF(value, PyObject_CallOneArg(MAKE(column), value));
-        }
+        PyObject *column = PyTuple_GET_ITEM(columns, at), *value = cell_at(column, number);
         if (value == NULL || PyDict_SetItem(row, NAME(column), value) < 0) {
             Py_CLEAR(row);
         }
@@ -130,15 +133,35 @@ rows_iter(Rows *self)
     return new_rows(iterator_type, self->columns, self->template, self->start, self->end);
 }
 
+/* The cell of a key with one column, or else a tuple. NULL without an exception: a cell is no int and no text. */
+static inline PyObject *
+key_at(PyObject *columns, Py_ssize_t number)
+{
+    Py_ssize_t count = PyTuple_GET_SIZE(columns);
+    PyObject *key = count == 1 ? NULL : PyTuple_New(count);
+    for (Py_ssize_t at = 0; at < count && (key != NULL || count == 1); at++) {
+        PyObject *cell = cell_at(PyTuple_GET_ITEM(columns, at), number);
+        if (cell == NULL || !(PyLong_CheckExact(cell) || PyUnicode_CheckExact(cell))) {
+            Py_XDECREF(cell);
+            Py_XDECREF(key);
+            return NULL;
+        }
+        if (count == 1) {
+            return cell;
+        }
+        PyTuple_SET_ITEM(key, at, cell);
+    }
+    return key;
+}
+
 /* -1: an exception. */
 static inline int
 is_skipped(Rows *self, Py_ssize_t number)
 {
-    PyObject *key = PyList_GetItem(self->keys, number);
-    if (key == NULL || !(PyLong_CheckExact(key) || PyUnicode_CheckExact(key))) {
-        return key == NULL ? -1 : 0;
+    PyObject *key = key_at(self->keys, number);
+    if (key == NULL) {
+        return PyErr_Occurred() ? -1 : 0;
     }
-    Py_INCREF(key);
     int has_match = PyDict_Contains(self->table, key);
     Py_DECREF(key);
     return has_match < 0 ? -1 : has_match != self->keeps_matches;
@@ -203,10 +226,12 @@ iterator_narrow(Rows *self, PyObject *args)
 static PyObject *
 iterator_match(Rows *self, PyObject *args)
 {
-    PyObject *keys, *table;
-    if (!PyArg_ParseTuple(args, "O!O!p", &PyList_Type, &keys, &PyDict_Type, &table, &self->keeps_matches)) {
+    PyObject *keys, *table, *template;
+    if (!PyArg_ParseTuple(args, "O!O!p", &PyTuple_Type, &keys, &PyDict_Type, &table, &self->keeps_matches) ||
+        (template = new_template(keys)) == NULL) { /* that checks the columns */
         return NULL;
     }
+    Py_DECREF(template);
     Py_XSETREF(self->keys, Py_NewRef(keys));
     Py_XSETREF(self->table, Py_NewRef(table));
     Py_RETURN_NONE;

@@ -1,7 +1,7 @@
 /* Rows that become dicts only when they are taken, so that a row which is dropped costs little.
  *
- * map_reduce/util/native_columns.py describes the sequence and its iterator. Their columns are lists of values. A column
- * can have a function that makes the value of each str in it, which is how decimals wait.
+ * map_reduce/util/native_columns.py describes the sequence and its iterator. Their columns are sequences, so a
+ * cell of Arrow becomes an object only when its row needs it (arrow_values.h).
  */
 
 #ifndef MAP_REDUCE_LAZY_ROWS_H

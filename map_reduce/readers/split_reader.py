@@ -85,7 +85,7 @@ def read_text_streams(
             return
         if get_record_kind(split.format).is_table:
             if split.end:
-                yield _table_text(file, split, size, needed)
+                yield _table_text(file, split, size, needed, may_grow=not piece_bytes)
             file.check_unchanged(split)
             return
         whole = msgspec.structs.replace(split, start=0, end=split.file_size)
@@ -155,9 +155,10 @@ def _table_text(
     split: FileText,
     piece_bytes: int,
     needed: tuple[str, ...] | None = None,
+    may_grow: bool = False,
 ) -> Text:
     kind: Any = get_record_kind(split.format)
-    pieces = kind.pieces(file, split, piece_bytes, needed)
+    pieces = kind.pieces(file, split, piece_bytes, needed, may_grow)
     return Text(split.path, split.format, split.start, split.first_line, pieces, False)
 
 

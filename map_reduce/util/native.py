@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 from map_reduce.util.native_columns import CompiledColumns, CompiledRows
 
-VERSION = 25
+VERSION = 26
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 

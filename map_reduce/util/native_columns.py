@@ -114,8 +114,8 @@ class CompiledColumns(Protocol):
         """
 
 
-LazyColumn = tuple[str, list[Any], Callable[[str], Any] | None]
-"""A name, the values, and the function that makes the true value of each str among them."""
+LazyColumn = tuple[str, Sequence[Any]]
+"""A name, and the values."""
 
 
 class RowIterator(Protocol):
@@ -136,9 +136,11 @@ class RowIterator(Protocol):
     def whole_row(self) -> dict[str, Any]:
         """Return the row that was given last, with all columns."""
 
-    def match(self, keys: list[Any], table: dict[Any, Any], keeps_matches: bool, /) -> None:
-        """From now on, skip the rows whose key is not in the table, or those whose key is. ``keys``
-        are the values of a column. Only ints and texts are looked up."""
+    def match(
+        self, key: tuple[LazyColumn, ...], table: dict[Any, Any], keeps_matches: bool, /
+    ) -> None:
+        """From now on, skip the rows whose key is not in the table, or those whose key is. A key of
+        several columns is a tuple. Only keys of ints and texts are looked up."""
 
 
 class CompiledRows(Protocol):
@@ -148,10 +150,10 @@ class CompiledRows(Protocol):
 
     def arrow_values(
         self, kind: str, width: int, scale: int, made: type | None, offset: int, rows: int,
-        valid: Any, items: Any, texts: tuple[Any, ...], defers: bool, /,
-    ) -> list[Any] | None:  # fmt: skip
+        valid: Any, items: Any, texts: tuple[Any, ...], /,
+    ) -> Sequence[Any] | None:  # fmt: skip
         """Return the values of an array, as ``readers/tables/plain_columns.py`` describes it; None
-        if one of them is not plain. ``defers``: decimals that seldom repeat may stay texts."""
+        if a number is not plain. Each value is made when it is taken. Texts must be valid."""
 
     def LazyRows(self, columns: tuple[LazyColumn, ...], rows: int, /) -> Sequence[dict[str, Any]]:
         """Return a sequence that makes a new dict whenever a row is taken."""

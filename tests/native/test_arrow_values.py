@@ -40,7 +40,7 @@ def test_values_are_those_of_pyarrow(kind, values):
     for column in (whole, whole.slice(1), whole.slice(0, 0), pa.array(values, kind)):
         with localcontext() as context:
             context.prec = 2
-            got = plain_values(column)
+            got = [*plain_values(column)]
         assert repr(got) == repr(column.to_pylist())
 
 

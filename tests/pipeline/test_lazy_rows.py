@@ -30,7 +30,7 @@ def table(tmp_path_factory):
 
 @pytest.mark.skipif(compiled is None, reason="needs the compiled module")
 def test_lazy_rows_are_a_sequence_of_the_rows():
-    from map_reduce.readers.tables.plain_columns import lazy_rows
+    from map_reduce.readers.tables.arrow_values import lazy_rows
 
     rows = lazy_rows(pa.RecordBatch.from_pylist(ROWS))
     assert repr([*rows[-900:][5:]]) == repr(ROWS[-895:])

@@ -233,8 +233,8 @@ def _probe(
     join: ItemFunction, lookup: Lookup, label: StepLabel, count: StepCount, items: Iterable[Any]
 ) -> Iterator[Any]:
     names, first, later, keeps, keeps_unmatched, is_left, extra, _ = lookup
-    if len(names) == 1 and (keeps is not None or not keeps_unmatched):
-        skip_by_key(items, names[0], first, keeps is not False)
+    if keeps is not None or not keeps_unmatched:
+        skip_by_key(items, names, first, keeps is not False)
     passed, plain, get_key = 0, PLAIN, itemgetter(*names)
     try:
         for item in items:

@@ -13,11 +13,12 @@ def _is_lazy(items: Any) -> bool:
     return compiled is not None and type(items) is compiled.RowIterator
 
 
-def skip_by_key(items: Any, name: Any, table: dict[Any, Any], keeps_matches: bool) -> None:
+def skip_by_key(
+    items: Any, names: tuple[Any, ...], table: dict[Any, Any], keeps_matches: bool
+) -> None:
     """If the items are lazy rows, let them skip some of those that a join would drop."""
-    for column, values, make in items.columns() if _is_lazy(items) else ():
-        if column == name and make is None:
-            items.match(values, table, keeps_matches)
+    if _is_lazy(items) and (columns := dict(items.columns())).keys() >= {*names}:
+        items.match(tuple((name, columns[name]) for name in names), table, keeps_matches)
 
 
 class RowNarrower:

@@ -16,6 +16,7 @@ from pyarrow import types
 from map_reduce.readers.columns import cells
 from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
 from map_reduce.readers.tables.arrow_values import has_text_codes, simplify
+from map_reduce.readers.tables.plain_columns import has_valid_texts, is_extension
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
 from map_reduce.readers.tables.unread_columns import drop_checked
 from map_reduce.readers.text.lines import Lines, PieceAt
@@ -67,9 +68,9 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
         column = column if has_codes else _to_plain_layout(column)
         values = column.dictionary if has_codes else column
         kind = _find_kind(values.type, is_number)
-        if kind is None or b"ARROW:extension:name" in (field.metadata or {}):
+        if kind is None or is_extension(field):
             return None
-        if kind == cells.TEXT and not _is_valid(values):
+        if kind == cells.TEXT and not has_valid_texts(values):
             return None
         least, most = _INT_MIN, len(values) - 1 if has_codes else _INT_MAX
         if unit := cells.TIME_UNITS.get(kind):
@@ -127,11 +128,3 @@ def _count_item_bytes(kind: Any) -> int:
     if types.is_string(kind) or types.is_large_string(kind):
         return 4 if types.is_string(kind) else 8
     return max(1, int(kind.bit_width) // 8)
-
-
-def _is_valid(texts: Any) -> bool:
-    try:
-        texts.validate(full=True)
-    except pa.ArrowInvalid:  # bytes that are not UTF-8
-        return False
-    return True

@@ -15,7 +15,7 @@ import datetime
 import decimal
 import json
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,8 +24,9 @@ from pyarrow import types
 
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.readers.placeholders import InvalidTime, PandasValue, pandas_value
-from map_reduce.readers.tables.plain_columns import plain_values
+from map_reduce.readers.tables.plain_columns import is_extension, plain_values
 from map_reduce.util import advice
+from map_reduce.util.native import compiled
 
 Converter = Callable[[Any], Any]
 """Returns the Python value of a scalar of pyarrow."""
@@ -75,11 +76,25 @@ def column_values(
         ) from error
 
 
+def lazy_rows(batch: Any) -> Sequence[dict[str, Any]] | None:
+    """Return rows that become dicts when they are taken; None if a row is bad, or without the
+    compiled part. Only the columns that are not plain are converted at once."""
+    if compiled is None:
+        return None
+    problems: dict[int, str] = {}
+    columns = []
+    for field, column in zip(batch.schema, batch.columns, strict=True):
+        if is_extension(field) or (values := plain_values(column)) is None:
+            values = column_values(field.name, field, column, problems)
+        columns.append((field.name, values))
+    return None if problems else compiled.LazyRows(tuple(columns), batch.num_rows)
+
+
 def _to_list(column: Any) -> list[Any]:
     """Return what ``to_pylist`` returns. That is slow for dates, timestamps and decimals, so
     unless compiled code takes these, Arrow writes them as text, and Python parses it."""
     if (plain := plain_values(column)) is not None:
-        return plain
+        return [*plain]
     kind = column.type
     if len(column) >= PARSED_VALUES_MIN:
         if types.is_date32(kind):

@@ -7,44 +7,39 @@ from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
-from pyarrow import types
+from pyarrow import ArrowInvalid, BaseExtensionType, types
 
 from map_reduce.util.native import compiled
 
 _PLACES_OF_UNITS = {"s": 0, "ms": 3, "us": 6}
 
 
-def plain_values(column: Any, *, defers: bool = False) -> list[Any] | None:
-    """Return what ``to_pylist`` returns; None if the column's type or a value is not plain.
-
-    Args:
-        defers: whether decimals may stay texts.
-    """
+def plain_values(column: Any) -> Sequence[Any] | None:
+    """Return a sequence of what ``to_pylist`` returns, which makes each value when it is taken.
+    None if the column's type or a value is not plain."""
     if compiled is None or not hasattr(column, "buffers"):  # it has chunks
         return None
     if (layout := _describe(column.type)) is None:
         return None
-    valid, items, *texts = (b"" if buffer is None else buffer for buffer in column.buffers())
-    buffers = valid, items, tuple(texts)
-    return compiled.arrow_values(*layout, column.offset, len(column), *buffers, defers)
-
-
-def lazy_rows(batch: Any) -> Sequence[dict[str, Any]] | None:
-    """Return rows that become dicts when they are taken; None unless all columns are plain."""
-    fields = [*batch.schema]
-    if compiled is None or not all(map(_is_plain, fields)):
+    if layout[0] in "sv" and not has_valid_texts(column):
         return None
-    columns = []
-    for field, column in zip(fields, batch.columns, strict=True):
-        if (values := plain_values(column, defers=True)) is None:
-            return None
-        columns.append((field.name, values, Decimal if types.is_decimal(field.type) else None))
-    return compiled.LazyRows(tuple(columns), batch.num_rows)
+    valid, items, *texts = (b"" if buffer is None else buffer for buffer in column.buffers())
+    return compiled.arrow_values(*layout, column.offset, len(column), valid, items, tuple(texts))
 
 
-def _is_plain(field: Any) -> bool:
-    is_extension = b"ARROW:extension:name" in (field.metadata or {})
-    return not is_extension and _describe(field.type) is not None
+def has_valid_texts(column: Any) -> bool:
+    """Whether all texts of a column are UTF-8."""
+    try:
+        column.validate(full=True)
+    except ArrowInvalid:
+        return False
+    return True
+
+
+def is_extension(field: Any) -> bool:
+    """Whether a field has an extension type, even if this process has not registered it."""
+    is_named = b"ARROW:extension:name" in (field.metadata or {})
+    return is_named or isinstance(field.type, BaseExtensionType)
 
 
 def _describe(kind: Any) -> tuple[str, int, int, type | None] | None:

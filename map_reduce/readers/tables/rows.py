@@ -26,16 +26,12 @@ GROUP_PARTS_MAX = 8
 """How many parts a group is cut into. For each part, a worker also reads the ones before it."""
 
 
-ROWS_MAX = 1 << 12
-"""How many rows are dicts at a time."""
-
-
-READ_ROWS_MAX, BATCH_ROWS_MAX = 1 << 13, 1 << 16
+ROWS_MAX, BATCH_ROWS_MAX = 1 << 13, 1 << 16
 """How many rows are read at a time, to become dicts or to stay in Arrow's form."""
 
 
-BATCH_FACTOR = 32
-"""Batches are this many times larger than the pieces in which text is read."""
+ROWS_FACTOR, BATCH_FACTOR = 16, 32
+"""Such batches are this many times larger than the pieces in which text is read."""
 
 
 _FRAME_HEADER = struct.Struct("<QQ")
@@ -61,12 +57,15 @@ class TableRows(RecordKind):
         split: FileText,
         piece_bytes: int,
         needed: tuple[str, ...] | None = None,
+        may_grow: bool = False,
     ) -> Iterator[PieceAt]:
         """Yield the rows of a split as frames of about ``piece_bytes`` or more.
 
         Args:
             needed: if the rows have all these columns, the others are left out. Unless it is None,
                 the rows are for a scanner, which is faster with long batches and codes for texts.
+            may_grow: whether frames can be larger, as they become no blocks. The cache finds blocks
+                by their bytes, so their size is a stored format.
         """
         columns = self.rows.columns
         table = open_table(file, split, columns)
@@ -100,8 +99,11 @@ class TableRows(RecordKind):
         else:
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
             # A row's size counts all columns, but those that are read can be the large ones.
-            piece_bytes *= max(1, min(len(table.names) // read_count, BATCH_FACTOR))
-            rows_max = READ_ROWS_MAX
+            factor = min(len(table.names) // read_count, BATCH_FACTOR)
+            piece_bytes, rows_max = (
+                max(factor, ROWS_FACTOR if may_grow else 1) * piece_bytes,
+                ROWS_MAX,
+            )
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
@@ -148,17 +150,16 @@ class TableRows(RecordKind):
     ) -> Iterator[NumberedRecords]:
         number = first_line
         import_pyarrow()
-        from map_reduce.readers.tables.plain_columns import lazy_rows  # needs pyarrow
+        from map_reduce.readers.tables.arrow_values import lazy_rows  # needs pyarrow
 
         for batch, bytes_in in read_record_batches(lines, pieces):
             if self.batches:
                 yield [number], [batch], bytes_in
-            elif batch.num_rows and not lines.keep_bad and (lazy := lazy_rows(batch)) is not None:
-                yield range(number, number + len(lazy)), cast("list[Any]", lazy), bytes_in
             else:
                 for start in range(0, batch.num_rows, ROWS_MAX):
-                    rows = to_dicts(lines, batch.slice(start, ROWS_MAX), number + start)
-                    yield range(number + start, number + start + len(rows)), rows, bytes_in
+                    some, first = batch.slice(start, ROWS_MAX), number + start
+                    rows = lazy_rows(some) or to_dicts(lines, some, first)
+                    yield range(first, first + len(rows)), cast("list[Any]", rows), bytes_in
             number += batch.num_rows
 
     def count(self, lines: Lines, data: bytes) -> int:

@@ -15,6 +15,7 @@ import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.readers.tables.files import TableFile
+from map_reduce.readers.tables.plain_columns import has_valid_texts, is_extension
 
 _FIRST_DAY, _LAST_DAY = -719_160, 2_932_894
 """The days since 1970 that are in the years 1 to 9999 in every time zone."""
@@ -64,7 +65,7 @@ def drop_checked(batch: Any, unseen: Collection[str]) -> Any:
 def _is_valid_in_file(table: TableFile, field: Any) -> bool:
     if _is_always_valid(field):
         return True
-    if _is_extension(field) or not (units := _count_units_in_day(field.type)):
+    if is_extension(field) or not (units := _count_units_in_day(field.type)):
         return False
     bounds = table.find_bounds(field.name)
     return bounds is not None and _are_in_calendar(bounds, units)
@@ -72,7 +73,7 @@ def _is_valid_in_file(table: TableFile, field: Any) -> bool:
 
 def _is_always_valid(field: Any) -> bool:
     kind = field.type
-    if _is_extension(field):
+    if is_extension(field):
         return False
     if _is_list(kind):
         return _is_always_valid(kind.value_field)
@@ -81,14 +82,10 @@ def _is_always_valid(field: Any) -> bool:
 
 def _are_valid(field: Any, column: Any) -> bool:
     kind = field.type
-    if _is_extension(field):
+    if is_extension(field):
         return False
     if _is_text(kind):
-        try:
-            column.validate(full=True)
-        except pa.ArrowInvalid:  # it is not UTF-8
-            return False
-        return True
+        return has_valid_texts(column)
     if types.is_dictionary(kind):
         return _are_valid(pa.field("", kind.value_type), column.dictionary)
     if _is_always_valid(field) or column.null_count == len(column):
@@ -104,11 +101,6 @@ def _are_valid(field: Any, column: Any) -> bool:
         numbers = column.view(pa.int32() if types.is_date32(kind) else pa.int64())
         return _are_in_calendar(compute.min_max(numbers).as_py().values(), units)
     return False
-
-
-def _is_extension(field: Any) -> bool:
-    is_named = b"ARROW:extension:name" in (field.metadata or {})
-    return is_named or isinstance(field.type, pa.BaseExtensionType)
 
 
 def _is_text(kind: Any) -> bool:
