@@ -16,23 +16,17 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from map_reduce.client.iteration import while_open
 from map_reduce.client.monitor import JobMonitor
-from map_reduce.client.pipeline import explain, placing, steps
+from map_reduce.client.pipeline import explain, steps
 from map_reduce.client.pipeline.arguments import (
     check_count,
     check_key,
     find_user_line,
     name_call,
 )
-from map_reduce.client.pipeline.changed_variables import warn_of_changed_variables
-from map_reduce.client.pipeline.frames import with_frame_types
+from map_reduce.client.pipeline.compiling import compile_plan, has_limit_or_persist
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
-from map_reduce.client.pipeline.planner import (
-    BEST_ITEMS_MAX,
-    Planned,
-    plan_pipeline,
-    with_stored_groups,
-)
+from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, Planned
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
@@ -352,14 +346,11 @@ class Actions(Generic[T_co]):
         """
         planned, options = self._plan("collect()", plan.StoreItems(), runs=False), self._options
         reuse = []
-        if options.cache and _has_limit_or_persist(self._step):
+        if options.cache and has_limit_or_persist(self._step):
             reuse = ["only a run can tell what is reused, because of limit() or persist()"]
         elif options.cache:
             reuse = self._runner.forecast_reuse(planned, options)
-        from map_reduce.client.pipeline.later_steps import with_later_steps
-
-        fused = with_later_steps(planned.plan, options)
-        text = explain.describe_plan(planned._replace(plan=fused), reuse)
+        text = explain.describe_plan(planned, reuse)
         return explain.with_last_run(text, self._last_run.final_status if self._last_run else None)
 
     def estimate(self) -> Estimate:
@@ -456,35 +447,12 @@ class Actions(Generic[T_co]):
 
     def _plan(
         self,
-        action: str,
+        action: str | steps.Step,
         output: plan.StageOutput,
         *operations: plan.ItemOperation,
         runs: bool = True,
     ) -> Planned:
         """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
-        step, is_cached = steps.Step(action, find_user_line(), ()), bool(self._options.cache)
-        last = self._with_earlier_runs(with_frame_types(self._step), runs=runs)
-        if runs:
-            warn_of_changed_variables(last)
-        shows_items = not isinstance(output, plan.CountItems)
-        last = self._with_fewer_columns(last, step, shows_items=shows_items)
-        last = self._with_places(last, shows_order=shows_items)
-        planned = plan_pipeline(last, step, output, *operations, is_cached=is_cached)
-        planned = self._with_old_batches(planned)
-        return planned._replace(plan=with_stored_groups(planned.plan)) if is_cached else planned
-
-    def _with_old_batches(self, planned: Planned) -> Planned:
-        if not any(stage.recuts_batches for stage in planned.plan.stages):
-            return planned
-        from map_reduce.client.cache.old_batches import keep_old_batches
-
-        kept = keep_old_batches(self._runner.session, planned.plan, self._options)
-        return planned._replace(plan=kept)
-
-    def _with_earlier_runs(self, last: steps.Step, *, runs: bool = True) -> steps.Step:
-        if not _has_limit_or_persist(last):
-            return last
-        from map_reduce.client.pipeline import earlier_runs
 
         def get_items(step: steps.LimitStep | steps.PersistStep) -> Any:
             before: Actions[Any] = Actions(self._runner, step.inputs[0], self._options)
@@ -492,28 +460,19 @@ class Actions(Generic[T_co]):
                 return before.take(step.count) if runs else None
             return step.persisted.run_once(before._start_to_keep) if runs else step.persisted.handle
 
-        return earlier_runs.with_earlier_runs(last, get_items)
+        return compile_plan(
+            self._step,
+            steps.Step(action, find_user_line(), ()) if isinstance(action, str) else action,
+            output,
+            *operations,
+            options=self._options,
+            session=self._runner.session,
+            get_items=get_items,
+            runs=runs,
+        )
 
     def _start_to_keep(self) -> PipelineHandle[T_co]:
         return self._runner.start_to_keep(self._plan("persist()", plan.StoreItems()), self._options)
-
-    def _with_fewer_columns(
-        self, last: steps.Step, action: steps.Step, *, shows_items: bool
-    ) -> steps.Step:
-        """Return the step without the columns of its tables that nothing can see."""
-        reads = (one for one in steps.in_running_order(last) if isinstance(one, steps.ReadStep))
-        if not any(getattr(source, "is_table", False) for one in reads for source in one.sources):
-            return last
-        from map_reduce.client.pipeline import pruning
-
-        return pruning.prune_columns(last, action, self._options, shows_items=shows_items)
-
-    def _with_places(self, last: steps.Step, *, shows_order: bool) -> steps.Step:
-        """Return a step with the same items, whose random choices are the same on any cluster."""
-        has_sample = any(isinstance(one, steps.SampleStep) for one in steps.in_running_order(last))
-        if self._options.seed is None and not has_sample:
-            return last
-        return placing.place_items(last, self._options, shows_order=shows_order)
 
     def _run(
         self, action: str, output: plan.StageOutput, name: str = "", staging: Staging | None = None
@@ -542,13 +501,9 @@ class Actions(Generic[T_co]):
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
         with one_run():
-            last = with_frame_types(as_rows(last, key, self._runner.open_source))
-            last = self._with_earlier_runs(last)
-            warn_of_changed_variables(last)
-            last = self._with_fewer_columns(last, action, shows_items=True)
-            last = self._with_places(last, shows_order=True)
-            planned = plan_pipeline(last, action, output, keys, is_cached=bool(self._options.cache))
-            handle = self._start(self._with_old_batches(planned))
+            rows = as_rows(last, key, self._runner.open_source)
+            planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
+            handle = self._start(planned)
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
             best = [*islice(pairs, text_traps.KEYS_MAX)]
             text_traps.check_best(best, as_written(key), where)  # each task can have had too few
@@ -567,8 +522,3 @@ def _find_schema(last: steps.Step) -> Schema:
     from map_reduce.client.pipeline.known_columns import find_table_schema  # late: few need it
 
     return find_table_schema(last)
-
-
-def _has_limit_or_persist(last: steps.Step) -> bool:
-    kinds = steps.LimitStep, steps.PersistStep
-    return any(isinstance(step, kinds) for step in steps.in_running_order(last))

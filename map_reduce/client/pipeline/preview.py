@@ -82,7 +82,8 @@ def take_first(
         preview = _Preview(runner, planned, options)
         cleanup.callback(preview.close)
         if head:
-            handle = runner.start(planned._replace(plan=PipelinePlan(stages[:head])), options)
+            whole = (*stages[: head - 1], replace(stages[head - 1], later=None))
+            handle = runner.start(planned._replace(plan=PipelinePlan(whole)), options)
             cleanup.callback(handle.release)
             preview.set_head(head, handle)
         items = preview.first(len(stages), count)

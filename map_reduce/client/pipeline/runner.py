@@ -156,10 +156,6 @@ class PipelineRunner:
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
-        if len(plan.stages) > 1:
-            from map_reduce.client.pipeline.later_steps import with_later_steps
-
-            plan = with_later_steps(plan, options)
         program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
         if options.backups is None:  # a second attempt would call functions twice
             options = replace(options, backups=False)
