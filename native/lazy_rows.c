@@ -173,7 +173,7 @@ iterator_next(Rows *self)
 {
     while (self->start < self->end) {
         Py_ssize_t number = self->last = self->start++;
-        int skipped = self->table == NULL ? 0 : is_skipped(self, number);
+        int skipped = self->table == NULL || self->narrow != NULL ? 0 : is_skipped(self, number);
         if (skipped < 0) {
             return NULL;
         }
@@ -212,6 +212,16 @@ iterator_whole_row(Rows *self, PyObject *Py_UNUSED(nothing))
 }
 
 static PyObject *
+iterator_kept_row(Rows *self, PyObject *Py_UNUSED(nothing))
+{
+    int skipped = self->table == NULL ? 0 : is_skipped(self, self->last);
+    if (skipped) {
+        return skipped < 0 ? NULL : Py_NewRef(Py_None);
+    }
+    return row_at(self->columns, self->template, self->last);
+}
+
+static PyObject *
 iterator_narrow(Rows *self, PyObject *args)
 {
     PyObject *columns, *template;
@@ -242,6 +252,7 @@ static PyMethodDef iterator_methods[] = {
     {"drain", (PyCFunction)iterator_drain, METH_NOARGS, NULL},
     {"columns", (PyCFunction)iterator_columns, METH_NOARGS, NULL},
     {"whole_row", (PyCFunction)iterator_whole_row, METH_NOARGS, NULL},
+    {"kept_row", (PyCFunction)iterator_kept_row, METH_NOARGS, NULL},
     {"narrow", (PyCFunction)iterator_narrow, METH_VARARGS, NULL},
     {"match", (PyCFunction)iterator_match, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
