@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from datetime import date
 
+from lib import measure
 from map_reduce import Options, Parquet, ServerInterface, reducers
 
 OPTIONS = {
@@ -26,7 +27,8 @@ def main(option: str, folder: str) -> None:
         recent = items.filter(lambda item: item["l_shipdate"] >= SINCE)
         keyed = recent.join(orders, left_on="l_orderkey", right_on="o_orderkey", merge=True)
         totals = keyed.aggregate("o_orderpriority", total=("l_extendedprice", reducers.sum))
-        print(sorted(tuple(row.values()) for row in totals.collect()))
+        answer = dict(map(dict.values, totals.collect()))
+    measure.report({key: str(total) for key, total in answer.items()})
 
 
 if __name__ == "__main__":
