@@ -8,6 +8,7 @@ from hashlib import blake2b
 from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
+from map_reduce.execution.pipeline.getters import fuse_getters, write_tuple
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.execution.shuffle.keys import FLAT
 from map_reduce.util.column_names import find_name
@@ -24,8 +25,7 @@ def key_function(key: ItemKey) -> KeyFunction:
     if key is None:
         return lambda item: item
     if isinstance(key, tuple):
-        columns = [_column_getter(name) for name in key]
-        return lambda item: tuple([column(item) for column in columns])
+        return fuse_getters(key, [*map(_column_getter, key)], write_tuple(0, len(key)))
     return _column_getter(key) if isinstance(key, str | int) else key
 
 

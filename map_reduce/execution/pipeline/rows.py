@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from operator import itemgetter
 from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
+from map_reduce.execution.pipeline.getters import fuse_getters, write_tuple
 from map_reduce.execution.pipeline.keys import KeyFunction, key_function
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import AnySpellingRow, find_name
@@ -27,25 +27,19 @@ class NewColumns(PlanFunction, frozen=True, dict=True):
     names: tuple[str, ...]
     sources: tuple[ValueSource, ...]
 
-    @cached_property
-    def _getters(self) -> list[tuple[str, KeyFunction]]:
-        return list(zip(self.names, map(key_function, self.sources), strict=True))
-
 
 class SelectColumns(NewColumns, frozen=True, dict=True):
     """The new row has only these columns."""
 
-    def __call__(self, row: Any) -> dict[str, Any]:
-        if self._only_copies:
-            try:
-                return {name: row[name] for name in self.names}
-            except (LookupError, TypeError):
-                pass  # the getters also find nested columns and attributes, or say what is missing
-        return {name: get(row) for name, get in self._getters}
+    def __call__(self, row: Any) -> Any:
+        return self.direct(row)
 
     @cached_property
-    def _only_copies(self) -> bool:
-        return self.names == self.sources
+    def direct(self) -> KeyFunction:
+        names = {f"name_{at}": name for at, name in enumerate(self.names)}
+        cells = ", ".join(f"name_{at}: value_{at}" for at in range(len(names)))
+        getters = [*map(key_function, self.sources)]
+        return fuse_getters(self.sources, getters, f"{{{cells}}}", **names)
 
 
 class AssignColumns(NewColumns, frozen=True, dict=True):
@@ -59,6 +53,10 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
             new = {**new, name: get(new)}
         return new
 
+    @cached_property
+    def _getters(self) -> list[tuple[str, KeyFunction]]:
+        return list(zip(self.names, map(key_function, self.sources), strict=True))
+
 
 class KeyAndValues(PlanFunction, frozen=True, dict=True):
     """Makes a pair of a row: the key of its group, and a tuple of the values that figures need.
@@ -69,43 +67,16 @@ class KeyAndValues(PlanFunction, frozen=True, dict=True):
     key: ValueSource | tuple[ValueSource, ...]
     sources: tuple[ValueSource, ...]
 
-    def __call__(self, row: Any) -> tuple[Any, tuple[Any, ...]]:
-        get_key, get_values = self._getters
-        return get_key(row), get_values(row)
+    def __call__(self, row: Any) -> Any:
+        return self.direct(row)
 
     @cached_property
-    def _getters(self) -> tuple[KeyFunction, KeyFunction]:
-        key = self.key
-        get_key = _tuple_function(key) if isinstance(key, tuple) else key_function(key)
-        return get_key, _tuple_function(self.sources)
-
-
-def _tuple_function(sources: tuple[ValueSource, ...]) -> Callable[[Any], tuple[Any, ...]]:
-    """Return the function that gives the values of these sources."""
-    getters = list(map(key_function, sources))
-    if not getters:
-        return lambda row: ()
-    if len(getters) == 1:
-        [only], [name] = getters, sources
-        if not isinstance(name, str):
-            return lambda row: (only(row),)
-        return lambda row: (row[name] if type(row) is dict and name in row else only(row),)
-
-    def get_each(row: Any) -> tuple[Any, ...]:
-        return tuple([get(row) for get in getters])
-
-    if not all(isinstance(source, str | int) for source in sources):
-        return get_each
-    get_all = itemgetter(*sources)
-
-    def get_columns(row: Any) -> Any:
-        try:
-            return get_all(row)
-        except (LookupError, TypeError):
-            pass  # the getters also find nested columns and attributes, or say what is missing
-        return get_each(row)
-
-    return get_columns
+    def direct(self) -> KeyFunction:
+        parts = self.key if isinstance(self.key, tuple) else (self.key,)
+        key = write_tuple(0, len(parts)) if isinstance(self.key, tuple) else "value_0"
+        sources = (*parts, *self.sources)
+        result = f"{key}, {write_tuple(len(parts), len(sources))}"
+        return fuse_getters(sources, [*map(key_function, sources)], result)
 
 
 class GroupAsRow(PlanFunction, frozen=True):

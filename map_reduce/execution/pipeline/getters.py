@@ -1,0 +1,54 @@
+"""Makes one function of the getters of several values, since a call for each column costs more
+than all else that a step does with a row.
+
+The code of such a function has only numbered variables, and no text from the user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from types import CodeType
+from typing import Any
+
+from map_reduce.util.nested import MISSING
+
+_FROM_FUNCTION = """
+    value_{0} = get_{0}(item)"""
+
+_FROM_COLUMN = """
+    try:
+        value_{0} = item[source_{0}]
+    except (LookupError, TypeError):
+        value_{0} = MISSING
+    if value_{0} is MISSING:
+        value_{0} = get_{0}(item)"""
+"""The getter also finds nested columns and attributes, or says what is missing."""
+
+
+def fuse_getters(
+    sources: Sequence[Any], getters: Sequence[Callable[[Any], Any]], result: str, **constants: Any
+) -> Callable[[Any], Any]:
+    """Return a function that takes the value of each source from an item, in their order.
+
+    Args:
+        result: an expression of ``value_0``, ``value_1`` and so on, and of the constants.
+    """
+    variables: dict[str, Any] = {"__name__": __name__, "MISSING": MISSING, **constants}
+    for at, (source, getter) in enumerate(zip(sources, getters, strict=True)):
+        variables[f"source_{at}"], variables[f"get_{at}"] = source, getter
+    exec(_compile(tuple(isinstance(source, str | int) for source in sources), result), variables)
+    function: Callable[[Any], Any] = variables.pop("get_values")
+    return function
+
+
+def write_tuple(start: int, end: int) -> str:
+    """Return the expression for a tuple of the values with these numbers."""
+    return f"({''.join(f'value_{at}, ' for at in range(start, end))})"
+
+
+@lru_cache(maxsize=256)
+def _compile(are_columns: tuple[bool, ...], result: str) -> CodeType:
+    templates = (_FROM_COLUMN if is_column else _FROM_FUNCTION for is_column in are_columns)
+    body = "".join(template.format(at) for at, template in enumerate(templates))
+    return compile(f"def get_values(item):{body}\n    return {result}", __file__, "exec")
