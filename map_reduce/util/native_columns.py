@@ -131,10 +131,13 @@ class RowIterator(Protocol):
         """Return all columns."""
 
     def narrow(self, columns: tuple[LazyColumn, ...], /) -> None:
-        """From now on, give only these columns."""
+        """From now on, give only these columns, and skip no rows."""
 
     def whole_row(self) -> dict[str, Any]:
         """Return the row that was given last, with all columns."""
+
+    def kept_row(self) -> dict[str, Any] | None:
+        """Do the same, but return None for a row that ``match`` would skip."""
 
     def match(
         self, key: tuple[LazyColumn, ...], table: dict[Any, Any], keeps_matches: bool, /

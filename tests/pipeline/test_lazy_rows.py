@@ -2,7 +2,7 @@
 
 from datetime import date
 from decimal import Decimal
-from operator import length_hint
+from operator import itemgetter, length_hint
 
 import pytest
 
@@ -66,6 +66,34 @@ def test_a_join_drops_only_the_rows_that_it_should(read, table, how):
     assert joined.collect() == wanted
 
 
+@pytest.mark.parametrize("key", ["key", ["key", "id"]])
+@pytest.mark.parametrize("how", ["semi", "anti", "inner", "left"])
+def test_a_join_after_a_filter_gives_and_counts_the_same_rows(read, table, how, key):
+    others = [{"key": 3, "id": 19_003}, {"key": 4.0, "id": 18_004}, {"key": 5, "id": 19_055}]
+    get_key = itemgetter(*[key] if key == "key" else key)
+    kept, keys = [row for row in ROWS if row["price"] % 1 < 0.3], {*map(get_key, others)}
+    merged = {} if how in ("semi", "anti") else {"merge": True}
+    filtered = read(table).filter(lambda row: row["price"] % 1 < 0.3)
+    handle = filtered.join(read(others), key, how, **merged).select("id", "day").start()
+    wanted = [row for row in kept if how == "left" or (get_key(row) in keys) != (how == "anti")]
+    assert handle.result() == [{"id": row["id"], "day": row["day"]} for row in wanted]
+    counts = {step.number: (step.items_in, step.items_out) for step in handle.explain().steps}
+    assert (counts[1], counts[2]) == ((len(ROWS), len(kept)), (len(kept) + 3, len(wanted)))
+
+
+def test_a_filter_gets_the_rows_that_a_join_drops(read, table):
+    filtered = read(table).filter(lambda row: 1 / (row["id"] - 19_001))
+    with pytest.raises(ZeroDivisionError, match=r"row 19001 .*Decimal\('190.01'\)"):
+        filtered.join(read([{"key": 3}]), "key", "semi").collect()
+
+
+@pytest.mark.parametrize("is_filtered", [False, True])
+def test_the_keys_of_skipped_rows_are_checked(read, table, is_filtered):
+    rows = read(table).filter(lambda row: row["key"]) if is_filtered else read(table)
+    with pytest.warns(UserWarning, match="These never match"):
+        assert rows.join(read([{"id": "3"}]), "id", "semi").collect() == []
+
+
 def test_a_large_column_among_many_unread_ones_comes_in_small_batches(tmp_path):
     unread = {f"c{number}": [0] * 200 for number in range(200)}
     texts = [f"{number:50000}" for number in range(200)]
@@ -74,3 +102,13 @@ def test_a_large_column_among_many_unread_ones_comes_in_small_batches(tmp_path):
     splits = plan_file_splits(source, 1).splits
     lengths = [len(batch.values) for split in splits for batch in read_batches(split, None)]
     assert (sum(lengths), max(lengths) < 100) == (200, True)
+
+
+@pytest.mark.skipif(compiled is None, reason="needs the compiled module")
+def test_columns_of_other_types_are_converted_at_once_unless_a_row_is_bad():
+    from map_reduce.readers.tables.arrow_values import lazy_rows
+
+    rows = [{"id": n, "tags": [n], "is_odd": bool(n % 2)} for n in range(3)]
+    batch = pa.RecordBatch.from_pylist(rows)
+    assert [*lazy_rows(batch)] == rows
+    assert lazy_rows(batch.append_column("day", pa.array([0, 1, 3_000_000], pa.date32()))) is None

@@ -57,12 +57,16 @@ class ItemChain(NamedTuple):
         end: returns the pairs of the items that are still held, after the last one.
         frame: takes the rows of a frame as ``ArrowRows``; None if they have to become dicts.
         counts: those of its steps, in their order.
+        lookup: that of a join which gets all items, and before which no function sees them.
+        join_at: the position of that join among the steps.
     """
 
     many: ItemStream
     end: Callable[[], ItemPairs] = no_final_pairs
     frame: Callable[[Any], ItemPairs] | None = None
     counts: tuple[StepCount, ...] = ()
+    lookup: Lookup | None = None
+    join_at: int = 0
 
     def one(self, item: Any) -> Iterator[Any]:
         """Return the pairs of a single item."""
@@ -117,31 +121,53 @@ def _transform(
         count.items_out += passed
 
 
+def drop_columns(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
+    """Do what :func:`transform` does, for a function that leaves the keys of joins as they are."""
+    return transform(function, label, rest)._replace(lookup=rest.lookup, join_at=rest.join_at + 1)
+
+
 def select(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Keep the items for which the function's result is true."""
-    step = partial(running_as(label, _select), function, RowNarrower(function))
+    """Keep the items for which the function's result is true.
+
+    The function gets every item. But a lazy row is not made whole if a join drops it next.
+    """
+    step = partial(running_as(label, _select), function, RowNarrower(function), rest)
     return _put_before(step, label, rest)
 
 
 def _select(
     function: ItemFunction,
     narrower: RowNarrower,
+    rest: ItemChain,
     label: StepLabel,
     count: StepCount,
-    items: Iterable[Any],
+    items: Any,
 ) -> Iterator[Any]:
-    passed, get_whole = 0, narrower.narrow(items, count.items_out)
+    lookup, needed = rest.lookup, count.items_out
+    if lookup is not None:
+        needed = min(needed, rest.counts[rest.join_at].items_out)
+    get_row = items.kept_row if narrower.narrow(items, needed) else None
+    if get_row is not None and lookup is not None and not lookup.count_unchecked():
+        lookup.skip_rows(items)
+    passed = skipped = 0
     try:
         for item in items:
             try:
                 if not function(item):
                     continue
             except BaseException as error:
-                raise StepFailure(label, get_whole() if get_whole else item, error) from error
+                raise StepFailure(label, items.whole_row() if get_row else item, error) from error
             passed += 1
-            yield item if get_whole is None else get_whole()
+            if get_row is None:
+                yield item
+            elif (row := get_row()) is None:
+                skipped += 1
+            else:
+                yield row
     finally:
         count.items_out += passed
+        for bypassed in rest.counts[: rest.join_at]:
+            bypassed.items_out += skipped
 
 
 def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
@@ -204,7 +230,7 @@ class Lookup(NamedTuple):
         first, later: as in ``JoinTable``.
         keeps: True or False: the result is the item, if it has a match or if it has none. None: it
             is a pair, with the item on the left if ``is_left``, and then ``extra``.
-        is_ready: whether ``join`` has seen enough keys for its checks.
+        count_unchecked: returns how many more keys ``join`` has to see for its checks.
     """
 
     names: tuple[Any, ...]
@@ -214,7 +240,12 @@ class Lookup(NamedTuple):
     keeps_unmatched: bool
     is_left: bool
     extra: tuple[Any, ...]
-    is_ready: Callable[[], bool]
+    count_unchecked: Callable[[], int]
+
+    def skip_rows(self, items: Iterable[Any]) -> None:
+        """If the items are lazy rows, let them skip those that the join would drop."""
+        if self.keeps is not None or not self.keeps_unmatched:
+            skip_by_key(items, self.names, self.first, self.keeps is not False)
 
 
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
@@ -222,19 +253,20 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
     quick, general = running_as(label, _probe), running_as(label, _expand)
 
     def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
-        if lookup.is_ready():
+        if (unchecked := lookup.count_unchecked()) == 0:
             return quick(join, lookup, label, count, items)
-        return general(join, None, label, count, items)
+        remaining = iter(items)
+        checked = general(join, None, label, count, islice(remaining, unchecked))
+        return chain(checked, quick(join, lookup, label, count, remaining))
 
-    return _put_before(step, label, rest)
+    return _put_before(step, label, rest)._replace(lookup=lookup)
 
 
 def _probe(
     join: ItemFunction, lookup: Lookup, label: StepLabel, count: StepCount, items: Iterable[Any]
 ) -> Iterator[Any]:
     names, first, later, keeps, keeps_unmatched, is_left, extra, _ = lookup
-    if keeps is not None or not keeps_unmatched:
-        skip_by_key(items, names, first, keeps is not False)
+    lookup.skip_rows(items)
     passed, plain, get_key = 0, PLAIN, itemgetter(*names)
     try:
         for item in items:

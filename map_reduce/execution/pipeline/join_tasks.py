@@ -68,7 +68,7 @@ class BroadcastJoin:
             keeps_unmatched=operation.keeps_unmatched,
             is_left=operation.is_left,
             extra=extra,
-            is_ready=lambda: len(seen) >= text_traps.KEYS_MAX,
+            count_unchecked=lambda: text_traps.KEYS_MAX - len(seen),
         )
 
     def _watch_empty_keys(self, get_key: KeyFunction, where: str) -> KeyFunction:

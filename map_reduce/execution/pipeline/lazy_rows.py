@@ -1,8 +1,7 @@
-"""Lets the first step after a table drop rows before they become dicts."""
+"""Lets a filter or a join that comes first after a table drop rows before they become dicts."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from operator import length_hint
 from typing import Any
 
@@ -22,21 +21,21 @@ def skip_by_key(
 
 
 class RowNarrower:
-    """Gives the function of a filter only the columns that it can see, if it drops most rows."""
+    """Gives the function of a filter only the columns that it can see, if most rows are dropped."""
 
     def __init__(self, function: Any) -> None:
         self._function = function
         self._names: set[Any] | None = None
         self._rows = 0
 
-    def narrow(self, items: Any, passed: int) -> Callable[[], Any] | None:
-        """Return the function that gives the current row whole, or None if all rows stay whole.
+    def narrow(self, items: Any, passed: int) -> bool:
+        """Narrow the items if they are lazy rows and that pays. Return whether they are narrowed.
 
         Args:
-            passed: how many of the earlier rows the filter has kept.
+            passed: how many of the earlier rows were needed whole.
         """
         if not _is_lazy(items):
-            return None
+            return False
         if not self._rows:
             from map_reduce.util.function_needs import find_own_keys  # late: it reads bytecode
 
@@ -44,10 +43,9 @@ class RowNarrower:
         drops_most = 2 * passed <= self._rows
         self._rows += length_hint(items)
         if self._names is None or not drops_most:
-            return None
+            return False
         seen = tuple(column for column in items.columns() if column[0] in self._names)
         if len(seen) == len(items.columns()):
-            return None
+            return False
         items.narrow(seen)
-        whole_row: Callable[[], Any] = items.whole_row
-        return whole_row
+        return True
