@@ -114,6 +114,14 @@ class Seeder(msgspec.Struct, frozen=True):
         _process.begin_call(self.seed, self.name_call(place), _process.find_carried(function))
 
 
+class HarmlessSeeder(Seeder, frozen=True):
+    """That of a function which can draw only through its item (``util/harmless.py``)."""
+
+    def __repr__(self) -> str:
+        """Keys of the cache have this text, and the numbers are those of any seeder."""
+        return repr(Seeder(self.seed, self.step))
+
+
 @contextmanager
 def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
     """Watch calls that run side by side, in a job with a seed. No two workers draw alike."""

@@ -14,8 +14,10 @@ import bisect
 import dis
 import enum
 import functools
+import itertools
 import math
 import types
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -30,6 +32,9 @@ _AROUND_IMPORTS = (
 IMPORTING_FUNCTIONS = frozenset(("import_module", "__import__"))
 
 _FUNCTION_FLAG = 0x1
+
+_SPECIAL_FLAGS = 0x4 | 0x8 | 0x20 | 0x80 | 0x200
+"""The code has ``*args`` or ``**kwargs``, or is a generator or a coroutine."""
 
 _IGNORED_FLAGS = 0x10 | 0x1000000 | 0x4000000
 """The code is nested, its annotations are postponed, it has a docstring."""
@@ -47,7 +52,8 @@ _STATEMENT_ENDS = (
     *("POP_TOP", "RETURN_VALUE", "STORE_NAME", "STORE_FAST", "STORE_GLOBAL"),
     *_ATTRIBUTE_CHANGES,
 )
-_EXITS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "YIELD_")
+_RETURN = "RETURN_VALUE"
+_EXITS = (_RETURN, "RETURN_CONST", "RAISE_VARARGS", "YIELD_")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 
 _FILLERS = ("NOP", "NOT_TAKEN")
@@ -157,8 +163,33 @@ def uses_argument(code: types.CodeType, name: str) -> bool:
     )
 
 
+def has_long_loops(code: types.CodeType) -> bool:
+    """Whether the code has several loops, or jumps back outside a ``for`` loop."""
+    steps = _decode(code)
+    for_loops = sum(step.opname == "FOR_ITER" for step in steps)
+    starts = {step.argval for step in steps if step.opcode in _JUMPS and step.argval <= step.offset}
+    return for_loops > 1 or len(starts) > for_loops
+
+
 def has_calls(code: types.CodeType) -> bool:
     return any("CALL" in step.opname for step in _decode(code))
+
+
+def has_arithmetic(code: types.CodeType) -> bool:
+    """Whether code applies an operator to two values. Taking an item does not count."""
+    names = (operation.name for operation in _list_operations(code))
+    taking = ("BINARY_SUBSCR", "BINARY_SLICE")
+    return any(name.startswith(("BINARY_", "INPLACE_")) and name not in taking for name in names)
+
+
+def can_set_items(code: types.CodeType) -> bool:
+    """Whether code can put a value into a dict or a list that it has got."""
+    methods = {"update", "setdefault", "append", "extend", "insert"}
+    return not methods.isdisjoint(code.co_names) or any(
+        step.opname.startswith(("STORE_SUBSCR", "STORE_SLICE", "INPLACE_"))
+        or (step.opname == "BINARY_OP" and step.argrepr.endswith("="))
+        for step in _decode(code)
+    )
 
 
 def is_same_function(code: types.CodeType, other: types.CodeType) -> bool:
@@ -481,12 +512,15 @@ class _Operation(NamedTuple):
 
     Attributes:
         operands: if it only replaces some values on the stack by one, their number; else None.
+        moves: the instructions that can come next, each as its distance and the growth of the
+            stack on that way.
     """
 
     name: str
     value: Any
     operands: int | None
     is_jump_target: bool
+    moves: tuple[tuple[int, int], ...] = ()
 
 
 _PLAIN_NAMES = {
@@ -501,11 +535,16 @@ _OPERANDS = {
     "LOAD_ATTR": 1,
     "BINARY_SUBSCR": 2,
 }
+_OPERATORS = {"[]": "BINARY_SUBSCR", "|": "BINARY_OR"}
+_DICT_ENDS = ("BUILD_MAP", "BUILD_CONST_KEY_MAP", "DICT_UPDATE")
+_PURE_LOADS = ("LOAD_CONST", "LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "PUSH_NULL")
 _WITHOUT_READING = ("STORE_FAST", "STORE_DEREF", "DELETE_FAST", "MAKE_CELL", "LOAD_CLOSURE")
 _POSITIONS_MAX = 8
 
 
-def find_part_uses(code: types.CodeType, variable: str, path: KeyPath = ()) -> set[PartUse]:
+def find_part_uses(
+    code: types.CodeType, variable: str, path: KeyPath = (), ignored: Collection[int] = ()
+) -> set[PartUse]:
     """Return all that a function, and the code in it, can do with the value of a variable.
 
     Every instruction that reads the variable counts, wherever it is, so it does not matter whether
@@ -514,6 +553,7 @@ def find_part_uses(code: types.CodeType, variable: str, path: KeyPath = ()) -> s
 
     Args:
         path: the way to the variable's value, with which all results begin.
+        ignored: the ``loads`` of a :class:`RowUnion`.
     """
     uses: set[PartUse] = set()
     seen: set[tuple[str, KeyPath]] = set()
@@ -529,7 +569,8 @@ def find_part_uses(code: types.CodeType, variable: str, path: KeyPath = ()) -> s
             if operation.value != name or operation.name in (*_WITHOUT_READING, "LOAD_CONST"):
                 continue
             if operation.name == ("LOAD_DEREF" if is_cell else "LOAD_FAST"):
-                uses.add(_follow_value(code, operations, at, path, aliases))
+                if at not in ignored:
+                    uses.add(_follow_value(code, operations, at, path, aliases))
             elif operation.name not in ("LOAD_FAST", "LOAD_ATTR"):  # the first makes a closure
                 uses.add(PartUse(path))
         for inner in code.co_consts if is_cell else ():
@@ -545,18 +586,15 @@ def find_part_uses(code: types.CodeType, variable: str, path: KeyPath = ()) -> s
 def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
     steps = [step for step in _decode(code) if step.opname not in (*_FILLERS, "PRECALL")]
     offsets = [step.offset for step in steps]
-    targets = {bisect.bisect_left(offsets, step.argval) for step in steps if step.opcode in _JUMPS}
-    operations = []
-    for at, step in enumerate(steps):
-        parts = [(step.opname, step.argval)]
-        if step.opname in _JOINED:
-            parts = [*zip(_JOINED[step.opname], step.argval, strict=True)]
-        elif (step.opname, step.argrepr) == ("BINARY_OP", "[]"):
-            parts = [("BINARY_SUBSCR", None)]
-        elif step.opname == "LOAD_COMMON_CONSTANT":  # some versions report only its number
-            parts = [(step.opname, None if step.argrepr == "None" else ...)]
-        elif type(step.argval) is tuple and step.opcode in dis.haslocal:
-            parts = [(step.opname, name) for name in step.argval]
+    jumps = {
+        at: bisect.bisect_left(offsets, step.argval)
+        for at, step in enumerate(steps)
+        if step.opcode in _JUMPS
+    }
+    targets, divided = {*jumps.values()}, [*map(_divide, steps)]
+    starts = [0, *itertools.accumulate(map(len, divided))]
+    operations: list[_Operation] = []
+    for at, (step, parts) in enumerate(zip(steps, divided, strict=True)):
         for number, (name, value) in enumerate(parts):
             name = _PLAIN_NAMES.get(name, name)
             operands = _OPERANDS.get(name)
@@ -565,8 +603,35 @@ def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
                 operands = None  # it prepares a call
             elif name.startswith("BUILD_") and value:
                 operands = None
-            operations.append(_Operation(name, value, operands, at in targets and not number))
+            if len(parts) > 1:
+                moves = [(1, 1 if name == "LOAD_FAST" else -1)] if step.opname in _JOINED else []
+            else:
+                moves = _list_moves(step, starts[jumps[at]] - starts[at] if at in jumps else None)
+            is_target = at in targets and not number
+            operations.append(_Operation(name, value, operands, is_target, tuple(moves)))
     return [*operations, *[_Operation("", None, None, True)] * 2]
+
+
+def _divide(step: dis.Instruction) -> list[tuple[str, Any]]:
+    """Return the name and the value of each operation in an instruction."""
+    if step.opname in _JOINED:
+        return [*zip(_JOINED[step.opname], step.argval, strict=True)]
+    if step.opname == "BINARY_OP" and step.argrepr in _OPERATORS:
+        return [(_OPERATORS[step.argrepr], None)]
+    if step.opname == "LOAD_COMMON_CONSTANT":  # some versions report only its number
+        return [(step.opname, None if step.argrepr == "None" else ...)]
+    if type(step.argval) is tuple and step.opcode in dis.haslocal:
+        return [(step.opname, name) for name in step.argval]
+    return [(step.opname, step.argval)]
+
+
+def _list_moves(step: dis.Instruction, jump: int | None) -> list[tuple[int, int]]:
+    growth = functools.partial(dis.stack_effect, step.opcode, step.arg)
+    if step.opname == "CALL":  # Python 3.11 counts the arguments for PRECALL
+        return [(1, -1 - step.argval)]
+    moves = [] if jump is None else [(jump, growth(jump=True))]
+    always_jumps = step.opname.startswith("JUMP_") and "_IF_" not in step.opname
+    return moves if always_jumps else [*moves, (1, growth(jump=False))]
 
 
 def _follow_value(
@@ -643,6 +708,112 @@ def _find_callee(operations: Sequence[_Operation], at: int, arguments: int) -> _
         elif operation.name != "PUSH_NULL":
             return operation
     return operations[-1]
+
+
+class RowUnion(NamedTuple):
+    """A function always returns some parts of its first argument as one dict, which it does not
+    look at: ``{**pair[0], **pair[1], "a": 1}``, ``left | right``, or only ``pair[0]``.
+
+    Attributes:
+        operands: those of the parts that are not unpacked with ``**``. All this holds only if they
+            are dicts, since another object can do anything with the other operand of ``|``.
+        loads: the operations that begin the parts.
+    """
+
+    parts: frozenset[KeyPath]
+    operands: frozenset[KeyPath]
+    loads: frozenset[int]
+
+
+def find_row_union(code: types.CodeType) -> RowUnion | None:
+    """Return the parts that a function returns as one dict; None if it can return anything else."""
+    if code.co_flags & _SPECIAL_FLAGS or not code.co_argcount:
+        return None
+    operations = _list_operations(code)
+    loaded = _find_loaded_parts(code, operations)
+    dict_ends = {at + 1 for at, one in enumerate(operations) if one.name in _DICT_ENDS}
+    dict_ends.update(end for end, _ in loaded.values())
+    dict_ends -= {at for at, one in enumerate(operations) if one.is_jump_target}
+    unreached = {at for at, one in enumerate(operations) if one.name.startswith("RETURN_")}
+    united = {}
+    for start, (end, path) in loaded.items():
+        taker = operations[end]
+        is_unpacked = (taker.name, taker.value) == ("DICT_UPDATE", 1)
+        is_added = is_unpacked or (taker.name == "BINARY_OR" and start in dict_ends)
+        if returns := _follow_to_returns(operations, end + is_added, dict_ends):
+            united[start] = path, is_unpacked
+            unreached -= returns
+    if unreached or not united:
+        return None
+    parts = frozenset(path for path, _ in united.values())
+    unpacked = {start for start, (_, is_unpacked) in united.items() if is_unpacked}
+    operands = frozenset(
+        path
+        for start, (end, path) in loaded.items()
+        if start in united.keys() - unpacked or operations[end].name == "BINARY_OR"
+    )
+    return RowUnion(parts, operands, frozenset(united))
+
+
+def _find_loaded_parts(
+    code: types.CodeType, operations: Sequence[_Operation]
+) -> dict[int, tuple[int, KeyPath]]:
+    """Return where the code is certain to load the first argument, or a part of it by positions:
+    for the first operation of each such place, the one after its last, and the part."""
+    stores = Counter(one.value for one in operations if one.name == "STORE_FAST")
+    stores.update(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
+    stores.update(2 * code.co_cellvars)  # inner code can assign to these
+    variables: dict[str, KeyPath] = {code.co_varnames[0]: ()}
+    loaded = {}
+    for start, load in enumerate(operations):
+        if load.name != "LOAD_FAST" or load.value not in variables or stores[load.value] > 1:
+            continue
+        path, end = variables[load.value], start + 1
+        while (operations[end].name, operations[end + 1].name) == ("LOAD_CONST", "BINARY_SUBSCR"):
+            path, end = (*path, operations[end].value), end + 2
+        has_jumps = any(one.is_jump_target for one in operations[start + 1 : end + 1])
+        if has_jumps or {*map(type, path)} - {int}:
+            continue
+        if (taker := operations[end]).name == "STORE_FAST":
+            variables[taker.value] = path
+        elif taker.name == "UNPACK_SEQUENCE":
+            targets = operations[end + 1 : end + 1 + taker.value]
+            if all(one.name == "STORE_FAST" for one in targets):
+                variables.update((one.value, (*path, at)) for at, one in enumerate(targets))
+        else:
+            loaded[start] = end, path
+    return loaded
+
+
+def _follow_to_returns(
+    operations: Sequence[_Operation], start: int, dict_ends: Collection[int]
+) -> set[int]:
+    """Return the operations that return the dict which is on top of the stack at ``start``; none
+    if anything happens to it before, except that it is united with further dicts.
+
+    Args:
+        dict_ends: the operations at which a dict is on top of the stack.
+    """
+    returns, seen = set(), set()
+    ways = [(start, 0)]  # each with the number of the values above the dict
+    while ways:
+        if (way := ways.pop()) in seen:
+            continue
+        seen.add(way)
+        at, above = way
+        name, value, operands, is_jump_target, moves = operations[at]
+        unites = (name, value) == ("DICT_UPDATE", 1) or (name == "BINARY_OR" and at in dict_ends)
+        if above:
+            is_safe = (unites and above == 1) or all(above + growth > 0 for _, growth in moves)
+        else:
+            is_safe = not is_jump_target and (operands == 0 or name in (*_PURE_LOADS, _RETURN))
+        if name == _RETURN and is_safe and not above:
+            returns.add(at)
+        elif is_safe and moves and all(far > 0 for far, _ in moves) and not name.startswith(_EXITS):
+            ways += ((at + far, above + growth) for far, growth in moves)
+        else:
+            return set()
+    return returns
 
 
 def find_rebound_names(code: types.CodeType) -> set[str]:

@@ -3,6 +3,9 @@
 The proof is in the function's bytecode: each use of the item takes a part by a constant, as in
 ``row["a"]``, ``row.get("a")``, ``"a" in row`` or ``pair[0]["a"]``. If the item is passed to a plain
 function in a global or a cell, the proof goes on there, unless some code can rebind that variable.
+A function can also return a union of its item's rows, whose columns only later steps can see.
+
+The proof is frozen (``docs/decisions/0053-unseen-columns-are-not-read.md``).
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from map_reduce.util import bytecode
-from map_reduce.util.bytecode import KeyPath
+from map_reduce.util.bytecode import KeyPath, RowUnion
 
 OBJECTS_MAX = 50_000
 """So many objects are searched for functions that rebind a variable."""
@@ -32,6 +35,9 @@ _FRAME_WORDS = frozenset(
 
 _REBINDING_WORDS = frozenset(("globals", "exec", "setattr", "__globals__", "cell_contents"))
 
+_Call = tuple[Any, int, KeyPath, frozenset[int]]
+"""A function, one of its arguments, the part of the item in it, and the loads that do not count."""
+
 
 class FunctionNeeds:
     """The proofs for one pipeline.
@@ -44,37 +50,50 @@ class FunctionNeeds:
         self._sent = [*sent]
         self._codes: dict[int, list[CodeType] | None] = {}  # by the identity of a module's globals
 
-    def find(self, function: Any) -> set[KeyPath]:
-        """Return the parts of its argument that a function can see."""
+    def find(self, function: Any, union: RowUnion | None = None) -> set[KeyPath]:
+        """Return the parts of its argument that a function can see.
+
+        Args:
+            union: that of the function, if what it only passes on in this way does not count.
+        """
         if type(function) is itemgetter:
             keys: Any = function.__reduce__()[1]
             return {(key,) if type(key) in (str, int) else () for key in keys}
         paths: set[KeyPath] = set()
-        seen: set[tuple[FunctionType, int, KeyPath]] = set()
-        calls: list[tuple[Any, int, KeyPath]] = [(function, 0, ())]
+        seen: set[_Call] = set()
+        calls: list[_Call] = [(function, 0, (), union.loads if union else frozenset())]
         while calls:
-            function, argument, path = call = calls.pop()
+            function, argument, path, ignored = call = calls.pop()
             if not _is_readable(function, argument):
                 paths.add(path)
             elif call not in seen:
                 seen.add(call)
                 code = function.__code__
-                for use in bytecode.find_part_uses(code, code.co_varnames[argument], path):
-                    calls.append((self._find_callee(function, use), use.argument, use.path))
+                for use in bytecode.find_part_uses(code, code.co_varnames[argument], path, ignored):
+                    callee = self._find_callee(function, use)
+                    calls.append((callee, use.argument, use.path, frozenset()))
         return paths
 
     def _find_callee(self, function: FunctionType, use: bytecode.PartUse) -> Any:
         """Return the function that gets a part; None if there is none, or it can change."""
         if not use.callee:
             return None
-        callee = (function.__globals__ if use.is_global else _read_cells(function)).get(use.callee)
-        if type(callee) is not FunctionType:
-            return None
+        callee = (function.__globals__ if use.is_global else read_cells(function)).get(use.callee)
+        is_fixed = type(callee) is FunctionType and not self.can_rebind(function, use.callee)
+        return callee if is_fixed else None
+
+    def can_rebind(self, function: FunctionType, name: str) -> bool:
+        """Whether a variable or an attribute that a function names can get another value."""
         namespace = function.__globals__
         if id(namespace) not in self._codes:
             self._codes[id(namespace)] = _list_codes(self._sent, namespace)
         codes = self._codes[id(namespace)]
-        return None if codes is None or any(_rebinds(one, use.callee) for one in codes) else callee
+        return codes is None or any(_rebinds(one, name) for one in codes)
+
+
+def find_union(function: Any) -> RowUnion | None:
+    """Return the parts of its argument that a function returns as one dict, if it always does."""
+    return bytecode.find_row_union(function.__code__) if _is_readable(function, 0) else None
 
 
 def find_own_keys(function: Any) -> set[Any] | None:
@@ -95,7 +114,7 @@ def _is_readable(function: Any, argument: int) -> bool:
     names = _list_names(function.__code__)
     values = (
         *map(function.__globals__.get, names),
-        *_read_cells(function).values(),
+        *read_cells(function).values(),
         *(function.__defaults__ or ()),
         *(function.__kwdefaults__ or {}).values(),
     )
@@ -109,7 +128,9 @@ def _list_names(code: CodeType) -> set[str]:
     return {name for part in bytecode.inner_code(code) for name in part.co_names}
 
 
-def _read_cells(function: FunctionType) -> dict[str, Any]:
+def read_cells(function: FunctionType) -> dict[str, Any]:
+    """Return the values of a function's free variables, by their names."""
+    """Return the values of a function's free variables."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     return {name: value for name, cell in cells for value in gc.get_referents(cell)}  # if not empty
 

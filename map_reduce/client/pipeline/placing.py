@@ -21,13 +21,16 @@ an item of                              has the place
 The order after a shuffle depends on the cluster, too. If a later step can see that order, the items
 are sorted by their places first. Items carry places only as far as a step needs them, and the
 planner gets ordinary steps.
+
+A step that cannot draw needs no places, and an exact sum needs no order (``seed_needs.py``). In a
+stable plan (``compiling.py``) they get both, because places and sorts are parts of its keys.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from functools import cached_property
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec.structs import asdict, replace
 
@@ -38,8 +41,14 @@ from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.pipeline.placed_items import PlacedKey
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.places import InputPlaces, digest_text
-from map_reduce.execution.seeding import Seeder
+from map_reduce.execution.seeding import HarmlessSeeder, Seeder
 from map_reduce.job import Options
+
+if TYPE_CHECKING:
+    from map_reduce.client.pipeline.seed_needs import SeedNeeds
+
+STEPS_BEFORE_PLACES_MAX = 20
+"""Records get their places after at most so many steps, which the planner is sure to fuse."""
 
 _PLACED_OPERATIONS: dict[type, Any] = {
     plan.MapItems: plan.MapPlaced,
@@ -83,6 +92,8 @@ class _Rewriter:
         self._shows_order = shows_order
         self._steps = steps.in_running_order(last)
         self._names = _name_steps(self._steps)
+        self._is_cached = bool(options.cache)
+        self._takers = Counter(earlier for step in self._steps for earlier in step.inputs)
         self._items: dict[Step, _Items] = {}
         self._with_fixed_order: set[Step] = {last} if shows_order else set()
         self._with_places: set[Step] = set()
@@ -100,18 +111,49 @@ class _Rewriter:
                 unordered.add(step)
         self._with_places = unordered & self._with_fixed_order
         for step in reversed(self._steps):
-            if self._takes_places(step):
-                self._with_places.update(step.inputs)
+            self._with_places.update(step.inputs[: self._count_placed_inputs(step)])
+
+    @cached_property
+    def _needs(self) -> SeedNeeds:
+        from map_reduce.client.pipeline.seed_needs import SeedNeeds  # late: samples do without
+
+        return SeedNeeds(self._steps)
+
+    def _is_seeded(self, step: Step) -> bool:
+        """Whether the functions of a step, if it has any, get a seeder."""
+        return self._seed is not None and (self._is_cached or step not in self._needs.quiet)
+
+    def _make_seeder(self, step: Step) -> Seeder | None:
+        is_sample = isinstance(step, steps.SampleStep)
+        if self._seed is None or not (is_sample or self._is_seeded(step)):
+            return None
+        is_harmless = step in self._needs.harmless and not isinstance(step, steps.ReduceStep)
+        return (HarmlessSeeder if is_harmless else Seeder)(self._seed, self._names[step])
 
     def _passes_order(self, step: Step) -> bool:
         """Whether the order of a step's inputs matters."""
         if isinstance(step, steps.CountStep | steps.JoinStep):
+            return False
+        if isinstance(step, steps.ReduceStep) and step in self._in_any_order:
             return False
         if isinstance(step, steps.GroupStep | steps.ReduceStep):
             return self._seed is not None
         if isinstance(step, steps.DistinctStep | steps.LimitStep) or _batch_size(step):
             return self._seed is not None or step in self._sampled
         return step in self._with_fixed_order
+
+    @cached_property
+    def _in_any_order(self) -> set[Step]:
+        """The reductions after a shuffle that need no sort."""
+        if self._seed is None or self._is_cached:
+            return set()
+        return {
+            step
+            for step in self._steps
+            if isinstance(step, steps.ReduceStep)
+            and any(map(_shuffles, steps.in_running_order(step.inputs[0])))
+            and self._needs.ignores_order(step)
+        }
 
     def _sorts_inputs(self, step: Step) -> bool:
         """Whether the order is fixed before this step. Plain steps leave that to a later one, so
@@ -125,9 +167,16 @@ class _Rewriter:
     def _takes_places(self, step: Step) -> bool:
         if _batch_size(step):
             return False
-        if isinstance(step, steps.SampleStep) or (self._seed is not None and _calls_on_items(step)):
+        if isinstance(step, steps.SampleStep) or (_calls_on_items(step) and self._is_seeded(step)):
             return True
         return step in self._with_places and not isinstance(step, _PLACED_BY_KEY)
+
+    def _count_placed_inputs(self, step: Step) -> int:
+        """Return how many first inputs of a step need places."""
+        if not self._takes_places(step):
+            return 0
+        is_seeded = self._is_cached or self._is_seeded(step)
+        return 1 if _only_filters(step) and not is_seeded else len(step.inputs)
 
     @cached_property
     def _sampled(self) -> set[Step]:
@@ -155,16 +204,22 @@ class _Rewriter:
     def _rewrite(self, step: Step) -> _Items:
         if isinstance(step, steps.ReadStep):
             return self._read(step)
-        is_placed, sorts = self._takes_places(step), self._sorts_inputs(step)
-        inputs = [self._input(one, is_placed=is_placed, is_ordered=sorts) for one in step.inputs]
+        placed, sorts = self._count_placed_inputs(step), self._sorts_inputs(step)
+        inputs = [
+            self._input(one, is_placed=side < placed, is_ordered=sorts)
+            for side, one in enumerate(step.inputs)
+        ]
+        if placed and self._can_precede_places(step, placer := inputs[0].step):
+            earlier = replace(step, inputs=placer.inputs)
+            return inputs[0]._replace(step=replace(placer, inputs=(earlier,)))
         concats = max(items.concats for items in inputs) + isinstance(step, steps.ConcatStep)
         is_ordered = not _shuffles(step) and all(items.is_ordered for items in inputs)
-        seeder = None if self._seed is None else Seeder(self._seed, self._names[step])
+        is_placed, seeder = bool(placed), self._make_seeder(step)
         new = replace(step, inputs=tuple(items.step for items in inputs))
         if _batch_size(step) and seeder is not None:
             return _Items(self._in_fixed_batches(new, seeder), True, is_ordered, concats)
         if is_placed:
-            new = _take_places(new, seeder, concats)
+            new = _take_places(new, seeder, concats, placed)
         elif isinstance(new, steps.ReduceStep) and seeder is not None:
             reduce, combine = seed_reduce(new.reduce, new.combine, seeder)
             new = replace(new, reduce=reduce, combine=combine)
@@ -174,6 +229,19 @@ class _Rewriter:
         elif _batch_size(step) and step in self._with_places:
             new, is_placed = _apply(new, plan.PlaceByPosition()), True
         return _Items(new, is_placed, is_ordered, concats)
+
+    def _can_precede_places(self, step: Step, placer: Step) -> bool:
+        """Whether a step can run on the records of a source before they get their places. The
+        reader then still knows each item's record, and a filter can drop rows early."""
+        operation: Any = getattr(placer, "operation", None)
+        return (
+            type(operation) is plan.PlaceRecords
+            and not operation.places.by_key
+            and type(getattr(step, "operation", None)) in (plan.MapItems, plan.FilterItems)
+            and not (self._is_cached or self._is_seeded(step))
+            and self._takers[step.inputs[0]] == 1
+            and len(steps.in_running_order(placer)) <= STEPS_BEFORE_PLACES_MAX
+        )
 
     def _read(self, step: steps.ReadStep) -> _Items:
         if step not in self._with_places:
@@ -214,8 +282,8 @@ class _Rewriter:
         return replace(step, inputs=(stored,), operation=retry)
 
 
-def _take_places(step: Any, seeder: Seeder | None, concats: int) -> Step:
-    """Return a step that does the same with items that have places."""
+def _take_places(step: Any, seeder: Seeder | None, concats: int, sides: int) -> Step:
+    """Return a step that does the same with items that have places, in its first ``sides``."""
     match step:
         case steps.SampleStep() if seeder is not None and not step.has_seed:
             seed = int.from_bytes(digest_text(seeder.name_call("")), "big")
@@ -232,10 +300,10 @@ def _take_places(step: Any, seeder: Seeder | None, concats: int) -> Step:
         case steps.JoinStep():
             keys = tuple(
                 PlacedKey(key, seeder and replace(seeder, step=f"{seeder.step} {side}"), True)
-                for side, key in enumerate(step.keys)
+                for side, key in enumerate(step.keys[:sides])
             )
-            joined = replace(step, keys=keys)
-            return joined if step.how in ("semi", "anti") else _map(joined, placed_items.place_pair)
+            joined = replace(step, keys=keys + step.keys[sides:])
+            return joined if _only_filters(step) else _map(joined, placed_items.place_pair)
     return replace(step, key=PlacedKey(step.key, seeder))  # type: ignore[no-any-return]
 
 
@@ -252,6 +320,9 @@ def _name_steps(ordered: list[Step]) -> dict[Step, str]:
     ways: dict[Step, str] = {}
     names, uses = {}, Counter[str]()
     for step in ordered:
+        if step.name == steps.HELPER:  # it drops unseen columns, and must change no numbers
+            ways[step], names[step] = ways[step.inputs[0]], ""
+            continue
         own = "" if isinstance(step, steps.ReadStep) else step.name  # that of a read has paths
         way = ways[step] = digest_text(" ".join((own, *map(ways.__getitem__, step.inputs)))).hex()
         uses[way] += 1
@@ -262,8 +333,14 @@ def _name_steps(ordered: list[Step]) -> dict[Step, str]:
 def _calls_on_items(step: Step) -> bool:
     """Whether a step calls a function of the user for each item."""
     if isinstance(step, steps.ItemStep):
-        return not isinstance(step.operation, plan.ApplyReadyMade | plan.SampleItems)
+        is_own = isinstance(step.operation, plan.ApplyReadyMade | plan.SampleItems)
+        return not is_own and step.name != steps.HELPER
     return any(map(callable, getattr(step, "keys", [getattr(step, "key", None)])))
+
+
+def _only_filters(step: Step) -> bool:
+    """Whether a step is a join that gives items of its left side."""
+    return isinstance(step, steps.JoinStep) and step.how in ("semi", "anti")
 
 
 def _shuffles(step: Step) -> bool:

@@ -24,11 +24,7 @@ from map_reduce.session.cluster import Session
 def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
     """Return a feed and the source that it reads. A sample of the source says nothing about items
     that a step has changed, so only filters can stand before the ready-made step."""
-    if feed.operations and isinstance(first := feed.operations[0], PlaceRecords):
-        from map_reduce.client.seeding import find_folder  # late: few pipelines have places
-
-        first = replace(first, places=replace(first.places, folder=find_folder(data)))
-        feed = replace(feed, operations=(first, *feed.operations[1:]))
+    feed = replace(feed, operations=tuple(_with_folder(one, data) for one in feed.operations))
     steps = feed.operations
     index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
     if index is None or not isinstance(step := steps[index], ApplyReadyMade):
@@ -36,6 +32,14 @@ def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, 
     [data], function = recognise_inputs(session, [data], step.ready_made)
     steps = (*steps[:index], replace(step, ready_made=function), *steps[index + 1 :])
     return replace(feed, operations=steps), data
+
+
+def _with_folder(step: ItemOperation, data: AnyInput) -> ItemOperation:
+    if not isinstance(step, PlaceRecords):
+        return step
+    from map_reduce.client.seeding import find_folder  # late: few pipelines have places
+
+    return replace(step, places=replace(step.places, folder=find_folder(data)))
 
 
 def _can_change_items(step: ItemOperation) -> bool:

@@ -19,6 +19,7 @@ from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
 from map_reduce.errors import InputError, shortened, with_article
+from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.files import Csv, Files, Parquet
 from map_reduce.messages import PartItems, Split
 from map_reduce.util.redaction import redact_links
@@ -45,12 +46,7 @@ class PipelineSource:
 
     Args:
         store: stores data in the cluster; if its second argument is true, for a job with a cache.
-
-    Attributes:
-        columns_note: says which columns a run reads (``pruning.py``).
     """
-
-    columns_note = ""
 
     def __init__(self, data: Any, store: Callable[[Any, bool], Dataset]) -> None:
         self._is_read_once = isinstance(data, ReadOnce)
@@ -92,6 +88,10 @@ class PipelineSource:
             return os.fsdecode(data).endswith(".parquet")
         return isinstance(data, Csv) or (isinstance(data, Parquet) and not data.batches)
 
+    def describe_columns(self, feed: Feed) -> tuple[str, ...]:
+        """Return some lines on the columns that a feed reads (``pruning.py``)."""
+        return ()
+
     def schema(self, *, with_types: bool) -> Schema:
         """Return the columns in its header, schema or first row."""
         from map_reduce.client.pipeline.source_columns import read_schema
@@ -102,6 +102,11 @@ class PipelineSource:
         """Return its files as a table with columns of these names; None if nothing would change."""
         table = with_columns(self._data, names)
         return None if table is self._data else table
+
+    @property
+    def data(self) -> Any:
+        """The data as the user has given it, or the dataset that has taken its place."""
+        return self._data
 
     @property
     def stored(self) -> StoredInput | None:

@@ -15,7 +15,8 @@ from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.places import digest_text, place_of_key
 from map_reduce.execution.progress import RecordPlace
-from map_reduce.execution.seeding import Seeder
+from map_reduce.execution.seeding import HarmlessSeeder, Seeder
+from map_reduce.util.harmless import is_flat
 
 RESULTS_PER_SEED = 1 << 12
 """Later steps run while a function yields, and seed the same generators. So it is seeded anew for
@@ -89,7 +90,7 @@ class PlacedKey(plan.PlanFunction, frozen=True, dict=True):
 
 
 def _call(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Any:
-    if seeder is not None:
+    if seeder is not None and not (type(seeder) is HarmlessSeeder and is_flat(placed.item)):
         seeder.prepare(function, placed.place)
     return function(placed.item)
 

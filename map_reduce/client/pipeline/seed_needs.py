@@ -1,0 +1,195 @@
+"""Says which steps can do without a seed's work: seeding their calls, and sorting their input.
+
+A harmless function (``util/harmless.py``) can still draw through its item, whose methods and
+operators can be the user's. So the proof begins at the sources: a step is *quiet* if its functions
+are harmless, and all steps before it are quiet. Its items are then harmless too.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from decimal import Decimal, getcontext
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, MethodDescriptorType
+from typing import Any
+
+from msgspec.structs import asdict, astuple
+
+from map_reduce import files, reducers
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.source_columns import read_schema
+from map_reduce.client.pipeline.steps import Step
+from map_reduce.counters import counter
+from map_reduce.execution.pipeline import folding, plan
+from map_reduce.pickling.introspection import owning_module
+from map_reduce.pickling.ownership import is_user_class, is_user_module
+from map_reduce.reducers.figures import FiguresReducer
+from map_reduce.util import bytecode
+from map_reduce.util.function_needs import FunctionNeeds
+from map_reduce.util.harmless import HarmlessValues, Reach
+
+ROW_COUNT_DIGITS = 10
+"""A sum of billions of values has so many more digits than they have."""
+
+_OWN_FUNCTIONS = (counter, folding.fold, folding.with_one_key)
+_COUNTING = (reducers.count, reducers.count_distinct)
+_ADDING = (reducers.sum, reducers.mean, reducers.stdev)
+_WITHOUT_TYPES = (files.Csv, files.JsonLines, files.JsonArray, files.Excel, files.TextRecords)
+_CALLABLES = frozenset((BuiltinFunctionType, MethodDescriptorType, partial))
+_ROUNDED_TYPES = ("decimal", "halffloat", "extension")
+
+_UNKNOWN = object()
+
+
+class SeedNeeds:
+    """The proofs for the steps of one pipeline, which are given in their running order.
+
+    Attributes:
+        harmless: the steps whose functions can draw only through their items.
+        quiet: those that cannot draw at all.
+    """
+
+    def __init__(self, ordered: list[Step]) -> None:
+        self._prove(ordered, None)
+        if len(self.quiet) < len(ordered):
+            sent = (part for step in ordered for part in _list_functions(step))
+            self._prove(ordered, FunctionNeeds(sent))
+
+    def _prove(self, ordered: list[Step], others: FunctionNeeds | None) -> None:
+        of_code, of_data = HarmlessValues(_open, others), HarmlessValues(_open, None)
+        self.harmless: dict[Step, Reach] = {}
+        self.quiet: set[Step] = set()
+        for step in ordered:
+            if isinstance(step, steps.ReadStep):
+                reach = of_data.find_reach(tuple(map(_describe_items, step.sources)))
+            else:
+                reach = of_code.find_reach(_list_functions(step))
+            if reach is not None and not _has_calls_or_batches(step):
+                self.harmless[step] = reach
+                if self.quiet.issuperset(step.inputs):
+                    self.quiet.add(step)
+
+    def ignores_order(self, step: steps.ReduceStep) -> bool:
+        """Whether a reduction gives the same values for any order of its items.
+
+        Ints and floats are added exactly, but Decimals are rounded at each addition. A minimum is
+        the first of equal values, such as 0.0 and -0.0.
+        """
+        if step not in self.quiet or step.combine not in (None, step.reduce):
+            return False
+        parts = _list_reducers(step.reduce)
+        if all(part in _COUNTING for part in parts):
+            return True
+        adds = all(part in _COUNTING + _ADDING for part in parts)
+        return adds and self._gives_exact_sums(steps.in_running_order(step.inputs[0]))
+
+    def _gives_exact_sums(self, ordered: list[Step]) -> bool:
+        """Whether the only Decimals that some steps can give are short cells of their files."""
+        decimals = []
+        for source in (one for step in ordered for one in getattr(step, "sources", ())):
+            if (own := _list_decimal_types(source)) is None:
+                return False
+            decimals += own
+        making = [step for step in ordered if self._can_make_values(step)]
+        if any(Decimal in self.harmless[step].classes for step in making):
+            return False
+        return not decimals or (_have_exact_sums(decimals) and not any(map(self._computes, making)))
+
+    def _can_make_values(self, step: Step) -> bool:
+        return not _only_looks(step) or any(map(bytecode.can_set_items, self.harmless[step].codes))
+
+    def _computes(self, step: Step) -> bool:
+        """Whether a step can do more than to pick values from its items."""
+        classes, codes = self.harmless[step]
+        if isinstance(step, steps.ReduceStep) or not _CALLABLES.isdisjoint(classes):
+            return True
+        return any(bytecode.has_calls(code) or bytecode.has_arithmetic(code) for code in codes)
+
+
+def _list_functions(step: Step) -> tuple[Any, ...]:
+    fields = asdict(step)
+    function = getattr(fields.get("operation"), "function", None)
+    return function, *map(fields.get, ("key", "keys", "reduce", "combine"))
+
+
+def _has_calls_or_batches(step: Step) -> bool:
+    return isinstance(getattr(step, "operation", None), plan.CallItems | plan.MapBatches)
+
+
+def _list_reducers(reducer: Any) -> list[Any]:
+    """Return the reducers of which one consists."""
+    if type(reducer) is FiguresReducer:
+        return [part for figure in reducer.figures for part in _list_reducers(figure.reducer)]
+    if type(reducer).__module__ == reducers.as_reducer.__module__:
+        return [part for one in reducer.parts.values() for part in _list_reducers(one)]
+    return [reducer]
+
+
+def _open(value: Any) -> Iterable[Any] | None:
+    """Return the parts of a function of this library. That of another package is unknown, since
+    its state is not sent to the workers."""
+    kind = type(value)
+    if kind is FunctionType:
+        owner = owning_module(value.__globals__)
+        is_users = owner is None or is_user_module(owner)
+        return () if value in _OWN_FUNCTIONS else None if is_users else (_UNKNOWN,)
+    if issubclass(kind, plan.PlanFunction):
+        return astuple(value)
+    if issubclass(kind, reducers.Reducer) and kind.__module__.startswith(f"{reducers.__name__}."):
+        parts = _list_reducers(value)
+        return (getattr(value, "key", None),) if parts == [value] else parts
+    return None
+
+
+def _get_data(source: steps.SourceFacts) -> Any:
+    data = getattr(source, "data", _UNKNOWN)
+    return files.Files(data) if isinstance(data, str | os.PathLike) else data
+
+
+def _describe_items(source: steps.SourceFacts) -> Any:
+    """Return a value that is harmless only if the items of a source are."""
+    data = _get_data(source)
+    if type(data).__module__ != files.__name__:
+        return data if type(data) in (list, tuple, range) else _UNKNOWN
+    if getattr(data, "batches", False) or _has_users_arrow_types():
+        return _UNKNOWN
+    return getattr(data, "types", None), data.partitions
+
+
+def _has_users_arrow_types() -> bool:
+    """Whether the cells of a table can be objects of the user's classes."""
+    scalar = getattr(sys.modules.get("pyarrow"), "ExtensionScalar", None)
+    return scalar is not None and any(map(is_user_class, scalar.__subclasses__()))
+
+
+def _list_decimal_types(source: steps.SourceFacts) -> list[Any] | None:
+    """Return Arrow's types of the Decimals that are read from files; None if they are unknown, or
+    if other numbers can have rounded sums."""
+    data = _get_data(source)
+    if not isinstance(data, files.Files) or isinstance(data, _WITHOUT_TYPES):
+        return []
+    columns, found = read_schema(data, with_types=True).columns, []
+    for column in columns:
+        if column.name in getattr(source, "unread", ()):
+            continue
+        kind = column.arrow_field().type if column.arrow else column.type.lower()
+        if column.type == "Decimal" and hasattr(kind, "scale"):
+            found.append(kind)
+        elif not str(kind) or any(word in str(kind) for word in _ROUNDED_TYPES):
+            return None
+    return found if columns else None
+
+
+def _have_exact_sums(decimals: list[Any]) -> bool:
+    """Whether the sum of any number of such Decimals fits the precision of the context."""
+    digits = max(kind.precision - kind.scale for kind in decimals)
+    digits += max(0, *(kind.scale for kind in decimals))
+    return bool(digits + ROW_COUNT_DIGITS <= getcontext().prec)
+
+
+def _only_looks(step: Step) -> bool:
+    """Whether the results of a step's functions only choose, order or pair its items."""
+    is_filter = isinstance(getattr(step, "operation", None), plan.FilterItems)
+    return is_filter or isinstance(step, steps.JoinStep | steps.SortStep | steps.DistinctStep)

@@ -1,0 +1,175 @@
+"""Proves that a value is *harmless*: whatever is done with it, no random number is drawn.
+
+Plain data is harmless, and so are the listed parts of the standard library. A function of the user
+is harmless if all that its bytecode can reach is: constants, globals, cells and defaults. Given
+harmless arguments, it can then only call, make and return harmless values. All else can draw, such
+as an import, a class of the user or an attribute that leads into the interpreter.
+"""
+
+from __future__ import annotations
+
+import builtins
+import gc
+import re
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from functools import partial
+from operator import itemgetter
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MethodDescriptorType,
+    ModuleType,
+    NoneType,
+)
+from typing import Any, NamedTuple
+
+from map_reduce.util import bytecode
+from map_reduce.util.column_names import AnySpellingRow
+from map_reduce.util.function_needs import OBJECTS_MAX, FunctionNeeds, read_cells
+
+FLAT_LENGTH_MAX = 200
+"""To look at a longer item would take about as long as to seed its call."""
+
+_CELLS = frozenset(
+    (NoneType, bool, int, float, Decimal, str, bytes, date, datetime, time, timedelta)
+)
+_ATOMS = _CELLS | {timezone, range, re.Pattern, re.RegexFlag, type(...)}
+_FIXED = frozenset((tuple, frozenset, slice, itemgetter))
+_ROWS = frozenset((tuple, list, dict, AnySpellingRow))
+_CONTAINERS = _FIXED | _ROWS | {set, Counter, OrderedDict, defaultdict, deque}
+_CLASSES = _ATOMS | _CONTAINERS | {enumerate, filter, map, reversed, zip}
+
+_LIBRARY = {
+    "builtins": "abs all any bin chr divmod format hex isinstance iter len max min next ord pow "
+    "print repr round sorted sum",
+    "re": "compile escape findall finditer fullmatch match search split sub",
+    "json": "dumps loads",
+    "operator": "add mul neg sub truediv",
+    "functools": "reduce",
+    "itertools": "accumulate chain combinations groupby islice pairwise product",
+}
+"""Harmless functions, besides those of ``math``."""
+
+_INTO_THE_INTERPRETER = ("__", "gi_", "cr_", "ag_")
+"""The beginnings of attributes that lead to classes, globals and frames."""
+
+_UNKNOWN = object()
+
+
+class Reach(NamedTuple):
+    """The classes that a harmless value has or names, and the code in it."""
+
+    classes: set[type]
+    codes: list[CodeType]
+
+
+def is_flat(item: Any, depth: int = 2) -> bool:
+    """Whether an item is a cell, a row or a pair of rows. That is a quick proof, for workers."""
+    if type(item) not in _ROWS:
+        return type(item) in _CELLS
+    if not depth or len(item) > FLAT_LENGTH_MAX:
+        return False
+    parts = [part for part in gc.get_referents(item) if part is not AnySpellingRow]
+    return _CELLS.issuperset(map(type, parts)) or all(is_flat(one, depth - 1) for one in parts)
+
+
+class HarmlessValues:
+    """The proofs for one pipeline.
+
+    Args:
+        open_value: returns the parts of a value of this library that is harmless if they are, and
+            None for any other value.
+        others: knows the pipeline's code, if some of that has no proof. Such code can put anything
+            into a list or a variable.
+    """
+
+    def __init__(
+        self, open_value: Callable[[Any], Iterable[Any] | None], others: FunctionNeeds | None
+    ) -> None:
+        self._open_value = open_value
+        self._others = others
+        self._library = {*map(id, _list_library())}
+
+    def find_reach(self, root: Any) -> Reach | None:
+        """Return what is in a value; None unless it is harmless."""
+        classes: set[type] = set()
+        seen: dict[int, Any] = {}
+        unseen = [root]
+        while unseen:
+            if id(value := unseen.pop()) in seen:
+                continue
+            seen[id(value)] = value
+            if len(seen) > OBJECTS_MAX or (parts := self._list_parts(value)) is None:
+                return None
+            parts = [*parts]
+            kinds = set(map(type, parts))
+            classes |= {value if type(value) is type else type(value), *kinds}
+            if not kinds <= _ATOMS:
+                unseen += (part for part in parts if type(part) not in _ATOMS)
+        return Reach(classes, [value for value in seen.values() if type(value) is CodeType])
+
+    def _list_parts(self, value: Any) -> Iterable[Any] | None:
+        kind = type(value)
+        if kind in _ATOMS or id(value) in self._library:
+            return ()
+        if (parts := self._open_value(value)) is not None:
+            return parts
+        if kind in (_CONTAINERS if self._others is None else _FIXED):
+            return gc.get_referents(value)
+        if kind is type:
+            is_error = issubclass(value, Exception) and value.__module__ == "builtins"
+            return () if is_error or value in _CLASSES else None
+        if kind is BuiltinFunctionType:
+            owner = value.__self__
+            if owner is None:  # a static method does not show its class
+                return None
+            return () if owner is sys.modules.get("math") else (owner,)
+        if kind is MethodDescriptorType:
+            return (value.__objclass__,)
+        if kind is partial:
+            return value.func, *value.args, *value.keywords.values(), *vars(value).values()
+        if kind is CodeType:
+            is_closed = not any(name.startswith(_INTO_THE_INTERPRETER) for name in value.co_names)
+            return value.co_consts if is_closed and not bytecode.find_imports(value) else None
+        return self._list_reached(value) if kind is FunctionType else None
+
+    def _list_reached(self, function: FunctionType) -> Iterable[Any] | None:
+        code, cells = function.__code__, read_cells(function)
+        paths = {
+            path for one in bytecode.inner_code(code) for path in bytecode.read_code(one).paths
+        }
+        names = {*cells, *(name for path in paths for name in path)}
+        if self._others and any(self._others.can_rebind(function, name) for name in names):
+            return None
+        return (
+            code,
+            *cells.values(),
+            *(function.__defaults__ or ()),
+            *(function.__kwdefaults__ or {}).values(),
+            *vars(function).values(),
+            *(_look_up(function.__globals__, *path) for path in paths),
+        )
+
+
+def _list_library() -> Iterable[Any]:
+    """Yield the listed functions whose modules are imported, unless a script has replaced them."""
+    for module, names in _LIBRARY.items():
+        namespace = getattr(sys.modules.get(module), "__dict__", {})
+        for value in map(namespace.get, names.split()):
+            is_compiled = type(value) in (BuiltinFunctionType, type)
+            if is_compiled or getattr(value, "__globals__", None) is namespace:
+                yield value
+
+
+def _look_up(namespace: dict[str, Any], name: str, *attributes: str) -> Any:
+    """Return a global or, if that is a module, what the code takes from it."""
+    value = namespace.get(name, vars(builtins).get(name, _UNKNOWN))
+    for attribute in attributes:
+        if type(value) is ModuleType:
+            value = vars(value).get(attribute, _UNKNOWN)
+    return value
