@@ -35,8 +35,10 @@ def read_table(path: Path, is_packed: bool, look: Callable[[list[Any]], object] 
             items = unpack_items(items) if is_packed else items
             look(items)
             for key, item in zip(keys, items, strict=True):
-                if key in first:
-                    later.setdefault(key, []).append(item)
+                if (others := later.get(key)) is not None:
+                    others.append(item)
+                elif key in first:
+                    later[key] = [item]
                 else:
                     first[key] = item
     return table
