@@ -2,10 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from map_reduce import reducers
 from map_reduce.client.pipeline import steps
+from map_reduce.execution.pipeline import plan
 
 ITEM_BYTES = 100
 REDUCED_SHARE = 0.1
+
+FILTERED_SHARE = 0.25
+"""What a filter is taken to keep. If it keeps more, a join can store its larger side."""
+
+_ONE_BY_ONE = (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
+_IN_ANY_ORDER = (
+    reducers.count,
+    reducers.count_distinct,
+    reducers.max,
+    reducers.mean,
+    reducers.min,
+    reducers.sum,
+)
 
 
 def sum_input_bytes(last: steps.Step) -> float:
@@ -13,8 +30,9 @@ def sum_input_bytes(last: steps.Step) -> float:
     return sum(map(_count_read_bytes, steps.in_running_order(last)))
 
 
-def guess_bytes(last: steps.Step) -> float:
-    """Return the size of a step's items, in the unit of its files. Functions count as neutral."""
+def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
+    """Return the size of a step's items, in the unit of its files. A filter keeps that share, and
+    other functions count as neutral."""
     sizes: dict[steps.Step, float] = {}
     for step in steps.in_running_order(last):
         inputs = [sizes[earlier] for earlier in step.inputs]
@@ -25,11 +43,41 @@ def guess_bytes(last: steps.Step) -> float:
                 sizes[step] = min(inputs[0], step.count * ITEM_BYTES)
             case steps.ReduceStep() | steps.CountStep():
                 sizes[step] = REDUCED_SHARE * inputs[0]
+            case steps.ItemStep(operation=plan.FilterItems()):
+                sizes[step] = filtered_share * inputs[0]
             case steps.JoinStep(how="semi" | "anti"):
                 sizes[step] = inputs[0]
             case _:
                 sizes[step] = sum(inputs)
     return sizes[last]
+
+
+def find_seen_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.Step]:
+    """Return the steps whose order of items can show in the result, other than as that of groups.
+
+    Args:
+        shows_order: whether the action shows the order of the last step.
+    """
+    seen = {ordered[-1]} if shows_order else set()
+    for step in reversed(ordered):
+        if _ignores_order(step):
+            continue
+        is_plain = isinstance(step, steps.JoinStep | steps.ConcatStep) or isinstance(
+            getattr(step, "operation", None), _ONE_BY_ONE
+        )
+        if step in seen or not is_plain:
+            seen.update(step.inputs)
+    return seen
+
+
+def _ignores_order(step: steps.Step) -> bool:
+    if isinstance(step, steps.SortStep):
+        return step.name == steps.HELPER  # it sorts by places, which have no ties
+    if not isinstance(step, steps.ReduceStep) or not isinstance(step.reduce, reducers.Reducer):
+        return isinstance(step, steps.CountStep)
+    figures: Any = getattr(step.reduce, "figures", ())
+    used = [figure.reducer for figure in figures] or [step.reduce]
+    return all(any(one is known for known in _IN_ANY_ORDER) for one in used)
 
 
 def _count_read_bytes(step: steps.Step) -> float:
