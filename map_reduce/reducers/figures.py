@@ -132,6 +132,10 @@ class FiguresReducer(Reducer):
         reducers = (figure.reducer for figure in self.figures)
         return any(not isinstance(one, Reducer) or one.has_user_code for one in reducers)
 
+    @property
+    def has_small_parts(self) -> bool:
+        return all(one.combines and one.reducer.has_small_parts for one in self.figures)
+
     def __call__(self, key: object, values: Any) -> dict[str, Any]:
         has_only_rows = type(values) is list and kinds_of(values) == _ROWS
         results: dict[str, Any] = {}
@@ -159,7 +163,7 @@ class FiguresReducer(Reducer):
     def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
         """Return what a call for each key would, but figure by figure, which is much quicker for
         small groups. None if that could run code of the user, or if the calls have more to say."""
-        if self.calls_functions or self.has_user_code or any(left > 0 for left in self._unchecked):
+        if self.has_user_code or any(left > 0 for left in self._unchecked):
             return None
         if kinds_of(groups) != {list}:  # some are on disk
             return None
@@ -195,10 +199,10 @@ class FiguresReducer(Reducer):
                 continue  # NO_ROW
             elif position is None:
                 own.append(_CountPart(len(run)))
-            elif skips_none:
-                own += [value for row in run if (value := row[position]) is not None]
             else:
-                own += [row[position] for row in run]
+                cells = [*map(itemgetter(position), run)]
+                has_none = skips_none and NoneType in kinds_of(cells)
+                own += [cell for cell in cells if cell is not None] if has_none else cells
         if self.needs_check(number) and len(own) > 1:
             self.check_ranking(number, own)
         return own

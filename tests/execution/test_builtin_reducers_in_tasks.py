@@ -108,7 +108,11 @@ def check_a_job(reducer, values, data):
     monkeypatch = pytest.MonkeyPatch()
     with monkeypatch.context() as patch:  # so that parts are combined again, with further values
         patch_everywhere(
-            patch, PAIRS_PER_SWEEP=data.draw(st.sampled_from([1, 3, 1 << 18])), CHUNK_PAIRS_MAX=3
+            patch,
+            PAIRS_PER_SWEEP=data.draw(st.sampled_from([1, 3, 1 << 18])),
+            CHUNK_PAIRS_MAX=3,
+            EARLY_PAIRS_MIN=data.draw(st.sampled_from([2, 1 << 11])),
+            EARLY_PAIRS_PER_KEY=0,
         )
         patch_everywhere(patch, UNCOMBINED_VALUES_MAX=data.draw(st.integers(1, 4)))
         got = in_job(splits, reducer, partitions)

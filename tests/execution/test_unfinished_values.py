@@ -6,6 +6,7 @@ import pytest
 from execution_runs import attempt, items_split, patch_everywhere, reduce_work, results_of
 from test_spilling import Tight
 
+from map_reduce import reducers
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.shuffle.values_in_use import objects_in_use, positions_with
 from map_reduce.messages import Failed, MapWork
@@ -50,6 +51,18 @@ def test_the_combiner_waits_for_a_list_that_is_being_filled(tmp_path, monkeypatc
 
     results = mapped_and_reduced(tmp_path, LoadedFunctions(sessions, joined, joined))
     assert results == {"all": list(range(SESSIONS))}
+
+
+def test_an_early_combiner_waits_for_a_list_that_is_being_filled(tmp_path, monkeypatch):
+    patch_everywhere(monkeypatch, EARLY_PAIRS_MIN=20, EARLY_PAIRS_PER_KEY=0, CHUNK_PAIRS_MAX=20)
+
+    def sessions(index, count):
+        for number in range(count):
+            yield "all", (pages := [])
+            pages.append(count if number == 19 else 0)
+
+    functions = LoadedFunctions(sessions, reducers.max, reducers.max.combine)
+    assert mapped_and_reduced(tmp_path, functions) == {"all": [SESSIONS]}
 
 
 @pytest.mark.parametrize("changes", [False, True])

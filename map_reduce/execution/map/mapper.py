@@ -34,6 +34,7 @@ from map_reduce.execution.map.collectors.contract import (
     EncodedSegments,
     RestartNeeded,
 )
+from map_reduce.execution.map.collectors.general import EARLY_PAIRS_MIN, GroupCollector
 from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
 from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
 from map_reduce.execution.progress import ProgressTracker, return_none
@@ -73,6 +74,7 @@ class Mapper:
         self._cursor = cursor
         self._collector = collector
         self._changes = context.changes
+        self._is_ready_made = context.may_skip_combiner
         self._tracker = tracker
         self._batch_sizer = context.spiller.sizer(BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX)
         self._chunk_sizer = context.spiller.sizer(CHUNK_PAIRS_AT_FIRST, CHUNK_PAIRS_MAX)
@@ -145,8 +147,13 @@ class Mapper:
 
     def _add_stream(self, pairs: Iterator[Any]) -> None:
         sizer = self._chunk_sizer
-        while count := self._add_chunk(pairs, sizer.size):
+        while count := self._add_chunk(pairs, self._choose_chunk_length()):
             self._checkpoint(sizer, count, new_pairs=count)
+
+    def _choose_chunk_length(self) -> int:
+        may_combine_early = self._is_ready_made and type(self._collector) is GroupCollector
+        most = self._chunk_sizer.size
+        return min(most, EARLY_PAIRS_MIN) if may_combine_early else most
 
     def _add_chunk(self, pairs: Iterator[Any], most: int) -> int:
         """Add up to ``most`` pairs. Returns their number, or ``most`` if they were not counted."""

@@ -12,7 +12,11 @@ from map_reduce.execution.map.collectors.contract import (
     CollectorContext,
     EncodedSegments,
 )
-from map_reduce.execution.map.collectors.general import PAIRS_PER_SWEEP, GroupCollector
+from map_reduce.execution.map.collectors.general import (
+    PAIRS_PER_SWEEP,
+    GroupCollector,
+    can_combine_early,
+)
 from map_reduce.execution.map.collectors.ungrouped import TableCollector
 from map_reduce.execution.shuffle.serialization import count_that_fits
 from map_reduce.execution.shuffle.tables import GroupTable
@@ -41,6 +45,8 @@ class DeferringCollector(TableCollector):
         if not self._add_waiting():
             return self._to_groups()
         pairs = self.table.count_pairs()
+        if can_combine_early(self._context, pairs, len(self.table)):
+            return self._to_groups().optimize(pairs)
         if pairs < self._check_at:
             return self
         self._check_at = 2 * pairs

@@ -3,11 +3,17 @@
 It accepts every usable key, finds an unusable one at once, and needs no compiled code. It is also
 the only collector that calls a combiner. That happens in *sweeps* over all keys, which are so rare
 that their cost does not matter.
+
+If there are few keys, a ready-made combiner also takes the latest values much sooner, while they
+are still in the processor's cache. Its results are *set aside* until the next sweep, so that no
+value is combined again and again. A user's combiner is not called sooner: if it rounds, its results
+depend on how the values are divided.
 """
 
 from __future__ import annotations
 
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from map_reduce.errors import CombineError
@@ -25,7 +31,8 @@ from map_reduce.execution.map.collectors.contract import (
 from map_reduce.execution.map.unfinished import take_from_groups
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import Pairs
-from map_reduce.reducers.ready_made import SeveralValues
+from map_reduce.execution.shuffle.values_in_use import can_change
+from map_reduce.reducers.ready_made import Reducer, SeveralValues
 from map_reduce.util.native import compiled
 
 PAIRS_PER_SWEEP = 1 << 18
@@ -33,6 +40,17 @@ PAIRS_PER_SWEEP = 1 << 18
 
 UNCOMBINED_VALUES_MAX = 16
 """A sweep combines the values of a key if it has more than these."""
+
+EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY = 1 << 11, 1 << 8
+"""How many pairs are worth combining between two sweeps, in all and for the average key."""
+
+
+def can_combine_early(context: CollectorContext, pairs: int, keys: int) -> bool:
+    """Whether it is right to combine so many pairs before a sweep, and pays."""
+    if pairs < max(EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY * keys):
+        return False
+    reducer = getattr(context.combine, "__self__", None)
+    return isinstance(reducer, Reducer) and reducer.has_small_parts and not reducer.has_user_code
 
 
 class GroupCollector:
@@ -49,6 +67,8 @@ class GroupCollector:
         self._context = context
         self._pairs_since_sweep = 0
         self._left_by_sweep = 0  # unfinished values
+        self._combined_pairs = 0  # of those since the sweep
+        self._aside: list[tuple[list[Any], list[Any]]] = []  # a key's list, and its earlier values
 
     def add_pair(self, key: Any, value: Any) -> Collector:
         self.groups[key].append(value)
@@ -64,16 +84,25 @@ class GroupCollector:
         self._pairs_since_sweep += new_pairs
         interval = max(PAIRS_PER_SWEEP, 4 * len(self.groups), self._left_by_sweep)
         if self._context.combine is not None and self._pairs_since_sweep >= interval:
+            self._put_back()
             unfinished = take_from_groups(self.groups).pairs
             self._combine(UNCOMBINED_VALUES_MAX)
+            if can_combine_early(self._context, self._pairs_since_sweep, len(self.groups)):
+                self._set_aside()
             self.extend(unfinished)
             self._pairs_since_sweep, self._left_by_sweep = 0, len(unfinished)
+            self._combined_pairs = 0
+        elif can_combine_early(
+            self._context, self._pairs_since_sweep - self._combined_pairs, len(self.groups)
+        ):
+            self._combine_early()
         return self
 
     def spill(self) -> Collector:
         """Write the groups to disk, unless combining frees enough memory. Values that map can still
         change stay in memory if that is possible."""
         spiller = self._context.spiller
+        self._put_back()
         unfinished, can_stay = take_from_groups(self.groups)
         if not can_stay:
             self.extend(unfinished)
@@ -87,8 +116,28 @@ class GroupCollector:
         return self
 
     def finish(self) -> EncodedSegments:
+        self._put_back()
         self._combine(1)
         return self._context.spiller.segments(self.groups, plain=not self.groups.irregular)
+
+    def _combine_early(self) -> None:
+        """Combine the latest values and set the results aside, unless map can change a value."""
+        if can_change([*chain.from_iterable(self.groups.values())]):
+            self._combined_pairs = PAIRS_PER_SWEEP  # so there is no other try before the sweep
+            return
+        self._combined_pairs = self._pairs_since_sweep
+        self._combine(UNCOMBINED_VALUES_MAX)
+        self._set_aside()
+
+    def _set_aside(self) -> None:
+        for values in filter(None, self.groups.values()):
+            self._aside.append((values, values[:]))
+            values.clear()
+
+    def _put_back(self) -> None:
+        while self._aside:
+            values, earlier = self._aside.pop()
+            values[:0] = earlier
 
     def _combine(self, length_max: int) -> None:
         """Replace each list with more than ``length_max`` values by the combiner's result."""
