@@ -26,6 +26,7 @@ from map_reduce.client.inputs.recognition import (
     with_types,
 )
 from map_reduce.client.submission import SubmittedJob, submit_dataset
+from map_reduce.files import Parquet
 from map_reduce.job import Job, Options
 from map_reduce.maps import column_names
 from map_reduce.messages import JobStatus
@@ -57,6 +58,8 @@ def start_job(
     """Submit a job over ``data``. The handle keeps ``keeper`` alive."""
     began_s = time.monotonic()
     data = with_columns(data, column_names(job.map))
+    if isinstance(data, Parquet):
+        session.expect_tables()
     with contextlib.ExitStack() as undo:
         pinned = pin_inputs(data)
         for part in pinned:

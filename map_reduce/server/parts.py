@@ -239,7 +239,7 @@ def _open_resources(
         handler=handler,
         deadlines=base.lateness,
     )
-    scratch, pool, remote_workers = workers = workers or _start_workers(base, address)
+    scratch, pool, remote_workers, _ = workers = workers or _start_workers(base, address)
     if lending is None:
         closers.callback(workers.close)
     store = open_blocks(config, scratch, alone=base.is_embedded)

@@ -59,6 +59,7 @@ class NodeWorkers(NamedTuple):
     scratch: ScratchFolder
     pool: NodePool
     remote: RemoteWorkers | None = None
+    spawner: WorkerSpawner | None = None
 
     def close(self) -> None:
         self.pool.close()
@@ -115,7 +116,7 @@ def open_pool(
         holding_idle_s_max=idle.HOLDING_IDLE_S_MAX if sees_jobs_end else idle.IDLE_S_MAX,
         extra_slots=bool(config.extra_slots),
     )
-    return NodeWorkers(starting.scratch, pool)
+    return NodeWorkers(starting.scratch, pool, spawner=starting.spawner)
 
 
 def _launch_settings(

@@ -120,6 +120,7 @@ class Session:
         self.flags = ""
         """The flags from :func:`flags_for` for this cluster."""
         self.is_tunnelled = False
+        self.reads_tables = False
         """Whether it has connected through ssh, so that a loopback address is another machine's."""
         self.is_quiet = False
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
@@ -459,6 +460,13 @@ class Session:
     def is_embedded(self) -> bool:
         """Whether the cluster is a node in this process, which ends with it."""
         return self._node is not None
+
+    def expect_tables(self) -> None:
+        """Let the workers of a node in this process import pyarrow, while the script does so."""
+        spawner = None if self._node is None else self._node.workers.spawner
+        if spawner is not None and not self.reads_tables:
+            self.reads_tables = True
+            spawner.preload_beside(["pyarrow", "pyarrow.parquet"])
 
     def expect_work(self, tasks: int | None = None) -> None:
         """Start the worker processes of a node in this process, while so many tasks are being

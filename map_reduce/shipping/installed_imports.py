@@ -40,9 +40,11 @@ def digest_of_imports() -> bytes:
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
 
 
-def slow_imports(functions: bytes) -> bytes:
-    """Return the large installed packages that the pickled functions name: b"scipy torch"."""
-    return " ".join(root for root in _list_large_packages() if root.encode() in functions).encode()
+def slow_imports(functions: bytes, others: Iterable[str] = ()) -> bytes:
+    """Return the large installed packages that the pickled functions name, with these others:
+    b"scipy torch"."""
+    named = {root for root in _list_large_packages() if root.encode() in functions}
+    return " ".join(sorted(named.union(others))).encode()
 
 
 def list_packages_of_script() -> list[str]:

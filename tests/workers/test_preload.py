@@ -28,6 +28,7 @@ from worker_orders import (
     the_list,
 )
 
+from map_reduce import Parquet, ServerInterface, reducers
 from map_reduce.messages import Functions
 from map_reduce.pickling import arrival, ownership, process_settings, process_state
 from map_reduce.shipping.bundle import _prepend_bundle
@@ -259,3 +260,20 @@ for _ in range(2):
     (loaded, fair), (loaded_too, other) = (line.split() for line in reported.splitlines())
     assert float(loaded) == float(loaded_too) == random.Random(6).random()
     assert fair != other
+
+
+@pytest.mark.parametrize("action", ["pipeline", "job"])
+def test_the_first_workers_that_read_a_table_begin_with_pyarrow(tmp_path: Path, action) -> None:
+    pa = pytest.importorskip("pyarrow")
+    pytest.importorskip("pyarrow.parquet").write_table(pa.table({"a": [1]}), tmp_path / "a.parquet")
+    table = Parquet(tmp_path / "a.parquet")
+
+    def is_ahead(row):
+        return "libparquet" in Path(f"/proc/{os.getppid()}/maps").read_text()
+
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        if action == "pipeline":
+            assert server.read(table).map(is_ahead).collect() == [True]
+        else:
+            job = server.startup(table, lambda _, row: [(is_ahead(row), 1)], reducers.sum)
+            assert job.result() == {True: 1}

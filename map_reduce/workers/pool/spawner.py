@@ -11,7 +11,8 @@ of such jobs are its forks (``workers/child/preload.py``). A node has few of the
 in a part of its memory: those that were used last.
 
 A script has one such server for all its jobs and loops. It begins at once, with the large packages
-that the script has imported. While it imports, a job waits for it only if it needs much of that.
+that the script has imported, or else when the script opens a table, with pyarrow. While it imports,
+a job waits for it only if it needs much of that.
 
 A fork server can end before it has forked anything, or report other threads (for example because a
 ``.pth`` file imports a library that starts some). Then fork servers are impossible here, and every
@@ -128,6 +129,16 @@ class WorkerSpawner:
                 preload = self._preloads.setdefault(b"", _Preload())
                 preload.is_guessed = True
                 self._load_more(preload, _loaded_parts(packages))
+
+    def preload_beside(self, modules: Sequence[str]) -> None:
+        """Begin to import modules that the script is about to import, and that its workers will
+        need. A fork server with other packages stays, since replacing it would take longer."""
+        with self._lock:
+            self._note_packages([name.partition(".")[0] for name in modules])
+            if self._in_script and self._possible:
+                preload = self._preloads.setdefault(b"", _Preload())
+                if preload.is_possible and not preload.fork_servers():
+                    self._load_more(preload, modules)
 
     def _note_packages(self, packages: Sequence[str]) -> None:
         """Let the next spare interpreters import these packages of the script."""
