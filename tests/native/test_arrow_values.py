@@ -63,3 +63,8 @@ def test_a_value_that_repeats_is_made_once():
     for value in (date(2020, 1, 1), Decimal("1.5"), "a text"):
         first, second, *_ = plain_values(pa.array([value] * 20))
         assert first is second
+
+
+def test_decimals_with_the_same_digits_keep_their_scales():
+    columns = [plain_values(pa.array([Decimal(text)])) for text in ("1.5", "0.15", "15")]
+    assert [str(value) for [value] in columns] == ["1.5", "0.15", "15"]
