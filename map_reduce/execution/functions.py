@@ -53,6 +53,7 @@ class LoadedFunctions(NamedTuple):
         managed: what ``map`` calls first, if its stage has limits for calls.
         converters: the functions in ``types=`` of the job's inputs, by their numbers.
         group_keys: gets the keys that are reduced, for a warning.
+        unread: columns that the rows for ``map`` can lack, unless a bad one has to be shown.
     """
 
     map: Callable[[Any, Any], Any]
@@ -69,6 +70,7 @@ class LoadedFunctions(NamedTuple):
     managed: ManagedFunction | None = None
     converters: Mapping[int, Callable[[str], Any]] | None = None
     group_keys: GroupKeys | None = None
+    unread: tuple[str, ...] = ()
 
 
 def load_functions(

@@ -5,10 +5,13 @@ They are stored in job specifications, so their names and the order of their fie
 
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
+from typing import TypeVar, cast
 
 import msgspec
 
 from map_reduce.messages.base import Count
+
+_Split = TypeVar("_Split", bound="Split")
 
 
 class BlockRef(msgspec.Struct, frozen=True, array_like=True):
@@ -121,6 +124,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
     cells: CellRules | None = None  # of CSV; None if its rows have all cells, as text
     unread: tuple[str, ...] = ()  # of tables and CSV: columns that no step of a pipeline can see
     partitions: tuple[tuple[str, str], ...] | None = None  # columns in names of folders, with types
+    decodes_unread: bool = False  # of tables: damage in these columns is noticed too
 
     @property
     def has_types(self) -> bool:
@@ -261,6 +265,21 @@ class BlockText(msgspec.Struct, frozen=True, tag=True, array_like=True):
     first_line: int
     format: TextFormat
     lasting: bool = False  # as in BlockItems
+
+
+def without_columns(split: _Split, unread: tuple[str, ...], decodes: bool = False) -> _Split:
+    """Return a split with the same records, whose rows can lack these columns.
+
+    Args:
+        decodes: whether damage in them still has to be noticed.
+    """
+    replace = msgspec.structs.replace
+    if isinstance(split, FileTexts) and split.common is not None:
+        return cast(_Split, replace(split, common=without_columns(split.common, unread, decodes)))
+    if not isinstance(split, FileText | BlockText):
+        return split
+    rows = replace(split.format.rows, unread=unread, decodes_unread=decodes)
+    return cast(_Split, replace(split, format=replace(split.format, rows=rows)))
 
 
 class UnreadFile(msgspec.Struct, frozen=True, array_like=True):

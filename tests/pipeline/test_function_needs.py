@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from map_reduce.util.function_needs import FunctionNeeds, find_own_keys
+from map_reduce.util.function_needs import FunctionNeeds, find_own_keys, find_union
 
 HELPERS = """
 def get_a(row): return row["a"]
@@ -23,6 +23,10 @@ decorated = logged(get_a)
 peek = locals
 def spy(): return len(__import__("sys")._getframe(1).f_locals["row"])
 NAME = "d"
+class Spy:
+    def __or__(self, other): return {"a": len(other)}
+    __ror__ = __or__
+    def __repr__(self): return "spy"
 """
 
 PROVED = {
@@ -183,3 +187,79 @@ def test_random_functions_give_the_same_for_pruned_rows():
             assert function(seen) == function(row), body
             pruned += len(seen) < len(row)
     assert pruned > 50
+
+
+UNIONS = [
+    "{**left, **right}",
+    "{**pair[0], **pair[1]}",
+    "left | right",
+    "pair[0] | pair[1]",
+    '{"x": 1, **left, "y": str(right["b"]).upper(), **right, "z": [1, 2]}',
+    '{**left, **right, "x": 1 if 0 < left["a"] < 2 else get_a(left) or 2}',
+    'left | right | {"x": 1, "y": 2}',
+    '{"x": 1, **left} | right',
+]
+
+OTHER_RESULTS = [
+    '{"x": 1} | left | {**right}',
+    *("left | Spy()", "Spy() | left", "{**left} | Spy()", "left | right | Spy()"),
+    *("left | (Spy() if NAME else right)", "left | (right if not NAME else Spy())"),
+    *("(Spy() if NAME else left) | right", "(left if not NAME else Spy()) | right"),
+    *('{"a": len({**left, **right})}', '{"a": {**left}}', '{"a": left, **right}', "dict(**left)"),
+    *('{**left, "a": len(left)}', '{**(row := {**left}), "a": len(row)}', "{**left} and right"),
+    *('{**left, "a": [*(left | right)]}', '{**left, "a": (lambda: len({**left}))()}'),
+    *('{"a": {**left} == {"a": 1} == {"a": 1}}', '{**left, "a": len(locals()["left"])}'),
+    *('{**left, "a": len(function(pair, 0)) if again else 0}', "{**left, **{len(right): 1}}"),
+]
+
+BEFORE_RESULTS = [
+    "pass",
+    "right = Spy()",
+    "if NAME: left = Spy()",
+    "left |= right",
+    'if left["a"]: return {**right, "a": len(left)}',
+    "def change():\n        nonlocal right\n        right = Spy()\n    change()",
+]
+
+
+def define_on_pairs(result, before="pass"):
+    lines = "def function(pair, again=1):", "left, right = pair", before, f"return {result}"
+    return define("\n    ".join(lines))
+
+
+@pytest.mark.parametrize("result", UNIONS)
+def test_a_union_of_rows_is_followed(result):
+    union = find_union(function := define_on_pairs(result))
+    assert union.parts == {(0,), (1,)}
+    assert all(len(path) == 2 for path in FunctionNeeds([function]).find(function, union))
+    assert find(function) >= union.parts
+
+
+def test_only_the_operands_of_a_bar_have_to_be_dicts():
+    assert find_union(lambda pair: {**pair[0]} | pair[1]).operands == {(1,)}
+    assert find_union(lambda pair: pair[0][1]).operands == {(0, 1)}
+    assert find_union(lambda row: {**row} if row["a"] else None) is None
+
+
+def test_the_columns_of_any_result_are_the_same_for_pruned_rows():
+    pair, pruned = ({"a": 1, "c": 3, "d": 4}, {"b": 2, "c": 5, "e": 6}), 0
+
+    def look(function, rows):
+        try:
+            result = function(tuple(map(dict, rows)))
+            return [repr(result.get(name)) for name in ("a", "c", "y", 3)]
+        except (TypeError, AttributeError) as error:
+            return type(error)
+
+    for result in (*UNIONS, *OTHER_RESULTS):
+        for before in BEFORE_RESULTS:
+            union = find_union(function := define_on_pairs(result, before))
+            paths = FunctionNeeds([function]).find(function, union)
+            paths |= {(*part, name) for part in (union.parts if union else ()) for name in "ac"}
+            seen = [
+                {name: row[name] for name in row if {(), (side,), (side, name)} & paths}
+                for side, row in enumerate(pair)
+            ]
+            assert look(function, seen) == look(function, pair), (before, result)
+            pruned += seen != [*pair]
+    assert pruned > 40

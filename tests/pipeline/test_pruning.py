@@ -1,14 +1,17 @@
 """Columns that no step can see are not read, and that changes no answer and no bad record."""
 
 import csv
+import os
 import random
+import warnings
+from collections import Counter
 from datetime import date
 
 import pytest
 
 from map_reduce import Csv, Options, Parquet, reducers
 from map_reduce.client.pipeline import pruning
-from map_reduce.errors import InputUnreadableError
+from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.jobs.scheduling import stages
 
 pytestmark = pytest.mark.long
@@ -50,7 +53,7 @@ def shops(read, tmp_path, ending):
 
 def notes(pipeline):
     lines = (line.strip() for line in pipeline.explain().splitlines() if " columns" in line)
-    return sorted({line.partition(" at ")[0] for line in lines})
+    return sorted({line.partition(" at ")[0] for line in lines if not line.startswith("to read")})
 
 
 def price(row):
@@ -67,6 +70,13 @@ def test_explain_names_the_columns_or_the_step_that_needs_all(sales, shops):
         "1 of 5 columns: id",
         "2 of 4 columns: id, size",
     ]
+
+
+def test_explain_says_how_to_read_fewer_columns(sales):
+    assert "put select(…) with the columns" in sales.group_by("id").explain()
+    assert 'as in row["name"]' not in sales.group_by("id").explain()
+    assert 'as in row["name"]' in sales.map(len).explain()
+    assert "to read fewer" not in sales.select("id").group_by("id").explain()
 
 
 def test_workers_get_only_the_columns_that_are_needed(sales, monkeypatch):
@@ -119,6 +129,57 @@ def test_random_pipelines_give_the_same_without_pruning(sales, shops, ending, mo
             assert pruned == sorted(map(repr, pipeline.collect())), pipeline
 
 
+def unite(pair):
+    left, right = pair
+    return left | right | {"twice": 2 * left["Unit Price"]}
+
+
+UNIONS = [
+    unite,
+    lambda pair: {**pair[0], **pair[1], "twice": pair[1]["size"]},
+    lambda pair: {"twice": 0, **pair[1], **pair[0]},
+    lambda pair: pair[1] | pair[0],
+    lambda pair: pair[0],
+]
+
+
+def join_lists(left, right):
+    return [(one, other) for one in left for other in right if one["id"] == other["id"]]
+
+
+def test_random_unions_of_rows_give_what_lists_give(sales, shops, ending, monkeypatch):
+    chance = random.Random(ending)
+    for number, first in enumerate(UNIONS):
+        monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1 if number % 2 else 1 << 20)
+        pipeline, rows = sales, SALES
+        for union in (first, chance.choice(UNIONS))[: chance.randint(1, 2)]:
+            pipeline = pipeline.join(shops, on="id").map(union)
+            rows = [*map(union, join_lists(rows, SHOPS))]
+        look = chance.choice(
+            [
+                lambda row: (row["city"], row.get("twice"), "size" in row),
+                lambda row: (row["note"], row.get("city_right")),
+            ]
+        )
+        assert not any(", for " in note for note in notes(pipeline.map(look)))
+        assert Counter(pipeline.map(look).collect()) == Counter(map(look, rows)), pipeline
+
+
+class Counting:
+    def __ror__(self, row):
+        return {"n": len(row)}
+
+
+def test_a_union_is_not_followed_if_something_could_see_it(read, sales, shops):
+    others = read([1]).map(lambda _: Counting())
+    united = sales.join(others, left_on="id", right_on=lambda _: 1).map(lambda p: p[0] | p[1])
+    assert united.map(lambda row: row["n"]).collect() == [5] * 5
+    copies = sales.map(lambda row: {**row, "x": 1})
+    assert notes(copies) == ["all columns, for collect()"]
+    assert notes(copies.select("id")) == ["1 of 5 columns: id"]
+    assert " of " not in notes(copies.map(price, dedupe=True))[0]
+
+
 def test_a_seed_gives_the_same_numbers(read, sales, monkeypatch):
     seeded = read(sales, options=Options(seed=3)).filter(price).distinct("id")
     drawn = seeded.map(lambda row: (row["id"], random.random()))
@@ -136,14 +197,86 @@ def test_a_misspelt_name_is_compared_with_all_columns(sales, shops):
         unknown.count_by("nots").collect()
 
 
+SKIP = Options(on_bad_record="skip")
+STORED = "all columns, for on_bad_record: the rows are stored, and a bad one is shown whole"
+
+
+def test_with_bad_records_only_stored_rows_are_read_whole(read, sales, shops, monkeypatch):
+    sales = read(sales, options=SKIP)
+    counts = sales.filter(price).count_by("id")
+    assert notes(counts) == ["2 of 5 columns: id, Unit Price"]
+    assert notes(sales.sort("id").select("id")) == [STORED]
+    assert notes(sales.join(shops, on="id", how="semi").select("id")) == [
+        "1 of 4 columns: id",
+        "1 of 5 columns: id",
+    ]
+    monkeypatch.setattr(pruning.FunctionNeeds, "find", lambda *_: {("city",)})
+    assert {*sales.map(lambda row: tuple(row)).collect()} == {("city",)}
+
+
+def invert(row):
+    return 1 / (row["Unit Price"] % 8)
+
+
+def run_with_bad_records(pipeline):
+    """Return the results, the saved records and the listed ones, as sorted texts."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", MapReduceWarning)
+        handle = pipeline.start()
+        results, saved = handle.result(), [*handle.bad_records()]
+    listed = [(bad.where, bad.record, bad.error) for bad in handle.skipped]
+    return [sorted(map(repr, part)) for part in (results, saved, listed)]
+
+
+FAILING = {
+    "filter": lambda sales, _: sales.filter(invert).count_by("city"),
+    "assign": lambda sales, _: sales.assign(x=price).select(y=invert),
+    "sort": lambda sales, _: sales.filter(price).sort("note").map(invert),
+    "merge": lambda sales, shops: sales.join(shops, on="id", merge=True).map(invert),
+    "union": lambda sales, shops: sales.join(shops, on="id").map(unite).map(invert),
+    "branches": lambda sales, _: (kept := sales.filter(price)).map(invert).concat(kept.map(price)),
+}
+
+
 @pytest.mark.parametrize(
-    ("options", "reason"),
-    [(Options(cache=True), "the cache"), (Options(on_bad_record="skip:1"), "the file of bad")],
-    ids=["cache", "skip"],
+    ("name", "broadcasts"), [*((name, True) for name in FAILING), ("merge", False)]
 )
-def test_the_cache_and_bad_records_get_whole_rows(read, sales, options, reason):
-    [note] = notes(read(sales, options=options).select("id"))
-    assert note.startswith(f"all columns, for {reason}")
+def test_bad_records_are_the_same_without_pruning(
+    read, sales, shops, name, broadcasts, monkeypatch
+):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
+    pipeline = FAILING[name](read(sales, options=SKIP), shops)
+    _, saved, _ = pruned = run_with_bad_records(pipeline)
+    assert saved
+    assert all("'day'" in record for record in saved)
+    monkeypatch.setattr(pruning, "prune_columns", lambda last, *_, **__: last)
+    assert pruned == run_with_bad_records(pipeline)
+
+
+def test_a_filter_does_not_change_the_source_of_a_bad_pair(read, sales, shops):
+    filtered = read(sales, options=SKIP).filter(price).filter(price).filter(price)
+    totals = filtered.join(shops, on="id", merge=True).aggregate(total=(invert, reducers.sum))
+    _, saved, _ = run_with_bad_records(totals)
+    assert len(saved) == 1
+    assert "sales." in saved[0].partition("file=")[2]
+
+
+def test_damage_in_an_unseen_column_is_a_bad_record(read, tmp_path):
+    pq.write_table(pa.table({"id": range(9), "other": range(9)}), path := tmp_path / "a.parquet")
+    with path.open("r+b") as file:
+        file.seek(pq.read_metadata(path).row_group(0).column(1).data_page_offset)
+        file.write(b"\xff" * 20)
+    ids = read(Parquet(path), options=SKIP).map(lambda row: row["id"])
+    assert notes(ids) == ["1 of 2 columns: id"]
+    kept, saved, _ = run_with_bad_records(ids)
+    assert (kept, len(saved)) == ([], 1)
+
+
+def test_a_record_that_ends_its_worker_is_saved_whole(read, sales):
+    ending = read(sales, options=SKIP).map(lambda row: price(row) != 3 or os._exit(1))
+    _, [saved], [shown] = run_with_bad_records(ending)
+    assert "'note': 'n3'" in saved
+    assert "n3" in shown
 
 
 def test_nested_names_partitions_and_columns_of_some_files(read, tmp_path):
@@ -171,15 +304,19 @@ BAD_COLUMNS = {
 
 
 @pytest.mark.parametrize("kind", BAD_COLUMNS)
-def test_a_value_that_python_cannot_represent_is_bad_in_any_column(read, tmp_path, kind):
+def test_a_bad_value_in_an_unseen_column_counts_only_if_records_are_skipped(read, tmp_path, kind):
     other = BAD_COLUMNS[kind]
     pq.write_table(pa.table({"id": range(len(other)), "other": other}), tmp_path / "a.parquet")
     table = read(Parquet(tmp_path / "a.parquet"))
     ids = table.select("id")
     assert notes(ids) == ["1 of 2 columns: id"]
     for pipeline in (ids, table.aggregate("id", n=reducers.count)):
-        with pytest.raises(InputUnreadableError, match=r"row 1 of .* column 'other'"):
-            pipeline.collect()
+        assert len(pipeline.collect()) == len(other)
+    with pytest.raises(InputUnreadableError, match=r"row 1 of .* column 'other'"):
+        table.collect()
+    kept, [saved], _ = run_with_bad_records(read(ids, options=SKIP))
+    assert len(kept) == len(other) - 1
+    assert "column 'other'" in saved
 
 
 @pytest.mark.parametrize(
@@ -187,7 +324,7 @@ def test_a_value_that_python_cannot_represent_is_bad_in_any_column(read, tmp_pat
     [
         (b"2,x,b", "'x' in column 'n'"),
         (b"2,2,b,c", "number of columns"),
-        (b"2,2,\xff", "is not utf-8"),
+        (b"2,2,\xff", "not utf-8"),
     ],
     ids=["type", "cells", "encoding"],
 )
@@ -196,6 +333,9 @@ def test_a_bad_row_of_csv_is_bad_in_any_column(read, tmp_path, line, problem):
     ids = read(Csv(tmp_path / "a.csv", types={"n": int}, encoding="utf-8")).select("id")
     with pytest.raises(Exception, match=problem):
         ids.collect()
+    kept, [saved], _ = run_with_bad_records(read(ids, options=SKIP))
+    assert len(kept) == 100
+    assert problem in saved
 
 
 def test_with_types_a_row_of_empty_cells_has_missing_values(read, tmp_path):

@@ -2,7 +2,8 @@
 
 The *need* of a step is the parts of its items that later steps can see, as paths: ``("a",)`` is a
 column, ``(0, "a")`` is that of the left row of a pair, and ``()`` is the whole item. Needs flow
-from the action back to the sources. A step that is not known here needs whole items.
+from the action back to the sources. A step that is not known here needs whole items. With
+``on_bad_record``, ``feed_pruning.py`` decides which tasks leave the unseen columns out.
 
 A name can mean other columns: one in another spelling, the one that has ``user`` of ``user.id``,
 or ``a`` for ``a_right``. And whether a merge renames a column depends on the other side. So columns
@@ -33,29 +34,40 @@ from map_reduce.errors import shortened
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.job import Options
-from map_reduce.util.bytecode import KeyPath
+from map_reduce.util.bytecode import KeyPath, RowUnion
 from map_reduce.util.column_names import find_name, fold_name
-from map_reduce.util.function_needs import FunctionNeeds
+from map_reduce.util.function_needs import FunctionNeeds, find_union
 from map_reduce.util.schema import UNKNOWN, Schema
 
 LISTED_CHARACTERS_MAX = 300
 
-Need = dict[KeyPath, str]
-"""The parts of items that can be seen, each with a step that sees it."""
+_SELECT_FIRST = "to read fewer, put select(…) with the columns that you need before that"
+_NAME_COLUMNS = f'{_SELECT_FIRST}, or let its function use the row only as in row["name"]'
+
+Need = dict[KeyPath, tuple[str, str]]
+"""The parts of items that can be seen, each with a step that sees it, and how to avoid that."""
 
 _KEEPING_STEPS = (steps.SampleStep, steps.ConcatStep, steps.RebalanceStep, steps.LimitStep)
 _KEEPING_COLUMNS = (MergeRows, rows.AssignColumns, rows.WithoutColumns, rows.RenameColumns)
+_MAKING_ROWS = (*_KEEPING_COLUMNS, rows.SelectColumns, rows.GroupAsRow)
 _STORING_STEPS = (steps.JoinStep, steps.SortStep, steps.DistinctStep)
 
 
 class PrunedSource(PipelineSource):
-    """A table without some of its columns, for one run. All state is that of the whole table."""
+    """A table without some of its columns, for one run. All state is that of the whole table.
 
-    def __init__(self, whole: PipelineSource, unread: tuple[str, ...], note: str) -> None:
+    Args:
+        note: lines for ``explain``.
+        whole_for: if given, only some feeds leave the columns out; it says why.
+    """
+
+    def __init__(
+        self, whole: PipelineSource, unread: tuple[str, ...], *note: str, whole_for: str = ""
+    ) -> None:
         self._whole = whole
         self.unread = unread
-        self.columns_note = note
+        self._note = note
+        self._whole_for = whole_for
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._whole, name)
@@ -66,31 +78,43 @@ class PrunedSource(PipelineSource):
     def describe_beginning(self, skip_unreadable: bool) -> AnyInput:
         return self._prune(self._whole.describe_beginning(skip_unreadable))
 
+    def describe_columns(self, feed: plan.Feed) -> tuple[str, ...]:
+        if self._whole_for and not feed.unread:
+            return (
+                f"all columns, for {self._whole_for}",
+                "to read fewer, put select(…) with the columns that you need after the read",
+            )
+        return self._note
+
     def _prune(self, data: AnyInput) -> AnyInput:
-        is_pruned = self.unread and isinstance(data, FileInput)
+        is_pruned = self.unread and not self._whole_for and isinstance(data, FileInput)
         return cast(FileInput, data).with_rows(unread=self.unread) if is_pruned else data
 
 
-def prune_columns(last: Step, action: Step, options: Options, *, shows_items: bool) -> Step:
+def prune_columns(last: Step, action: Step, *, shows_items: bool, whole_for: str) -> Step:
     """Return a step with the same items as ``last``, as far as the action can see them.
 
     Args:
         shows_items: whether the action's result depends on more than the number of the items.
+        whole_for: the reason why stored rows have to stay whole, or "".
     """
     ordered = steps.in_running_order(last)
-    pruner = _Pruner(ordered)
-    if options.cache or options.skip is not None:
-        reason = "the cache" if options.cache else "the file of bad records"
-        pruner.needs.update({step: {(): reason} for step in ordered})
-    else:
-        pruner.find_needs({(): action.name} if shows_items else {})
+    pruner = _Pruner(ordered, whole_for=whole_for)
+    pruner.find_needs({(): (action.name, _SELECT_FIRST)} if shows_items else {})
     warn_of_mixed_columns(ordered, pruner.is_seen)
-    has_places = options.seed is not None or steps.SampleStep in map(type, ordered)
-    return pruner.rewrite(narrows=not has_places)  # further steps would change the random numbers
+    # Further steps would change keys of the cache, and the items that bad records show.
+    return pruner.rewrite(narrows=not whole_for)
+
+
+def ends_rows(step: Step) -> bool:
+    """Whether the results of a map have only those columns of its items that it sees itself."""
+    function = _get_function(step)
+    return not isinstance(function, _KEEPING_COLUMNS) and _find_union(step) is None
 
 
 class _Pruner:
-    def __init__(self, ordered: list[Step]) -> None:
+    def __init__(self, ordered: list[Step], *, whole_for: str) -> None:
+        self._whole_for = whole_for
         self.needs: defaultdict[Step, Need] = defaultdict(dict)
         self._steps = ordered
         self._takers = Counter(earlier for step in ordered for earlier in step.inputs)
@@ -107,6 +131,30 @@ class _Pruner:
             read: UNKNOWN for read in self._reads if not all(map(_is_table, read.sources))
         }
         return {step: find_schema(step, known, with_types=False).names for step in self._steps}
+
+    @cached_property
+    def _unions(self) -> dict[Step, RowUnion]:
+        """The maps that pass columns on, in a union of rows."""
+        policies = (getattr(_get_operation(step), "policy", None) for step in self._steps)
+        if any(policy.dedupe for policy in policies if policy):
+            return {}  # with fewer columns, more items would be equal and share a call
+        unions: dict[Step, RowUnion] = {}
+        dicts: dict[Step, set[KeyPath]] = {}  # the parts of its items that are dicts, or None
+        for step in self._steps:
+            inputs = [dicts[earlier] for earlier in step.inputs]
+            if (union := _find_union(step)) is not None and union.operands <= inputs[0]:
+                unions[step] = union
+            if isinstance(step, steps.ReadStep):
+                dicts[step] = {()} if self._columns[step] else set()
+            elif isinstance(step, steps.JoinStep):
+                pairs = {(side, *path) for side in (0, 1) for path in inputs[side]}
+                dicts[step] = inputs[0] if step.how in ("semi", "anti") else pairs
+            elif _keeps_items(step):
+                dicts[step] = set.intersection(*inputs)
+            else:
+                makes_rows = step in unions or isinstance(_get_function(step), _MAKING_ROWS)
+                dicts[step] = {()} if makes_rows else set()
+        return unions
 
     def find_needs(self, of_action: Need) -> None:
         self.needs[self._steps[-1]] = of_action
@@ -130,34 +178,34 @@ class _Pruner:
             if step.how in ("semi", "anti"):
                 return [need, {}]
             return [dict(_of_side(need, side)) for side in (0, 1)]
-        operation = getattr(step, "operation", None)
-        function = getattr(operation, "function", None)
+        function = _get_function(step)
         if isinstance(function, rows.RenameColumns):  # its error needs a column of a new name
-            need = {**{(name,): step.name for name in function.new_names}, **need}
-        if isinstance(function, _KEEPING_COLUMNS):
-            return [{path if _is_column(path) else (): by for path, by in need.items()}]
-        keeps_items = (
-            isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
-            or isinstance(operation, plan.FilterItems)
-            or getattr(operation, "method", "") == "filter"
-        )
-        return [need if keeps_items else {} for _ in step.inputs]
+            need = {**{(name,): (step.name, "") for name in function.new_names}, **need}
+        if step in self._unions or isinstance(function, _KEEPING_COLUMNS):
+            parts = self._unions[step].parts if step in self._unions else [()]
+            columns = {path if _is_column(path) else (): by for path, by in need.items()}
+            return [{(*part, *path): by for part in parts for path, by in columns.items()}]
+        return [need if _keeps_items(step) else {} for _ in step.inputs]
 
     def _find_own_need(self, step: Step, side: int) -> Need:
         """Return what a step itself can see of one of its inputs."""
-        by = f"{step.name} at {step.place}"
-        paths = {path for key in self._list_keys(step, side) for path in self._find_paths(key)}
+        function, keys = _get_function(step), self._list_keys(step, side)
+        if step in self._unions:
+            paths = self._functions.find(function, self._unions[step])
+        else:
+            paths = {path for key in keys for path in self._find_paths(key)}
+        where = f"{step.name} at {step.place}"
+        by = where, _NAME_COLUMNS if any(map(callable, keys)) else _SELECT_FIRST
         if () in paths:
             return {(): by}
-        function = getattr(getattr(step, "operation", None), "function", None)
         assigned = function.names[:-1] if isinstance(function, rows.AssignColumns) else ()
         need = dict.fromkeys(paths, by)
         for path in paths:
             if isinstance(name := path[-1], str) and name not in assigned:
-                need |= self._need_for_error(step.inputs[side], path[:-1], name, by)
+                need |= self._need_for_error(step.inputs[side], path[:-1], name, where)
         return need
 
-    def _list_keys(self, step: Step, side: int) -> Iterable[Any]:
+    def _list_keys(self, step: Step, side: int) -> list[Any]:
         """Return the keys and functions that a step applies to the items of an input."""
         if isinstance(step, steps.JoinStep):
             return [step.keys[side]]
@@ -165,7 +213,7 @@ class _Pruner:
             return [step.key]
         if isinstance(step, _KEEPING_STEPS):
             return [None] if self._runs_earlier(step) else []
-        operation: Any = getattr(step, "operation", None)
+        operation = _get_operation(step)
         is_call = type(operation) is plan.CallItems and not operation.batch_size
         takes_items = type(operation) in (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
         return [operation.function if is_call or takes_items else None]
@@ -200,9 +248,9 @@ class _Pruner:
         if any(find_name(part, known) for part in _list_prefixes(name)):
             return {}
         if known:
-            return {path: f"{by}, whose rows have no column {name!r}"}
+            return {path: (f"{by}, whose rows have no column {name!r}", "")}
         names = [column for read in self._reads for column in self._columns[read]]
-        return {(*path, close): by for close in get_close_matches(name, names, 1)}
+        return {(*path, close): (by, "") for close in get_close_matches(name, names, 1)}
 
     def _find_columns(self, step: Step) -> ColumnNames:
         """Return the columns of a step's rows, or of both rows of its pairs; () if unknown."""
@@ -252,9 +300,9 @@ class _Pruner:
 
     def _prune_source(self, source: PipelineSource, reads: list[steps.ReadStep]) -> PrunedSource:
         need = {path: by for read in reads for path, by in self.needs[read].items()}
-        for path, by in need.items():
+        for path, (by, advice) in need.items():
             if not _is_column(path):
-                return PrunedSource(source, (), f"all columns, for {by}")
+                return PrunedSource(source, (), *filter(None, (f"all columns, for {by}", advice)))
         is_alone = len(reads[0].sources) == 1
         names = self._columns[reads[0]] if is_alone else source.schema(with_types=False).names
         unread = _choose_unseen(names, need)
@@ -262,7 +310,31 @@ class _Pruner:
             return PrunedSource(source, (), "all columns")
         read = [name for name in names if name not in unread]
         listed = shortened(", ".join(read), LISTED_CHARACTERS_MAX)
-        return PrunedSource(source, unread, f"{len(read)} of {len(names)} columns: {listed}")
+        note = f"{len(read)} of {len(names)} columns: {listed}"
+        return PrunedSource(source, unread, note, whole_for=self._whole_for)
+
+
+def _get_operation(step: Step) -> Any:
+    return getattr(step, "operation", None)
+
+
+def _get_function(step: Step) -> Any:
+    return getattr(_get_operation(step), "function", None)
+
+
+def _find_union(step: Step) -> RowUnion | None:
+    is_map = type(_get_operation(step)) is plan.MapItems
+    return find_union(_get_function(step)) if is_map else None
+
+
+def _keeps_items(step: Step) -> bool:
+    """Whether a step that is no join passes items on as they are."""
+    operation = _get_operation(step)
+    return (
+        isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
+        or isinstance(operation, plan.FilterItems)
+        or getattr(operation, "method", "") == "filter"
+    )
 
 
 def _is_table(source: object) -> bool:
@@ -274,7 +346,7 @@ def _is_column(path: KeyPath) -> bool:
     return bool(path) and not isinstance(path[0], int)
 
 
-def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, str]]:
+def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
     """Yield the need of one side of pairs. A name finds a column on both sides."""
     for path, by in need.items():
         if not path or not isinstance(path[0], int):
@@ -312,7 +384,7 @@ def _stores(step: Step, side: int) -> bool:
 
 def _is_fused(step: Step) -> bool:
     """Whether one more operation after this step needs no further stage."""
-    is_call = isinstance(getattr(step, "operation", None), plan.CallItems)
+    is_call = isinstance(_get_operation(step), plan.CallItems)
     return isinstance(step, steps.ItemStep | steps.JoinStep) and not is_call
 
 

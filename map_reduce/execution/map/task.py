@@ -42,6 +42,7 @@ from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.maps import Fields
+from map_reduce.messages.splits import without_columns
 from map_reduce.messages.work import MapWork, WholeWork
 from map_reduce.readers.columns.cells import FIELDS_MAX, FigureFields, WantedCells
 from map_reduce.util.native import compiled
@@ -198,7 +199,10 @@ class MapPhase:
 
     def _read(self, wanted: WantedCells | None) -> Iterator[Batch]:
         work, bad_records = self._work, self._bad_records
-        read = partial(read_batches, work.split, self._block, wanted=wanted)
+        split, unread = work.split, self._functions.unread
+        if unread and bad_records is None and self._note is None:  # these show whole rows
+            split = without_columns(split, unread, decodes=True)
+        read = partial(read_batches, split, self._block, wanted=wanted)
         if bad_records is not None:
             read = partial(read, keep_bad=True, is_bad=bad_records.is_bad_file)
         if self._reader is None or not isinstance(work, MapWork):
