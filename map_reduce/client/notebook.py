@@ -14,9 +14,9 @@ from typing import Any
 
 from map_reduce.client.failures import to_exception
 from map_reduce.client.job_warnings import list_warnings
-from map_reduce.client.progress import JobProgress, StageInfo
+from map_reduce.client.progress import JobProgress, StageInfo, list_shown
 from map_reduce.client.progress_bar import bar_html, escape, get_notebook_display
-from map_reduce.client.stage_table import COLUMNS, format_stage_cells, list_shown
+from map_reduce.client.stage_table import COLUMNS, format_stage_cells
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
 

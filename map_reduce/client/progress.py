@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 import msgspec
@@ -23,7 +24,8 @@ class StageInfo(msgspec.Struct, frozen=True):
     """One stage of a pipeline.
 
     Attributes:
-        number: from 1, as in :meth:`Pipeline.explain`.
+        number: from 1 and without gaps, as in :meth:`Pipeline.explain`; 0 if it is skipped, or is
+            not expected to run.
         name: its steps.
         state: as :attr:`JobProgress.phase`; or ``skipped`` if it had no input, for example because
             a join was broadcast; or ``not run`` if the job ended in an earlier stage.
@@ -56,9 +58,12 @@ class StageInfo(msgspec.Struct, frozen=True):
 def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
     """Return the stages of a pipeline; other jobs have none."""
     has_ended = progress.phase in ENDED
+    are_shown = [stage.phase != "skipped" and not stage.is_spare for stage in progress.stages]
+    are_shown = are_shown if any(are_shown) else [True] * len(are_shown)
+    numbers = accumulate(map(int, are_shown))
     return tuple(
         StageInfo(
-            number=number,
+            number=number if is_shown else 0,
             name=stage.name,
             state=NOT_RUN if has_ended and stage.phase == "waiting" else stage.phase,
             is_broadcast=stage.is_broadcast and stage.phase != "skipped",
@@ -73,19 +78,25 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             remaining_s=_remaining_s(progress) if stage.phase in WORKING else None,
             is_open=stage.is_open,
         )
-        for number, stage in enumerate(progress.stages, 1)
+        for stage, number, is_shown in zip(progress.stages, numbers, are_shown, strict=True)
     )
+
+
+def list_shown(stages: Sequence[StageInfo]) -> list[StageInfo]:
+    """Leave out the stages without a number, such as those of the other ways of a join."""
+    return [stage for stage in stages if stage.number]
 
 
 def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
     """Return the stage that runs, or in which the job has ended; None if there are no stages."""
+    stages = list_shown(stages)
     unfinished = (stage for stage in stages if stage.state not in ("done", "skipped"))
     return next(unfinished, stages[-1] if stages else None)
 
 
 def format_position(stages: Sequence[StageInfo]) -> str:
     """Return "stage 2 of 4", or "4 stages" if none has begun or all are done; "" without any."""
-    stage = current_stage(stages)
+    stage, stages = current_stage(stages), list_shown(stages)
     if stage is None:
         return ""
     if stage.state in ("done", "skipped") or stages[0].state == "waiting":

@@ -5,17 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from map_reduce.client.formatting import format_duration, format_size, printable
-from map_reduce.client.progress import NOT_RUN, StageInfo
+from map_reduce.client.progress import NOT_RUN, StageInfo, list_shown
 
 COLUMNS = ("stage", "state", "tasks", "records in", "items out", "shuffled", "time", "steps")
 
 TEXT_COLUMNS = ("state", "steps")
 """All other columns hold numbers, which are aligned to the right."""
-
-
-def list_shown(stages: Sequence[StageInfo]) -> Sequence[StageInfo]:
-    """Leave out skipped stages, such as those of the ways that a join has not taken."""
-    return [stage for stage in stages if stage.state != "skipped"] or stages
 
 
 def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ their tasks compute is in the job's functions, which only workers open.
 The plan is stored in the job's specification, so the order of these fields is a format.
 """
 
+from collections.abc import Container, Iterable
 from typing import Annotated
 
 import msgspec
@@ -32,6 +33,29 @@ class StageInput(msgspec.Struct, frozen=True, array_like=True):
     broadcasts: tuple[Count, ...] = ()
     unless_broadcast: Count = 0
     too_large: tuple[Count, ...] = ()
+
+    def is_needed(self, not_broadcast: Container[int]) -> bool:
+        """Whether the input is mapped, if all stages but these are small enough."""
+        large = (*self.too_large, *filter(None, [self.unless_broadcast]))
+        are_large = all(number in not_broadcast for number in large)
+        return are_large and not any(number in not_broadcast for number in self.broadcasts)
+
+
+def label_stages(
+    inputs: Iterable[Iterable[StageInput]], not_broadcast: Container[int] = ()
+) -> dict[int, int]:
+    """Return the numbers of the stages that run, each with the number under which people see it.
+
+    Args:
+        inputs: those of each stage.
+        not_broadcast: the stages that are known to be too large. All others are expected to fit.
+    """
+    labels: dict[int, int] = {}
+    for number, reads in enumerate(inputs, 1):
+        filled = (read for read in reads if not read.stage or read.stage in labels)
+        if any(read.is_needed(not_broadcast) for read in filled):
+            labels[number] = len(labels) + 1
+    return labels
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True):
@@ -73,7 +97,6 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         slots: the size of the cluster at the submission. The partitions of each stage follow from
             it, so that all masters choose the same.
         is_hidden: it is an ordinary job, whose three stages read its input, call map, and reduce.
-            Only this class reads the field: others ask for labels.
         splits_max: if a stage that shuffles has more splits, neighbouring parts of earlier stages
             are joined. 0: they never are.
         source_names: those of the first sources, for people.
@@ -93,13 +116,9 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     reserved: bool = False
     has_loop: bool = False
 
-    def label(self, number: int) -> int:
-        """Return the number under which people see a stage, or 0 if they see only the job."""
-        return 0 if self.is_hidden else number
-
     def labelled_stages(self) -> list[Stage]:
         """Return the stages that the job's progress lists."""
-        return [stage for number, stage in enumerate(self.stages, 1) if self.label(number)]
+        return [] if self.is_hidden else [*self.stages]
 
 
 class StageProgress(msgspec.Struct, frozen=True, array_like=True):
@@ -110,6 +129,7 @@ class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     ``is_broadcast`` says whether that is sent to every worker for a join. ``is_reused``: the stage
     has not run, because its output was in the cache. ``has_calls``: see ``Stage.calls``.
     ``is_open``: it is a loop of unknown length, so nobody knows how much of its work is done.
+    ``is_spare``: it waits, and runs only if a side of a join proves too large to be broadcast.
     """
 
     name: str
@@ -125,3 +145,4 @@ class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     is_reused: bool = False
     has_calls: bool = False
     is_open: bool = False
+    is_spare: bool = False

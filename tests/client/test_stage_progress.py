@@ -56,7 +56,7 @@ def test_the_time_left_is_that_of_the_current_stage():
     last, earlier = joining(0.2), joining(0.2, StageProgress("sort"))
     assert JobProgress.of(last).remaining_s == pytest.approx(400)
     assert JobProgress.of(earlier).remaining_s is None
-    assert "stage 4 of 4, map, 0 records, 100 s, about 400 s left<" in bar_html(
+    assert "stage 2 of 2, map, 0 records, 100 s, about 400 s left<" in bar_html(
         "", JobProgress.of(last)
     )
     assert "about 400 s left in this stage" in bar_html("", JobProgress.of(earlier))
@@ -73,9 +73,9 @@ def test_the_table_of_a_failed_pipeline():
     assert format_stage_lines(list_stages(Progress("failed", stages=stages))) == [
         "stage  state       tasks  records in  items out  shuffled    time  steps",
         "    1  broadcast       1          50         50            100 ms  right side",
-        "    3  done           12       8,000          7   43.2 kB     2 s  count",
-        "    4  failed     1 of 4           3                       500 ms  map(?)",
-        "    5  not run                                                     sort",
+        "    2  done           12       8,000          7   43.2 kB     2 s  count",
+        "    3  failed     1 of 4           3                       500 ms  map(?)",
+        "    4  not run                                                     sort",
     ]
 
 
@@ -88,5 +88,5 @@ def test_advice_does_not_compare_the_tasks_of_different_stages():
     assert len(advice()) == len(advice(SHUFFLED)) == 2
     assert advice(SHUFFLED, SHUFFLED) == ()
     (skew,) = advice(SMALL_SIDE, SKIPPED, SHUFFLED)
-    assert skew.startswith("in stage 3, one partition has 90%")
+    assert skew.startswith("in stage 2, one partition has 90%")
     assert "combiner" not in skew

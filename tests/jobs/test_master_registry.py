@@ -30,8 +30,6 @@ from map_reduce.messages import (
     No,
     Queued,
     ReleaseJob,
-    Stage,
-    StagePlan,
     StopAttempt,
     TaskRules,
 )
@@ -256,16 +254,15 @@ def test_the_answer_to_an_order_becomes_an_event(answer: Any, event: Any) -> Non
     assert received == [event]
 
 
-@pytest.mark.parametrize(("is_hidden", "shown"), [(False, "stage 2, map"), (True, "map")])
-def test_an_order_has_the_rules_and_the_label_of_its_stage(is_hidden: bool, shown: str) -> None:
+@pytest.mark.parametrize(("label", "shown"), [(1, "stage 1, map"), (0, "map")])
+def test_an_order_has_the_rules_and_the_label_of_its_stage(label: int, shown: str) -> None:
     sent: list[Any] = []
     post: Any = SimpleNamespace(put=lambda node, key, order, answered: sent.append(order))
     rules = TaskRules(gpus_per_worker=2, avoided_nodes=(NODE,))
     spec: Any = SimpleNamespace(rules=rules, functions=Functions(b"", None, b""))
-    plan = StagePlan((Stage("a", ()), Stage("b", ())), (), 1, is_hidden)
     start = Start(NODE, AttemptId("job", "map", 0, 0, stage=2), CheckWork(), careful=False)
     orders = Orders(post, Address("me", 1), spec, 3, 60.0, sent.append)
-    orders.start(start, StageTasks(2, label=plan.label(2)))
+    orders.start(start, StageTasks(2, label=label))
     [order] = sent
     assert order.rules == TaskRules(timeout_s=60.0, gpus_per_worker=2)
     assert str(order.shown_attempt) == f"{shown} task 0, attempt 1"

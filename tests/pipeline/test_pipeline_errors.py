@@ -14,6 +14,7 @@ from map_reduce import Csv, Options, origin, reducers
 from map_reduce.errors import (
     BadRecordsError,
     FunctionError,
+    MapError,
     MapReduceError,
     TaskTimeoutError,
     WorkerDiedError,
@@ -80,6 +81,16 @@ def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
     text = error_of(read(letters).map_batches(refuse_b, size=size))
     assert f"at the batch that ends with line {last + 1} of {letters}" in text
     assert "the step got ['a', 'b'" in text
+
+
+def test_stages_have_the_same_numbers_in_plans_progress_and_errors(read):
+    joined = read([(1, 0)] * 9).join(read([(1, 2)]), on=0).count_by(lambda pair: 1 / pair[0][1])
+    headings = [line for line in joined.explain().splitlines() if line.startswith("stage")]
+    assert headings == ["stage 1", "stage 2"]
+    handle = joined.sort().start()
+    with pytest.raises(MapError, match="stage 2, map task"):
+        handle.result()
+    assert [stage.number for stage in handle.progress.stages] == [1, 0, 0, 2, 3, 4]
 
 
 def test_an_error_after_a_shuffle_names_the_key(read, letters):

@@ -17,8 +17,8 @@ from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import usage_fields
 from map_reduce.client.explain import Explanation, explain_measured
 from map_reduce.client.history.records import build_job_report
-from map_reduce.client.progress import JobProgress, format_position, is_open
-from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells, list_shown
+from map_reduce.client.progress import JobProgress, format_position, is_open, list_shown
+from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
 from map_reduce.messages import (
     Failure,
     JobLine,
@@ -166,7 +166,7 @@ def _pipeline_view(progress: JobProgress) -> JsonObject | None:
         "current": progress.stage.number,
         "columns": [(column, column not in TEXT_COLUMNS) for column in COLUMNS],
         "rows": [(stage.state, format_stage_cells(stage)) for stage in list_shown(progress.stages)],
-        "count": len(progress.stages),
+        "count": len(list_shown(progress.stages)),
         "names": {str(stage.number): stage.name for stage in progress.stages if stage.tasks_total},
     }
 

@@ -11,6 +11,8 @@ from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
 from map_reduce.messages import JobStatus
 
+_BROADCAST = "; broadcast if it fits in the memory of each worker, or else more stages follow"
+
 
 class PlanText(str):
     """The stages of a pipeline, as text. A notebook or a prompt shows it as ``print`` would."""
@@ -44,20 +46,20 @@ def describe_steps(last: steps.Step) -> str:
 
 
 def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
-    """List the stages, each with its inputs, its fused steps and its output; and then the sentences
-    about the cache, if there are any."""
+    """List the stages that run if the sides of joins fit, each with its inputs, its fused steps and
+    its output; and then the sentences about the cache, if there are any."""
     stages = planned.plan.stages
+    labels = planned.plan.label_stages()
     lines = []
-    for number, stage in enumerate(stages, 1):
-        inputs = [feed.input for feed in stage.feeds]
-        condition = min(read.unless_broadcast for read in inputs)
-        skipped = f", skipped if stage {condition} is broadcast" if condition else ""
-        lines.append(f"stage {number}{skipped}")
+    for number, label in labels.items():
+        stage = stages[number - 1]
+        lines.append(f"stage {label}")
         for feed in stage.feeds:
-            lines += (f"  {line}" for line in _describe_feed(feed, planned))
+            if feed.input.is_needed(()) and feed.input.stage in (0, *labels):
+                lines += (f"  {line}" for line in _describe_feed(feed, planned, labels))
         is_broadcast = any(number in feed.input.broadcasts for s in stages for feed in s.feeds)
-        broadcast = "; broadcast if it fits in the memory of each worker" if is_broadcast else ""
-        lines.append(f"  {_describe_output(stage.output, number == len(stages))}{broadcast}")
+        broadcast = _BROADCAST if is_broadcast else ""
+        lines.append(f"  {_describe_output(stage.output, label == len(labels))}{broadcast}")
         if stage.later is not None and (shown := _list_shown(stage.later.operations)):
             lines.append(f"    in its reduce tasks, unless slow: {', '.join(map(_name, shown))}")
     if reuse:
@@ -78,16 +80,14 @@ def with_last_run(planned: PlanText, status: JobStatus | None) -> PlanText:
     return PlanText("\n".join([planned, heading, *str(run).splitlines()[1:]]))
 
 
-def _describe_feed(feed: plan.Feed, planned: Planned) -> Iterator[str]:
+def _describe_feed(feed: plan.Feed, planned: Planned, labels: dict[int, int]) -> Iterator[str]:
     read = feed.input
-    name = f"stage {read.stage}" if read.stage else planned.sources[read.source].name
-    broadcasts = " and ".join(map(str, read.broadcasts))
-    condition = f", if stage {broadcasts} is broadcast" if broadcasts else ""
-    yield f"read {name}{condition}{''.join(f' and {number} is not' for number in read.too_large)}"
+    name = f"stage {labels[read.stage]}" if read.stage else planned.sources[read.source].name
+    broadcasts = " and ".join(str(labels[number]) for number in read.broadcasts)
+    yield f"read {name}, with the broadcast of stage {broadcasts}" if broadcasts else f"read {name}"
     if isinstance(source := None if read.stage else planned.sources[read.source], PipelineSource):
         yield from (f"  inferred: {types}" for types in source.inferred_types())
-        if source.columns_note:
-            yield f"  {source.columns_note}"
+        yield from (f"  {line}" for line in source.describe_columns(feed))
     later = planned.plan.stages[read.stage - 1].later if read.stage else None
     if shown := _list_shown(feed.operations[len(later.operations) if later else 0 :]):
         yield f"  {_describe_operations(shown)}"

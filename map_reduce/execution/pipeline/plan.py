@@ -9,7 +9,7 @@ and the order of their fields are a format.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -19,7 +19,7 @@ from map_reduce.calls import CallPolicy
 from map_reduce.execution.places import InputPlaces
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.calls import CallLimits
-from map_reduce.messages.stages import Stage, StageInput
+from map_reduce.messages.stages import Stage, StageInput, label_stages
 from map_reduce.reducers import Reducer
 from map_reduce.util.schema import UNKNOWN, Schema
 
@@ -216,6 +216,12 @@ PlacedOperation = MapPlaced | FilterPlaced | FlatMapPlaced | ApplyToPlaced | Cal
 class PlanFunction(msgspec.Struct, frozen=True):
     """A function that the library adds to a plan. The cache takes its fields as the plan's own."""
 
+    @property
+    def direct(self) -> Callable[[Any], Any]:
+        """The quickest way to call it."""
+        method: Callable[[Any], Any] = self.__call__  # type: ignore[attr-defined]
+        return method
+
 
 class OnFrames(PlanFunction, frozen=True):
     """Gives each batch to a function as a frame."""
@@ -247,7 +253,7 @@ class OnTypedFrames(OnFrames, frozen=True):
 
 class KeyItems(ItemOperation, frozen=True):
     """Makes a (key, item) pair of each item, with the key in the form that this step needs. For
-    "count" it makes only the key. "unique" is "distinct" in a run without a cache."""
+    "count" it makes only the key. "unique" is "distinct", except in a stable plan."""
 
     key: ItemKey
     purpose: Literal["group", "count", "distinct", "unique", "sort", "top"]
@@ -308,10 +314,15 @@ class RouteForJoin(JoinOperation, frozen=True):
 
 
 class Feed(msgspec.Struct, frozen=True):
-    """An input of a stage, and the operations that run on its items, fused into one function."""
+    """An input of a stage, and the operations that run on its items, fused into one function.
+
+    Attributes:
+        unread: columns of its table without which its output is the same.
+    """
 
     input: StageInput
     operations: tuple[ItemOperation, ...] = ()
+    unread: tuple[str, ...] = ()
 
 
 class StageOutput(msgspec.Struct, frozen=True, kw_only=True):
@@ -395,6 +406,12 @@ class ReduceGroups(Shuffle, frozen=True):
     @property
     def calls_functions(self) -> bool:
         return not isinstance(self.reduce, Reducer) or self.reduce.calls_functions
+
+    @property
+    def gives_user_results(self) -> bool:
+        """Whether code of the user can make its results."""
+        is_own = isinstance(self.reduce, Reducer) and not self.reduce.has_user_code
+        return self.calls_functions and not is_own
 
 
 class CountGroups(Shuffle, frozen=True):
@@ -532,6 +549,11 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     """The stages of a pipeline, in the order in which they run. They are numbered from 1."""
 
     stages: tuple[PlannedStage, ...]
+
+    def label_stages(self, not_broadcast: Container[int] = ()) -> dict[int, int]:
+        """See :func:`~map_reduce.messages.stages.label_stages`."""
+        inputs = ([feed.input for feed in stage.feeds] for stage in self.stages)
+        return label_stages(inputs, not_broadcast)
 
     @property
     def needs_line_numbers(self) -> bool:

@@ -59,6 +59,7 @@ from map_reduce.messages import (
     parts_to_splits,
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
+from map_reduce.messages.stages import label_stages
 from map_reduce.messages.tally import StepFigures
 
 BROADCAST_BYTES_MAX = 64 << 20
@@ -98,8 +99,19 @@ class StageSequence:
         return len(self._ends) + 1 if self._stages else 0
 
     @property
+    def _is_hidden(self) -> bool:
+        """Whether people see only the job."""
+        return self._spec.plan is None or self._spec.plan.is_hidden
+
+    @property
     def _label(self) -> int:
-        return 0 if self._spec.plan is None else self._spec.plan.label(self.number)
+        """The number under which people see the current stage; skipped ones do not count."""
+        skipped = sum(end.summary.phase == "skipped" for end in self._ends)
+        return 0 if self._is_hidden else self.number - skipped
+
+    @property
+    def _not_broadcast(self) -> set[int]:
+        return {number for number, end in enumerate(self._ends, 1) if not end.summary.is_broadcast}
 
     @property
     def is_last(self) -> bool:
@@ -196,7 +208,7 @@ class StageSequence:
             tuple(self._side_inputs(stage)),
             earlier,
             calls=stage.calls,
-            label=self._label,
+            label=self._label if splits or reused else 0,
             is_intermediate=not (self.is_last or self._is_kept_in_script),
             reduces_quickly=stage.reduces_quickly,
             streams=self._streams(stage),
@@ -225,16 +237,7 @@ class StageSequence:
         return None if cached is None else cached.stored
 
     def _is_needed(self, read: StageInput) -> bool:
-        if self._reused is not None:
-            return False
-        if read.unless_broadcast and self._is_broadcast(read.unless_broadcast):
-            return False
-        if any(map(self._is_broadcast, read.too_large)):
-            return False
-        return all(map(self._is_broadcast, read.broadcasts))
-
-    def _is_broadcast(self, number: int) -> bool:
-        return self._ends[number - 1].summary.is_broadcast
+        return self._reused is None and read.is_needed(self._not_broadcast)
 
     def _splits(self, read: StageInput) -> tuple[Split, ...]:
         if read.stage:
@@ -322,12 +325,13 @@ class StageSequence:
         if not self._stages:
             return current
         summary = stage_totals.summarize(self._current, current, ending)
+        expected = label_stages((stage.inputs for stage in self._stages), self._not_broadcast)
         stages = (
             *(end.summary for end in self._ends),
             summary,
             *(
-                StageProgress(stage.name, has_calls=stage.calls is not None)
-                for stage in self._stages[self.number :]
+                StageProgress(one.name, has_calls=one.calls is not None, is_spare=n not in expected)
+                for n, one in enumerate(self._stages[self.number :], self.number + 1)
             ),
         )
         earlier = self._ends[-1].progress if self._ends else Progress()
@@ -336,7 +340,7 @@ class StageSequence:
         )
         is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
         phase = "map" if is_between and ending is None else current.phase
-        if not self._label:
+        if self._is_hidden:
             return self._as_ordinary_job(replace(total, phase=phase), stages)
         return replace(total, phase=phase, stages=stages)
 
@@ -362,7 +366,7 @@ class StageSequence:
             current = replace(current, calls_needed=needed, calls_reused=reused)
         earlier = self._ends[-1].figures
         total = stage_totals.add_figures(earlier, current, self._stored_input)
-        if not self._label:
+        if self._is_hidden:
             calling = earlier if limits is None else current
             return replace(total, split_bytes=earlier.split_bytes, map_s=calling.map_s)
         return total
