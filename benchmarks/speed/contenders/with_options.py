@@ -27,8 +27,8 @@ def main(option: str, folder: str) -> None:
         recent = items.filter(lambda item: item["l_shipdate"] >= SINCE)
         keyed = recent.join(orders, left_on="l_orderkey", right_on="o_orderkey", merge=True)
         totals = keyed.aggregate("o_orderpriority", total=("l_extendedprice", reducers.sum))
-        answer = dict(map(dict.values, totals.collect()))
-    measure.report({key: str(total) for key, total in answer.items()})
+        rows = totals.collect()
+    measure.report({row["o_orderpriority"]: str(row["total"]) for row in rows})
 
 
 if __name__ == "__main__":

@@ -1,13 +1,12 @@
 """Takes the fingerprints of a plan's feeds and stages.
 
 The user's functions are fingerprinted as in any job. The rest of a plan is plain data, its *form*.
-That counts even if a version replaces the code. Labels and the numbers of stages are left out, so a
-comment, or a step in another branch, changes nothing.
+That counts even if a version replaces the code (``forms.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -16,16 +15,13 @@ from msgspec.structs import asdict, astuple, replace
 from map_reduce import reducers
 from map_reduce.client.cache.combiners import Combining, describe_combining
 from map_reduce.client.cache.feeds import with_part
+from map_reduce.client.cache.forms import PlanPart, describe_form
 from map_reduce.client.cache.namesakes import Namesakes
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.seeding import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.fingerprints.tokens import is_global_name
 from map_reduce.job import Cache
-
-PlanPart = plan.ItemOperation | plan.StageOutput
-
-_NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
 
 
 class FeedCode(NamedTuple):
@@ -49,25 +45,49 @@ class StageCode(NamedTuple):
     output: Fingerprint
 
 
-def describe_stages(pipeline: plan.PipelinePlan, cache: Cache, names: Namesakes) -> list[StageCode]:
-    """Return the code of each stage. Raises ConfigError for a missing dependency."""
+def describe_stages(
+    pipeline: plan.PipelinePlan,
+    unread: Mapping[int, tuple[str, ...]],
+    cache: Cache,
+    names: Namesakes,
+) -> list[StageCode]:
+    """Return the code of each stage. Raises ConfigError for a missing dependency.
+
+    Args:
+        unread: by the numbers of sources, the columns that their rows lack.
+    """
     fingerprint = Fingerprinter(cache, names).take
+
+    def describe_feed(feed: plan.Feed, output: plan.StageOutput) -> Fingerprint:
+        code = fingerprint(feed.operations, _describe_end(output))
+        columns = () if feed.input.stage else unread.get(feed.input.source)
+        return with_part(code, "the choice of columns", ascii(columns)) if columns else code
+
     codes = []
     for stage in pipeline.stages:
         output = stage.output
         combining = _describe_combining(output, cache)
         feeds = tuple(
             FeedCode(
-                fingerprint(feed.operations, _describe_end(output)),
+                describe_feed(feed, output),
                 combining,
                 _is_worth_caching(feed, output),
                 (*(operation.label.number for operation in feed.operations), output.label.number),
             )
             for feed in stage.feeds
         )
-        later = output.operations if isinstance(output, plan.CollectGroups) else ()
-        codes.append(StageCode(feeds, fingerprint((output, *later))))
+        codes.append(StageCode(feeds, fingerprint(*_list_output_parts(stage))))
     return codes
+
+
+def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
+    """Return what a stage does with the pairs of its feeds, and in which form it stores that."""
+    output, later = stage.output, stage.later
+    parts: list[PlanPart] = [output, *getattr(later or output, "operations", ())]
+    if later is not None and later.combiner is not None:
+        parts.append(plan.ReduceGroups(later.combiner, None))
+    forms = {"packed": stage.packs, "deferred": later, "counted": later and later.is_counted}
+    return parts, " ".join(name for name, is_so in forms.items() if is_so)
 
 
 class Fingerprinter:
@@ -85,22 +105,18 @@ class Fingerprinter:
         functions: list[Any] = []
         form: list[object] = [end]
         for part in parts:
-            values = asdict(part)
-            if not values.get("schema", True):  # keys that have no types stay valid
-                del values["schema"]
             if isinstance(part, plan.CallItems):
-                values["function"] = _without_types(part.function)
-            if isinstance(part, plan.CallItems) and part.policy.version is not None:
-                values["function"] = self.take_functions(
-                    [part.function], part.policy.version
-                ).digest
-            own = (value for name, value in values.items() if name not in _NOT_FORM)
-            fields = [field for value in own for field in _unwrap(value)]
+                function, version = _without_types(part.function), part.policy.version
+                if version is not None:
+                    function = self.take_functions([function], version).digest
+                part = replace(part, function=function)
+            name, values = describe_form(part)
+            fields = [field for value in values for field in _unwrap(value)]
             functions += filter(callable, fields)
             data = [... if callable(value) else value for value in fields]
             # Under a version, only their numbers tell two lambdas apart.
             number = None if self._version is None else part.label.number
-            form.append((type(part).__name__, data, number))
+            form.append((name, data, number))
         identities = tuple(map(id, functions))
         if identities not in self._known:
             self._known[identities] = self.take_functions(functions)

@@ -48,6 +48,7 @@ class Lineage:
         skip: Skip | None,
         lost: frozenset[int] = frozenset(),
     ) -> None:
+        self._pipeline = pipeline
         self._planned = dict(enumerate(pipeline.stages, 1))
         self._codes = dict(enumerate(codes, 1))
         self._sources = sources
@@ -76,6 +77,13 @@ class Lineage:
         """The stages that do not run."""
         return {n: stage.stored for n, stage in self.stages.items() if stage.stored is not None}
 
+    def label(self, number: int) -> int:
+        """Return the number under which people are expected to see a stage."""
+        large = [n for n, stored in self.reused.items() if not stored.summary.is_broadcast]
+        empty = [n for n, stored in self.reused.items() if stored.summary.phase == "skipped"]
+        shown = self._pipeline.label_stages(large).keys() - empty
+        return 1 + sum(earlier < number for earlier in shown)
+
     def list_recognisable(self) -> list[CachedStage]:
         """Return the stages that are reused, or that a later run can reuse."""
         return [stage for stage in self.stages.values() if stage.key != _UNKNOWN]
@@ -89,6 +97,8 @@ class Lineage:
         reused = {number: stored.summary.is_broadcast for number, stored in self.reused.items()}
         is_broadcast = {**(guesses or {}), **reused}
         if is_broadcast.get(read.unless_broadcast, False):
+            return False
+        if any(is_broadcast.get(number, False) for number in read.too_large):
             return False
         return all(is_broadcast.get(number, True) for number in read.broadcasts)
 
@@ -112,7 +122,7 @@ class Lineage:
         for feed, feed_code in zip(self._planned[number].feeds, code.feeds, strict=True):
             read = feed.input
             parts.append(feed_code.fingerprint.digest)
-            for earlier in (read.stage, read.unless_broadcast, *read.broadcasts):
+            for earlier in (read.stage, read.unless_broadcast, *read.broadcasts, *read.too_large):
                 if earlier and self.stages[earlier].key == _UNKNOWN:
                     return _UNKNOWN
                 parts.append(self.stages[earlier].edition if earlier else "")

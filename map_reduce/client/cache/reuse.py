@@ -13,11 +13,12 @@ from map_reduce.client.cache.calls import CachedCalls, describe_steps
 from map_reduce.client.cache.code import FeedCode, describe_stages
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.feeds import CachedFeed, with_part
+from map_reduce.client.cache.forms import PlanPart
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, CacheUse, FoundFeed
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
-from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.execution.pipeline.plan import PipelinePlan
@@ -81,7 +82,14 @@ class PipelineCache:
         self._store = StageStore(session.cache)
         self._job_name = job_name
         self._calls = describe_steps(pipeline, self._lookup)
-        self._codes = describe_stages(pipeline, self._lookup.cache, self._lookup.names)
+        self._unread = {
+            number: data.format.rows.unread
+            for number, data in enumerate(inputs)
+            if isinstance(data, FileInput)
+        }
+        self._codes = describe_stages(
+            pipeline, self._unread, self._lookup.cache, self._lookup.names
+        )
 
     def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
         """Yield the stages, those with managed calls with the key for their results."""
@@ -136,10 +144,8 @@ class PipelineCache:
 
     def forecast(self, slots: int) -> list[str]:
         """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
-        sources = _by_source(split_without_storing(self._session, self._inputs, slots))
-        self._choose_names(sources)
-        lineage = self._choose_stages(sources, lambda stage, is_needed: True)
-        sentences = _summarize(lineage, self._look_up(lineage, sources), is_forecast=True)
+        lineage, feeds = self._look_ahead(slots)
+        sentences = _summarize(lineage, feeds, is_forecast=True)
         sentences += (
             self._describe_change(calls)
             or f"{calls.name}: would reuse the calls that have succeeded"
@@ -147,6 +153,29 @@ class PipelineCache:
             if calls.stage not in lineage.reused
         )
         return sentences or [NOTHING_REUSED]
+
+    def count_reused_steps(self, slots: int) -> float:
+        """Return how many steps a run would not repeat. A step counts with the share of its splits
+        that have entries. Raises as :meth:`forecast`."""
+        lineage, feeds = self._look_ahead(slots)
+        shares: dict[str, float] = {}
+        for number, stored in lineage.reused.items():
+            if stored.summary.phase == "done":
+                stage = self._plan.stages[number - 1]
+                parts: list[PlanPart] = [*stage.operations, stage.output]
+                shares |= {part.label.text: 1.0 for part in parts}
+        for found in (feed.found for feed in feeds):
+            splits, feed = found.cached.splits, found.feed
+            share = sum(bool(split and split.ranges) for split in splits) / max(1, len(splits))
+            for operation in self._plan.stages[feed.stage - 1].feeds[feed.input].operations:
+                shares[operation.label.text] = max(share, shares.get(operation.label.text, 0.0))
+        return sum(share for text, share in shares.items() if text.startswith("step "))
+
+    def _look_ahead(self, slots: int) -> tuple[Lineage, list[_Found]]:
+        sources = _by_source(split_without_storing(self._session, self._inputs, slots))
+        self._choose_names(sources)
+        lineage = self._choose_stages(sources, lambda stage, is_needed: True)
+        return lineage, self._look_up(lineage, sources)
 
     def _choose_names(self, sources: Sequence[SourceSplits]) -> None:
         """Let the steps without calls find their results under earlier names, too."""
@@ -158,7 +187,7 @@ class PipelineCache:
             code for feed in self._look_up(lineage, sources) for code in feed.found.list_code()
         )
         if names.choose((*codes, *self._list_code(lineage))):
-            self._codes = describe_stages(self._plan, cache, names)
+            self._codes = describe_stages(self._plan, self._unread, cache, names)
 
     def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
         """Yield the code of the calls, and of the stages that are stored as a whole."""
@@ -243,7 +272,7 @@ class PipelineCache:
         return feed._replace(
             splits=[PartItems(b"", None, count) for count in counts],
             contents=[content] * len(counts),
-            name=f"output of stage {read.stage}",
+            name=f"output of stage {lineage.label(read.stage)}",
             salt=feed.key_of(content),
         )
 
@@ -262,7 +291,8 @@ def _by_source(split_input: SplitInput) -> list[SourceSplits]:
 def _summarize(lineage: Lineage, feeds: Sequence[_Found], *, is_forecast: bool) -> list[str]:
     sentences = []
     if reused := [n for n, stored in lineage.reused.items() if stored.summary.phase == "done"]:
-        stages = f"stage{'s' if len(reused) > 1 else ''} {', '.join(map(str, reused))}"
+        labels = (str(lineage.label(number)) for number in reused)
+        stages = f"stage{'s' if len(reused) > 1 else ''} {', '.join(labels)}"
         sentences.append(f"{'would reuse' if is_forecast else 'reused'} {stages}")
     likely = _list_likely(lineage, feeds)
     sentences += dict.fromkeys(feed.found.summary(is_forecast=is_forecast) for feed in likely)

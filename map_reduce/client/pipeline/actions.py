@@ -466,7 +466,7 @@ class Actions(Generic[T_co]):
             output,
             *operations,
             options=self._options,
-            session=self._runner.session,
+            runner=self._runner,
             get_items=get_items,
             runs=runs,
         )

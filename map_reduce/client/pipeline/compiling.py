@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.changed_variables import warn_of_changed_variables
+from map_reduce.client.pipeline.flows import find_head
 from map_reduce.client.pipeline.frames import with_frame_types
 from map_reduce.client.pipeline.planner import Planned, plan_pipeline, with_stored_groups
+from map_reduce.client.pipeline.runner import PipelineRunner, find_unknown_source
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
-from map_reduce.session.cluster import Session
+from map_reduce.util.user_warnings import no_warnings
+
+_BAD_RECORDS = "on_bad_record: the rows are stored, and a bad one is shown whole"
 
 
 def compile_plan(
@@ -20,19 +27,36 @@ def compile_plan(
     output: plan.StageOutput,
     *operations: plan.ItemOperation,
     options: Options,
-    session: Session,
+    runner: PipelineRunner,
     get_items: Callable[[Any], Any],
     runs: bool = True,
 ) -> Planned:
     """Plan the job of an action, which does ``operations`` and ``output`` with the items of a step.
 
-    The passes run in this order. An option changes only those that name it.
+    With a cache, a pipeline of cheap steps gets the same plan as without. One with a costly step
+    (``costly_steps.py``), a version or ``on_bad_record`` gets the *stable* plan, whose keys depend
+    neither on later steps nor on the release. The passes run in this order:
 
-    - ``frames.py`` gives frames their types, and ``earlier_runs.py`` runs what comes before the job.
-    - ``pruning.py`` leaves out unseen columns, unless there is a cache or ``on_bad_record``.
-    - ``placing.py`` gives items their places, for a seed or a sample.
-    - ``planner.py`` cuts the stages. With a cache, it keeps the forms of released keys.
-    - ``later_steps.py`` moves steps into reduce tasks, without a cache or ``on_bad_record``.
+    ============  ========================  =======================================================
+    pass          option                    change, and its reason
+    ============  ========================  =======================================================
+    frames        none
+    earlier_runs  none
+    pruning       on_bad_record, stable     Stored rows stay whole: a bad record is shown whole,
+                                            and a later step can come to see more columns.
+    placing       seed, or a sample         Items get places, which decide their random numbers.
+                  stable                    So do those of steps that cannot draw.
+    planner       stable                    Sides of joins are stored before they meet, so that
+                                            each keeps its entries. Batches for calls are cut by
+                                            content. Joins, sorts and distinct keep their forms.
+                  on_bad_record             Filters do not count for the choice of a join's stored
+                                            side, which decides what a bad pair takes with it.
+    feed_pruning  on_bad_record, stable     Runs only then, for the feeds that store no rows.
+    old_batches   stable                    Batches stay as 0.3 has cut them, if it has paid.
+    stored groups cache                     Steps on groups get a stage that can be stored.
+    later_steps   on_bad_record, stable     Left out: only map tasks skip single items, and only
+                                            they keep their work if a later step changes.
+    ============  ========================  =======================================================
 
     The runner adds only what needs the data itself, such as its format (``recognition.py``).
 
@@ -47,22 +71,81 @@ def compile_plan(
         last = with_earlier_runs(last, get_items)
     if runs:
         warn_of_changed_variables(last)
-    shows_items, is_cached = not isinstance(output, plan.CountItems), bool(options.cache)
-    last = _with_fewer_columns(last, action, options, shows_items)
-    last = _with_places(last, options, shows_items)
-    planned = plan_pipeline(last, action, output, *operations, is_cached=is_cached)
+    make = partial(_run_passes, last, action, output, operations, runner, options)
+    if not options.cache:
+        return make("")
+    if reason := _explain_stable_plan(last, options):
+        return make(reason)
+    tuned = make("")
+    if getattr(output, "limit", None) is not None and find_head(tuned.plan.stages) == 0:
+        return tuned  # it reads only the beginning of its input, and uses no entries
+    with no_warnings():  # the run gives them
+        stable = make("the entries that the cache has")
+        return stable if _reuses_more(stable, tuned, runner, options) else tuned
+
+
+def _run_passes(
+    last: steps.Step,
+    action: steps.Step,
+    output: plan.StageOutput,
+    operations: tuple[plan.ItemOperation, ...],
+    runner: PipelineRunner,
+    options: Options,
+    stable_for: str,
+) -> Planned:
+    """Run the passes from pruning on. ``stable_for`` is the reason for a stable plan, or ""."""
+    is_cached, is_stable = bool(options.cache), bool(stable_for)
+    if is_cached and not is_stable:
+        options = replace(options, cache=False)
+    whole_for = stable_for or ("" if options.skip is None else _BAD_RECORDS)
+    shows_items = not isinstance(output, plan.CountItems)
+    pruned = _with_fewer_columns(last, action, shows_items, whole_for)
+    placed = _with_places(pruned, options, shows_items)
+    skips = options.skip is not None
+    planned = plan_pipeline(placed, action, output, *operations, is_stable=is_stable, skips=skips)
     stages = planned.plan
+    if whole_for and pruned is not last:
+        from map_reduce.client.pipeline.feed_pruning import prune_feeds
+
+        stages = prune_feeds(planned, pruned)
     if any(stage.recuts_batches for stage in stages.stages):
         from map_reduce.client.cache.old_batches import keep_old_batches
 
-        stages = keep_old_batches(session, stages, options)
+        stages = keep_old_batches(runner.session, stages, options)
     if is_cached:
         stages = with_stored_groups(stages)
-    if len(stages.stages) > 1:
+    if len(stages.stages) > 1 and not whole_for:
         from map_reduce.client.pipeline import later_steps
 
-        stages = later_steps.with_later_steps(stages, options)
+        stages = later_steps.with_later_steps(stages)
     return planned._replace(plan=stages)
+
+
+def _explain_stable_plan(last: steps.Step, options: Options) -> str:
+    """Say why a run with a cache needs the stable plan; "" if it does not."""
+    assert options.caching is not None
+    if options.caching.version is not None:
+        return "the version of the cache, whose entries outlast edits"
+    if options.skip is not None:  # its stages decide which items are left out with a bad one
+        return _BAD_RECORDS
+    from map_reduce.client.pipeline.costly_steps import find_costly_step
+
+    step = find_costly_step(last)
+    return "" if step is None else f"the cache, since {step.name} at {step.place} can be costly"
+
+
+def _reuses_more(stable: Planned, tuned: Planned, runner: PipelineRunner, options: Options) -> bool:
+    """Whether the cache has more for the stable plan, as after an upgrade or an edit."""
+    if stable.plan == tuned.plan and not any(getattr(one, "unread", ()) for one in tuned.sources):
+        return False
+    if find_unknown_source(stable) is not None:
+        return True
+
+    def count(planned: Planned) -> float:
+        return runner.open_cache(planned, options).count_reused_steps(runner.session.capacity()[0])
+
+    reused = count(stable)
+    return reused > 0 and reused > count(tuned)
 
 
 def has_limit_or_persist(last: steps.Step) -> bool:
@@ -72,7 +155,7 @@ def has_limit_or_persist(last: steps.Step) -> bool:
 
 
 def _with_fewer_columns(
-    last: steps.Step, action: steps.Step, options: Options, shows_items: bool
+    last: steps.Step, action: steps.Step, shows_items: bool, whole_for: str
 ) -> steps.Step:
     """Return the step without the columns of its tables that nothing can see."""
     reads = (one for one in steps.in_running_order(last) if isinstance(one, steps.ReadStep))
@@ -80,7 +163,7 @@ def _with_fewer_columns(
         return last
     from map_reduce.client.pipeline import pruning
 
-    return pruning.prune_columns(last, action, options, shows_items=shows_items)
+    return pruning.prune_columns(last, action, shows_items=shows_items, whole_for=whole_for)
 
 
 def _with_places(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:

@@ -51,8 +51,8 @@ class StageBuilder:
         numbers: those of the steps, as people count them.
     """
 
-    def __init__(self, is_cached: bool) -> None:
-        self.is_cached = is_cached
+    def __init__(self, is_stable: bool) -> None:
+        self.is_stable = is_stable
         self.stages: list[PlannedStage] = []
         self._labels = count(1)
         self._helper_labels = count(1 << 20)  # apart, as the cache can know calls by their labels
@@ -93,8 +93,8 @@ class StageBuilder:
         return replace(value, label=StepLabel(label, f"{number}{step.name} at {step.place}"))
 
     def pack_last_stage(self, packs: bool) -> None:
-        """Say whether the last stage packs its rows. With a cache, no stage does."""
-        self.stages[-1] = replace(self.stages[-1], packs=packs and not self.is_cached)
+        """Say whether the last stage packs its rows. In a stable plan, none does."""
+        self.stages[-1] = replace(self.stages[-1], packs=packs and not self.is_stable)
 
 
 def merge(first: Flow, second: Flow) -> Flow:

@@ -7,7 +7,7 @@ ways to go on, and each feed says in which case it is needed::
                      └─ other side stored ─┬─ that fits ─▶ first side, joined ──────┤
                                            └─ both shuffled ────────────────────────┘
 
-The middle way is for inner joins. With a cache it is left out, since it would change the keys.
+The middle way is for inner joins. A stable plan lacks it, since it would change the keys.
 """
 
 from __future__ import annotations
@@ -30,9 +30,15 @@ NARROWED_BYTES_MIN = 1 << 20
 
 
 class JoinPlanner:
-    """Plans one join. Its sides have numbers: 0 is the left, 1 the right."""
+    """Plans one join. Its sides have numbers: 0 is the left, 1 the right.
 
-    def __init__(self, builder: StageBuilder, step: steps.JoinStep) -> None:
+    Args:
+        shows_order: whether the order of its pairs can be seen. That follows the side which is not
+            broadcast, and a filter must not change it.
+    """
+
+    def __init__(self, builder: StageBuilder, step: steps.JoinStep, shows_order: bool) -> None:
+        self._shows_order = shows_order
         self._builder = builder
         self._step = step
         self._stored_sides: dict[int, Flow] = {}  # by their stages
@@ -40,11 +46,9 @@ class JoinPlanner:
     def add_stages(self, *sides: Flow) -> Flow:
         """Add the stages of the join, and return its items."""
         builder, step = self._builder, self._step
-        measure = side_sizes.sum_input_bytes if builder.is_cached else side_sizes.guess_bytes
-        needs_sizes = step.how == "inner" or not (step.how == "outer" or builder.is_cached)
-        sizes = [*map(measure, step.inputs)] if needs_sizes else [0.0, 0.0]
+        sizes = self._guess_sizes()
         small = _side_to_broadcast(step.how, sizes)
-        if builder.is_cached and small is not None:
+        if builder.is_stable and small is not None:
             # Fused with the join, their entries would depend on the other side, and on which of
             # the two is smaller.
             sides = tuple(builder.store(side) if side.calls_functions else side for side in sides)
@@ -56,7 +60,7 @@ class JoinPlanner:
         stages = {first: self._store_side(first, sides[first], packs=is_large)}
         unless = 0 if small is None else stages[first]
         stages[other] = self._store_side(other, _unless_broadcast(sides[other], unless))
-        has_second_chance = step.how == "inner" and not builder.is_cached
+        has_second_chance = step.how == "inner" and not builder.is_stable
         shuffled = self._shuffle_sides(stages, stages[other] if has_second_chance else unless)
         if small is None:
             return shuffled
@@ -69,6 +73,16 @@ class JoinPlanner:
             stored = self._probe_stored(first, stages, too_large=(stages[first],))
             probed = merge(probed, stored)
         return merge(probed, shuffled)
+
+    def _guess_sizes(self) -> list[float]:
+        """Return the sizes of the sides, or zeros if the plan does not depend on them."""
+        how, sides = self._step.how, self._step.inputs
+        if how == "outer" or (how != "inner" and self._builder.is_stable):
+            return [0.0, 0.0]
+        if self._builder.is_stable:  # released keys depend on the side that this chooses
+            return [*map(side_sizes.sum_input_bytes, sides)]
+        share = side_sizes.FILTERED_SHARE if how == "inner" and not self._shows_order else 1.0
+        return [side_sizes.guess_bytes(side, share) for side in sides]
 
     def _plan_narrowed_join(self, sides: tuple[Flow, ...], large: int, sizes: list[float]) -> Flow:
         """Store the side that the join keeps, and of the large side only what matches it."""

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from map_reduce import reducers
 from map_reduce.execution.pipeline import plan
-from map_reduce.job import Options
 
 ITEMS_MIN = 200
 """A reduce task with fewer items defers them all. It would save nothing, and all other workers
@@ -22,13 +21,8 @@ _FUNCTIONS = (plan.MapItems, plan.FilterItems, *_EXPANDING)
 _KEYS = (plan.KeyItems, plan.KeyForJoin)
 
 
-def with_later_steps(pipeline: plan.PipelinePlan, options: Options) -> plan.PipelinePlan:
-    """Return the plan with operations in its reduce tasks.
-
-    Only map tasks leave out single items, and only their work is kept in the cache.
-    """
-    if options.cache or options.skip is not None:
-        return pipeline
+def with_later_steps(pipeline: plan.PipelinePlan) -> plan.PipelinePlan:
+    """Return the plan with operations in its reduce tasks."""
     stages = (_extend(stage, number, pipeline) for number, stage in enumerate(pipeline.stages, 1))
     return replace(pipeline, stages=tuple(stages))
 

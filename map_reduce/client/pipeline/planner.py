@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.flows import Flow, StageBuilder, find_head, merge, name_stage
 from map_reduce.client.pipeline.join_planner import JoinPlanner
+from map_reduce.client.pipeline.side_sizes import find_seen_orders
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.plan import (
     Feed,
@@ -62,33 +63,36 @@ def plan_pipeline(
     action: steps.Step,
     output: StageOutput,
     *operations: ItemOperation,
-    is_cached: bool = False,
+    is_stable: bool = False,
+    skips: bool = False,
 ) -> Planned:
     """Plan the steps up to ``last``.
 
     Args:
         action: names what is done with their items, which is ``operations`` and then ``output``.
-        is_cached: whether the run has a cache.
+        is_stable: whether to make the stable plan (``compiling.py``).
+        skips: whether bad records are left out. The side of a join that is not broadcast is the
+            source of a bad pair, and all its pairs go with it. So a filter must not change it.
 
     Raises:
         ConfigError: the plan would have too many stages.
     """
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         # Shuffles would need all calls. If it can, ``preview.py`` finds the equal items instead.
-        planned = _Planner(last, output, is_cached, dedupes=False).finish(
+        planned = _Planner(last, output, is_stable, skips, dedupes=False).finish(
             action, output, operations
         )
         stages = planned.plan.stages
         if not any(one.call and one.call.policy.dedupe for one in stages[: find_head(stages)]):
             return planned
-    return _Planner(last, output, is_cached, dedupes=True).finish(action, output, operations)
+    return _Planner(last, output, is_stable, skips, dedupes=True).finish(action, output, operations)
 
 
 class _Planner(StageBuilder):
     def __init__(
-        self, last: steps.Step, output: StageOutput, is_cached: bool, *, dedupes: bool
+        self, last: steps.Step, output: StageOutput, is_stable: bool, skips: bool, *, dedupes: bool
     ) -> None:
-        super().__init__(is_cached)
+        super().__init__(is_stable)
         self._dedupes = dedupes
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
@@ -97,6 +101,8 @@ class _Planner(StageBuilder):
         self._is_preview = has_limit and all(isinstance(step, STREAMING) for step in ordered)
         takers = Counter(earlier for step in ordered for earlier in step.inputs)
         self._limits = _find_limits(ordered, takers)
+        shows_order = not isinstance(output, plan.CountItems)
+        self._seen_orders = {*ordered} if skips else find_seen_orders(ordered, shows_order)
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
@@ -157,7 +163,7 @@ class _Planner(StageBuilder):
             case steps.ReduceStep():
                 return self.cut(flow, step, plan.ReduceGroups(step.reduce, step.combine))
             case steps.DistinctStep():
-                keying = plan.KeyItems(step.key, "distinct" if self.is_cached else "unique")
+                keying = plan.KeyItems(step.key, "distinct" if self.is_stable else "unique")
                 flow = self.add(flow, step, keying)
                 return self.cut(flow, step, plan.FirstOfGroups())
             case steps.SortStep() if step in self._limits:
@@ -165,7 +171,7 @@ class _Planner(StageBuilder):
             case steps.SortStep():
                 return self._plan_sort(step, flow, step.key)
         assert isinstance(step, steps.JoinStep)
-        return JoinPlanner(self, step).add_stages(*inputs)
+        return JoinPlanner(self, step, step in self._seen_orders).add_stages(*inputs)
 
     def _plan_item_step(self, step: steps.ItemStep, flow: Flow) -> Flow:
         operation = step.operation
@@ -190,7 +196,7 @@ class _Planner(StageBuilder):
             batches = self.add(flow, step, plan.MapBatches(plan.keep_batch, call.batch_size))
             names = (*flow.names, f"batches for {step.name}")
             stored = self.store(batches._replace(names=names))
-            if not self.is_cached or call.batch_size == 1:
+            if not self.is_stable or call.batch_size == 1:
                 return stored
             helper = steps.Step(steps.HELPER, step.place, ())
             recut = self.add(stored, helper, plan.RecutBatches(call.batch_size))

@@ -30,6 +30,7 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
+from map_reduce.files import Parquet
 from map_reduce.job import TTL_S_MAX, Job, Options
 from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
@@ -37,6 +38,8 @@ from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.redaction import redact_links
 
 if TYPE_CHECKING:
+    from map_reduce.client.cache.reuse import PipelineCache
+    from map_reduce.client.pipeline.steps import SourceFacts
     from map_reduce.execution.pipeline.staging import Staging
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
@@ -72,6 +75,8 @@ class PipelineRunner:
 
     def open_source(self, data: Any) -> PipelineSource:
         """Return the data as a source. A dataset that it makes is released with it."""
+        if isinstance(data, Parquet):
+            self.session.expect_tables()
         datasets: list[Dataset] = []
         store = self._store
 
@@ -124,11 +129,14 @@ class PipelineRunner:
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
         """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
+        if (source := find_unknown_source(planned)) is not None:
+            return [f"only a run can tell what is reused, because it reads {source.name}"]
+        return self.open_cache(planned, options).forecast(self.session.capacity()[0])
+
+    def open_cache(self, planned: Planned, options: Options) -> PipelineCache:
+        """Return the cache as a run would see it. Raises as :meth:`start`."""
         self.session.check_usable()
         plan, sources = planned.plan, cast("Sequence[PipelineSource]", planned.sources)
-        for source in sources:
-            if source.size_bytes() == math.inf:  # reading it could use it up, or wait for a job
-                return [f"only a run can tell what is reused, because it reads {source.name}"]
         from map_reduce.client.cache import reuse
 
         names: dict[str, str] = {}
@@ -138,8 +146,7 @@ class PipelineRunner:
         ]
         plan, inputs = recognise_plan(self.session, plan, inputs)
         name, source_names = name_plan(plan, sources[0].name), [source.name for source in sources]
-        cache = reuse.PipelineCache(self.session, plan, inputs, source_names, options, name)
-        return cache.forecast(self.session.capacity()[0])
+        return reuse.PipelineCache(self.session, plan, inputs, source_names, options, name)
 
     def submit(
         self,
@@ -211,6 +218,11 @@ class PipelineRunner:
         return PipelineHandle(
             self.session, submitted, name, show_progress=self.show_progress, keeper=self._keeper
         )
+
+
+def find_unknown_source(planned: Planned) -> SourceFacts | None:
+    """Return a source that only a run may read, since that can use it up, or wait for a job."""
+    return next((source for source in planned.sources if source.size_bytes() == math.inf), None)
 
 
 def name_plan(plan: PipelinePlan, source_name: str) -> str:

@@ -433,6 +433,20 @@ def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) ->
     assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
 
 
+def test_cheap_steps_reuse_the_stages_of_a_release(versions: Versions) -> None:
+    script = """
+from map_reduce import Csv, Options, ServerInterface
+with ServerInterface("embedded", quiet=True, slots=1) as server:
+    sales = server.read(Csv("sales.csv"), options=Options(cache=True))
+    large = sales.filter(lambda sale: sale["amount"] != "5")
+    joined = large.join(server.read(Csv("cities.csv")), on="city", merge=True)
+    handle = joined.sort("amount").distinct("city").count_by("city").sort().map(len).start()
+    print(handle.result(), {s.is_reused for s in handle.progress.stages[:-1] if s.state == "done"})
+"""
+    assert versions.script(FOURTH, script) == "[2, 2] {False}"
+    assert versions.script(None, script) == "[2, 2] {True}"
+
+
 def test_a_corrected_result_is_computed_again_unless_it_was_paid(versions: Versions) -> None:
     then, now = (
         [output.split() for output in versions.script(commit, CORRECTED_RUNS).split("=====")]

@@ -42,7 +42,7 @@ def format_for_keys(format: TextFormat) -> tuple[object, ...]:
     Without rules for cells, that is what the releases before them have encoded. The numbers of
     converters mean nothing in another run: :func:`with_converters` adds their code instead.
     """
-    *rows, cells, _, partitions = astuple(format.rows)  # with a cache, no columns are unread
+    *rows, cells, _, partitions, _ = astuple(format.rows)  # a feed's key has the unread columns
     if cells is not None:
         types = tuple(replace(one, function=0) for one in cells.types)
         *rules, named, _, empty_rows = astuple(replace(cells, types=types))  # _ is for a warning

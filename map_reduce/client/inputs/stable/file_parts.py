@@ -23,6 +23,7 @@ from map_reduce.client.inputs.stable.file_scans import FileScan, scan_files
 from map_reduce.errors import InputError, is_missing_package
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
 from map_reduce.messages.cache import ContentStamp
+from map_reduce.messages.splits import without_columns
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.stamps import hash_bytes
 from map_reduce.readers.tables.partition_columns import (
@@ -63,7 +64,9 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
     stamps: dict[str, FileStamp] = {}
     unread = list(files.unread)
     total_bytes = 0
-    for path, scan in zip(files.paths, scan_files(files), strict=True):
+    columns = files.format.rows.unread  # they change neither cuts nor contents
+    scans = scan_files(files.with_rows(unread=()) if columns else files)
+    for path, scan in zip(files.paths, scans, strict=True):
         if isinstance(scan, InputError):
             if not files.skip_unreadable or is_missing_package(scan):
                 raise scan
@@ -78,6 +81,7 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
         FileTexts.of([part.text for part in group]) if len(group) > 1 else group[0].text
         for group in groups
     )
+    splits = tuple(without_columns(split, columns) for split in splits) if columns else splits
     plan = FilePlan(splits, tuple(stamps.values()), total_bytes, tuple(unread))
     return plan, tuple(map(_describe_group, groups))
 

@@ -1,0 +1,77 @@
+"""Gives each part of a plan its *form*: the name and the values under which it is in a key.
+
+Stored keys depend on this table, and not on the names of classes. So never change a row. A field
+that its row lacks counts only if it differs from its default, and so a class can gain one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import asdict
+
+from map_reduce.execution.pipeline import plan
+
+PlanPart = plan.ItemOperation | plan.StageOutput
+
+FORMS: dict[type, str] = {
+    plan.MapItems: "MapItems function",
+    plan.FilterItems: "FilterItems function",
+    plan.FlatMapItems: "FlatMapItems function",
+    plan.ApplyReadyMade: "ApplyReadyMade ready_made",
+    plan.MapBatches: "MapBatches function size",
+    plan.MapFrames: "MapFrames function size reads_batches",
+    plan.KeepFrames: "KeepFrames",
+    plan.RecutBatches: "RecutBatches size",
+    plan.CallItems: "CallItems function method batch_size",
+    plan.SampleItems: "SampleItems fraction seed depth",
+    plan.KeepFirst: "KeepFirst count",
+    plan.PlaceRecords: "PlaceRecords places",
+    plan.PlaceByPosition: "PlaceByPosition places",
+    plan.NumberBatches: "NumberBatches size",
+    plan.MapPlaced: "MapPlaced function seeder",
+    plan.FilterPlaced: "FilterPlaced function seeder",
+    plan.FlatMapPlaced: "FlatMapPlaced function seeder",
+    plan.ApplyToPlaced: "ApplyToPlaced ready_made seeder",
+    plan.CallPlaced: "CallPlaced function method batch_size seeder",
+    plan.CallOnce: "CallOnce function method batch_size seeder step_method",
+    plan.DigestItems: "DigestItems",
+    plan.NumberOccurrences: "NumberOccurrences",
+    plan.TryBatches: "TryBatches function seeder is_retry",
+    plan.KeyItems: "KeyItems key purpose",
+    plan.NumberTies: "NumberTies reverse",
+    plan.KeyForJoin: "KeyForJoin how is_left key",
+    plan.ProbeBroadcast: "ProbeBroadcast how is_left key",
+    plan.ProbeRows: "ProbeRows how is_left key known",
+    plan.ProbeStored: "ProbeStored how is_left key is_packed keeps_keys",
+    plan.RouteForJoin: "RouteForJoin how is_left",
+    plan.StoreItems: "StoreItems with_origins limit",
+    plan.StoreAtOrigins: "StoreAtOrigins with_origins limit",
+    plan.StorePairs: "StorePairs",
+    plan.StoreRows: "StoreRows",
+    plan.StoreBest: "StoreBest count reverse",
+    plan.ReduceGroups: "ReduceGroups reduce combine",
+    plan.CountGroups: "CountGroups",
+    plan.CollectGroups: "CollectGroups",
+    plan.FirstOfGroups: "FirstOfGroups",
+    plan.SortGroups: "SortGroups reverse",
+    plan.JoinGroups: "JoinGroups how",
+    plan.JoinRows: "JoinRows how known",
+}
+"""The name of each class, and then its fields. The output of a last stage is in no key."""
+
+_NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
+"""Labels and the numbers of stages, so a comment or a step in another branch changes nothing; and
+what the cache takes care of in other ways."""
+
+
+def describe_form(part: PlanPart) -> tuple[str, list[Any]]:
+    """Return the name and the values of a part. Each later field comes after its name."""
+    name, *released = FORMS.get(type(part), type(part).__name__).split()
+    values = asdict(part)
+    form = [values.pop(field) for field in released]
+    defaults = dict(zip(part.__struct_fields__[::-1], part.__struct_defaults__[::-1], strict=False))
+    for field, value in values.items():
+        if field not in _NOT_FORM and (field not in defaults or value != defaults[field]):
+            form += field, value
+    return name, form

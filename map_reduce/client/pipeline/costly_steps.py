@@ -1,0 +1,34 @@
+"""Finds the steps whose results can be worth more than any tuning.
+
+A step is *cheap* if it provably only computes with plain data (``seed_needs.py``), and has neither
+recursion nor long loops. To run it again takes about as long as to read its input. All other steps
+are *costly*: they can ask a service, or run a model.
+"""
+
+from __future__ import annotations
+
+from types import CodeType
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.seed_needs import SeedNeeds
+from map_reduce.util import bytecode
+
+
+def find_costly_step(last: steps.Step) -> steps.Step | None:
+    """Return the first costly step. That is a read if its items can be objects of the user."""
+    ordered = steps.in_running_order(last)
+    proofs = SeedNeeds(ordered)
+
+    def is_costly(step: steps.Step) -> bool:
+        if step not in proofs.quiet:
+            return True
+        reach = proofs.harmless[step]
+        has_range = range in reach.classes and not isinstance(step, steps.ReadStep)
+        return has_range or any(map(_repeats_itself, reach.codes))
+
+    return next(filter(is_costly, ordered), None)
+
+
+def _repeats_itself(code: CodeType) -> bool:
+    is_recursive = code.co_name in (*bytecode.global_names(code), *code.co_freevars)
+    return is_recursive or bytecode.has_long_loops(code)

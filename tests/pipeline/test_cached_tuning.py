@@ -1,0 +1,134 @@
+"""With a cache, cheap steps keep their tuning, and costly ones keep their results."""
+
+import pytest
+from msgspec.structs import replace
+
+from map_reduce import Cache, Options, Parquet, reducers
+from map_reduce.client.cache.forms import FORMS, describe_form
+from map_reduce.client.pipeline import later_steps
+from map_reduce.client.pipeline.costly_steps import find_costly_step
+from map_reduce.execution.pipeline import plan
+from map_reduce.jobs.scheduling import stages
+
+pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+
+pytestmark = pytest.mark.long
+
+CACHE = Options(cache=True)
+ROWS = [{"id": n, "shop": n % 3, "price": 10 * n, "note": f"n{n}"} for n in range(12)]
+SHOPS = [{"shop": n, "city": "ab"[n % 2], "size": n} for n in range(3)]
+
+
+@pytest.fixture
+def sales(read, tmp_path):
+    """Its file has a content of its own in each test, since the tests share a cache."""
+    table = pa.Table.from_pylist(ROWS).replace_schema_metadata({"test": str(tmp_path)})
+    parquet.write_table(table, tmp_path / "sales.parquet")
+    return lambda options=CACHE: read(Parquet(tmp_path / "sales.parquet"), options=options)
+
+
+def run(pipeline):
+    """Return the items, and whether each stage that people see was reused."""
+    handle = pipeline.start()
+    items = handle.result()
+    return items, [stage.is_reused for stage in handle.progress.stages if stage.number]
+
+
+def test_cheap_steps_have_the_plan_of_a_run_without_a_cache(read, sales):
+    def explain(options):
+        joined = sales(options).filter(lambda row: row["id"]).join(read(SHOPS), "shop", merge=True)
+        return joined.aggregate("city", total=("price", reducers.sum)).sort("city").explain()
+
+    assert "3 of 4 columns" in explain(None)
+    assert explain(CACHE).partition("\ncache")[0] == explain(None)
+
+
+@pytest.mark.parametrize("is_broadcast", [True, False])
+def test_stored_rows_never_serve_steps_that_see_more(read, sales, monkeypatch, is_broadcast):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if is_broadcast else -1)
+    rows = (
+        sales().filter(lambda row: row["id"] > 9).join(read(SHOPS), "shop", merge=True).sort("id")
+    )
+    assert rows.select("price").collect() == [{"price": 100}, {"price": 110}]
+    items, reused = run(rows.select("price"))
+    assert (items, all(reused[:-1])) == ([{"price": 100}, {"price": 110}], True)
+    assert rows.select("note").collect() == [{"note": "n10"}, {"note": "n11"}]
+    assert rows.collect() == [ROWS[10] | SHOPS[1], ROWS[11] | SHOPS[2]]
+
+
+def test_entries_of_a_feed_depend_on_its_columns(sales):
+    rows = sales().filter(lambda row: row["id"] == 1).rebalance()
+    assert rows.select("price").collect() == [{"price": 10}]
+    assert rows.collect() == [ROWS[1]]
+
+
+def test_steps_in_reduce_tasks_are_a_part_of_the_stored_stage(sales, monkeypatch):
+    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    counts = sales().count_by("shop")
+    doubled = counts.map(lambda pair: ("all", 2 * pair[1]))
+    assert "in its reduce tasks" in doubled.explain()
+    assert doubled.count() == 3
+    assert doubled.collect() == [("all", 8)] * 3
+    assert doubled.reduce_by_key(reducers.sum).collect() == [("all", 24)]
+    assert doubled.reduce_by_key(reducers.max).collect() == [("all", 8)]
+    assert counts.map(lambda pair: ("all", pair[1])).collect() == [("all", 4)] * 3
+
+
+def test_a_costly_step_outlasts_edits_that_see_more_columns(sales, calls):
+    ask = calls.noting("ask")
+    rows = sales().filter(lambda row: ask(row["id"]) == 1).sort("id")
+    assert "all columns, for the cache, since filter(" in rows.select("price").explain()
+    assert rows.select("price").collect() == [{"price": 10}]
+    assert rows.select("note").collect() == [{"note": "n1"}]
+    assert calls.count("ask") == len(ROWS)
+
+
+def test_a_costly_map_reads_few_columns_and_outlasts_a_new_branch(sales, calls):
+    ask, rows = calls.noting("ask"), sales()
+    notes = rows.map(lambda row: ask(row["note"]))
+    assert "1 of 4 columns" in notes.explain()
+    assert notes.collect() == [row["note"] for row in ROWS]
+    assert notes.concat(rows).collect()[len(ROWS) :] == ROWS
+    assert calls.count("ask") == len(ROWS)
+
+
+def test_cheap_steps_use_the_stages_of_a_stable_plan(sales, calls):
+    rows = sales().sort("price")
+    rows.map(calls.noting("ask")).collect()
+    assert run(rows.select("id")) == ([{"id": row["id"]} for row in ROWS], [True, True, False])
+
+
+def test_a_version_keeps_stored_rows_whole(sales):
+    rows = sales(Options(cache=Cache(version="1"))).sort("id").select("price")
+    assert "all columns, for the version" in rows.explain()
+
+
+def count_down(number):
+    while number > 0:
+        number -= 1
+
+
+def factorial(number):
+    return number and number * factorial(number - 1)
+
+
+@pytest.mark.parametrize(
+    ("function", "is_costly"),
+    [
+        (lambda number: f"{abs(number)}", False),
+        (lambda number: any(one == number for one in (1, 2)), False),
+        (lambda number: sum(range(number)), True),
+        (lambda number: open(number), True),  # noqa: SIM115
+        (count_down, True),
+        (factorial, True),
+    ],
+)
+def test_which_functions_are_costly(read, function, is_costly):
+    assert (find_costly_step(read(range(3)).map(function)._step) is not None) == is_costly
+
+
+def test_a_later_field_is_in_a_key_only_if_it_is_set(monkeypatch):
+    monkeypatch.setitem(FORMS, plan.SampleItems, "Sample fraction seed")
+    sample = plan.SampleItems(0.5, 1)
+    assert describe_form(sample) == ("Sample", [0.5, 1])
+    assert describe_form(replace(sample, depth=2)) == ("Sample", [0.5, 1, "depth", 2])
