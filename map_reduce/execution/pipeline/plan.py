@@ -219,7 +219,7 @@ class PlanFunction(msgspec.Struct, frozen=True):
     @property
     def direct(self) -> Callable[[Any], Any]:
         """The quickest way to call it."""
-        method: Callable[[Any], Any] = self.__call__  # type: ignore[attr-defined]
+        method: Callable[[Any], Any] = self.__call__  # type: ignore[operator]
         return method
 
 
