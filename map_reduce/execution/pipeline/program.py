@@ -16,6 +16,7 @@ from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
+from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
 from map_reduce.execution.reduce.file_writers import open_file_writer
@@ -154,6 +155,7 @@ class _StageProgram:
             functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
         if task.input is not None:
             feed = self._stage.feeds[task.input]
+            functions = functions._replace(unread=feed.unread)
             if not (feed.input.stage and self._stages[feed.input.stage - 1].later):
                 functions = functions._replace(ready_made=_find_ready_made(feed.operations, output))
         if task.meter is not None:
@@ -208,7 +210,7 @@ class _StageProgram:
         form = later_steps.ReducedItems(
             has_keys=isinstance(output, plan.ReduceGroups | plan.CountGroups),
             is_packed=self._gets_packed_items,
-            needs_copies=isinstance(output, plan.ReduceGroups) and output.calls_functions,
+            needs_copies=isinstance(output, plan.ReduceGroups) and output.gives_user_results,
         )
         writer = _choose_writer(self._stage)(path, digests)
         count = fusion.StepCount(output.label)
@@ -345,6 +347,8 @@ class _StageProgram:
     ) -> tuple[Callable[..., ItemChain], fusion.ItemFunction]:
         """Return how an operation is fused, and its function for one item."""
         match operation:
+            case plan.MapItems(function=DropColumns()):
+                return fusion.drop_columns, operation.function
             case plan.MapItems():
                 return fusion.transform, operation.function
             case plan.FilterItems():
@@ -447,7 +451,7 @@ def _traced(
 ) -> fusion.ItemFunction:
     """Return a step's function. If the attempt traces crashes, it notes its step first."""
     if issubclass(type(function), plan.PlanFunction):
-        function = function.__call__  # type: ignore[operator]  # Python calls a method faster
+        function = function.direct  # type: ignore[attr-defined]
     if (note_step := task.note_step) is None:
         return function
 
