@@ -3,6 +3,7 @@
 import pytest
 from random_pipelines import join_lists
 
+from map_reduce import reducers
 from map_reduce.client.pipeline import join_planner
 from map_reduce.jobs.scheduling import stages
 
@@ -33,6 +34,23 @@ def test_the_side_with_the_larger_input_is_broadcast_if_its_steps_leave_little(
     check(left.join(right, key), join_lists(lefts, rights, "inner"))
     assert calls.count("filter") == len(FEW) + 5000
     assert calls.count("key") == len(FEW) + len(MANY)
+
+
+@pytest.mark.parametrize(
+    ("end", "side"),
+    [
+        (lambda rows: rows.aggregate(total=("n", reducers.sum)), "left"),
+        (lambda rows: rows.filter(bool).count_by("n"), "left"),
+        (lambda rows: rows.aggregate(total=("n", reducers.sum), one=("n", reducers.last)), "right"),
+        (lambda rows: rows.limit(3).count_by("n"), "right"),
+        (lambda rows: rows.sort("n"), "right"),
+        (lambda rows: rows, "right"),
+    ],
+)
+def test_a_filtered_side_is_stored_first_unless_that_changes_a_seen_order(read, end, side):
+    lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
+    text = end(lefts.filter(bool).join(rights, "n", merge=True)).explain()
+    assert (text.index("a list of 200") < text.index("a list of 100")) == (side == "left")
 
 
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
