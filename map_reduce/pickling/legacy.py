@@ -86,6 +86,9 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
         with_subclasses="register_subclasses",
     ),
     # Packages whose modules have all moved.
+    "execution.pipeline.plan": _entries_for(
+        "execution.pipeline.plan", ProbeRows="ProbeBroadcast", JoinRows="JoinGroups"
+    ),
     "pipeline": {},
     "pipeline.tasks": {},
     # The functions of mrjob programs.

@@ -42,7 +42,6 @@ FORMS: dict[type, str] = {
     plan.NumberTies: "NumberTies reverse",
     plan.KeyForJoin: "KeyForJoin how is_left key",
     plan.ProbeBroadcast: "ProbeBroadcast how is_left key",
-    plan.ProbeRows: "ProbeRows how is_left key known",
     plan.ProbeStored: "ProbeStored how is_left key is_packed keeps_keys",
     plan.RouteForJoin: "RouteForJoin how is_left",
     plan.StoreItems: "StoreItems with_origins limit",
@@ -56,9 +55,14 @@ FORMS: dict[type, str] = {
     plan.FirstOfGroups: "FirstOfGroups",
     plan.SortGroups: "SortGroups reverse",
     plan.JoinGroups: "JoinGroups how",
-    plan.JoinRows: "JoinRows how known",
 }
 """The name of each class, and then its fields. The output of a last stage is in no key."""
+
+_FORMS_WITH_COLUMNS: dict[type, str] = {
+    plan.ProbeBroadcast: "ProbeRows how is_left key known",
+    plan.JoinGroups: "JoinRows how known",
+}
+"""The rows for joins whose field ``known`` is set."""
 
 _NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
 """Labels and the numbers of stages, so a comment or a step in another branch changes nothing; and
@@ -67,7 +71,8 @@ what the cache takes care of in other ways."""
 
 def describe_form(part: PlanPart) -> tuple[str, list[Any]]:
     """Return the name and the values of a part. Each later field comes after its name."""
-    name, *released = FORMS.get(type(part), type(part).__name__).split()
+    forms = FORMS | _FORMS_WITH_COLUMNS if getattr(part, "known", ()) else FORMS
+    name, *released = forms.get(type(part), type(part).__name__).split()
     values = asdict(part)
     form = [values.pop(field) for field in released]
     defaults = dict(zip(part.__struct_fields__[::-1], part.__struct_defaults__[::-1], strict=False))

@@ -65,9 +65,8 @@ class JoinPlanner:
         if small is None:
             return shuffled
 
-        probe = plan.ProbeBroadcast(step.how, other == 0, step.keys[other], stages[first])
-        if known := _find_known_columns(step):
-            probe = plan.ProbeRows(**asdict(probe), known=known)
+        known = _find_known_columns(step)
+        probe = plan.ProbeBroadcast(step.how, other == 0, step.keys[other], stages[first], known)
         probed = builder.add(_if_broadcast(sides[other], stages[first]), step, probe)
         if has_second_chance:
             stored = self._probe_stored(first, stages, too_large=(stages[first],))
@@ -127,9 +126,9 @@ class JoinPlanner:
             for is_left, stage in zip((True, False), numbers, strict=True)
         )
         both = _unless_broadcast(merge(right, left), unless)  # a key's right items come first
-        if known := _find_known_columns(step):
-            return builder.cut(both, step, plan.JoinRows(step.how, numbers, known))
-        return builder.cut(both, step, plan.JoinGroups(step.how, numbers))
+        return builder.cut(
+            both, step, plan.JoinGroups(step.how, numbers, _find_known_columns(step))
+        )
 
     def _probe_stored(
         self, side: int, stages: dict[int, int], too_large: tuple[int, ...] = ()
@@ -139,7 +138,7 @@ class JoinPlanner:
         own, other = stages[side], stages[1 - side]
         read = StageInput(own, broadcasts=(other,), too_large=too_large)
         packs = builder.stages[own - 1].packs
-        probe = plan.ProbeStored(step.how, side == 0, step.keys[side], other, packs)
+        probe = plan.ProbeStored(step.how, side == 0, step.keys[side], other, is_packed=packs)
         return builder.add(self._stored_sides[own]._replace(feeds=(Feed(read),)), step, probe)
 
 

@@ -25,7 +25,7 @@ class BroadcastJoin:
         self, operation: plan.ProbeBroadcast, key: Any, path: Path, is_packed: bool
     ) -> None:
         self._key = key
-        if isinstance(operation, plan.ProbeRows):
+        if operation.known:
             self._table, self._blank = side_columns.read_table_and_columns(path, is_packed)
         else:
             self._table = read_table(path, is_packed)
@@ -48,7 +48,7 @@ class BroadcastJoin:
         probe = joins.make_probe(operation, self._table, get_key)
         if isinstance(operation, plan.ProbeStored):
             probe = joins.probe_stored(operation, probe)
-        if isinstance(operation, plan.ProbeRows):
+        if operation.known:
             blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
             probe, extra = side_columns.with_blanks(probe, blanks), (blanks,)
         lookup = None if is_stored or self._empty_keys else self._look_up(operation, extra, seen)
@@ -103,7 +103,7 @@ class ShuffledJoin:
         self._warnings = text_traps.check_join_keys(*some, keys, where)
         for key in islice({*filter(has_empty_cell, lefts)}.intersection(rights), 1):
             self._warnings += text_traps.describe_empty_match(key, keys[0], where)  # it can be hot
-        if isinstance(output, plan.JoinRows):
+        if output.known:
             self._seen = [*map(side_columns.read_noted_columns, paths)]
 
     def begin_task(self, are_packed: Sequence[bool]) -> Callable[[Any, list[Any]], Iterable[Any]]:
@@ -118,7 +118,7 @@ class ShuffledJoin:
                 text_traps.tell(text_traps.describe_empty_match(key, self._key, output.label.text))
             return joins.join_group(how, unpackers, key, values)
 
-        if not isinstance(output, plan.JoinRows):
+        if not output.known:
             return join
         blanks = side_columns.choose_blanks(self._seen, output.known, output.label)
         return partial(side_columns.group_with_blanks, join, blanks)

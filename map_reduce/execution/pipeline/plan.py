@@ -4,7 +4,7 @@ A plan is a series of *stages*. A stage maps its *feeds*, each of which is an in
 *operations* that are applied to its items. Then its *output* writes the items, or shuffles them.
 
 The plan is pickled with the user's functions, and stored in the ring. So the names of these classes
-and the order of their fields are a format.
+and of their fields are a format, and a new field needs a default.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from map_reduce.execution.places import InputPlaces
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput, label_stages
+from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.reducers import Reducer
 from map_reduce.util.schema import UNKNOWN, Schema
 
@@ -284,16 +285,12 @@ class KeyForJoin(JoinOperation, frozen=True):
 
 
 class ProbeBroadcast(JoinOperation, frozen=True):
-    """Joins each item with the other side, which is the output of ``stage``."""
+    """Joins each item with the other side, which is the output of ``stage``. With ``known``, each
+    pair gets the columns of the side that can be missing (``side_columns.py``)."""
 
     key: ItemKey
     stage: int
-
-
-class ProbeRows(ProbeBroadcast, frozen=True):
-    """Adds the columns of the side that can be missing to each pair (``side_columns.py``)."""
-
-    known: KnownColumns
+    known: KnownColumns = ()
 
 
 class ProbeStored(ProbeBroadcast, frozen=True):
@@ -441,16 +438,12 @@ class SortGroups(Shuffle, frozen=True):
 
 
 class JoinGroups(Shuffle, frozen=True):
-    """Gives the pairs of a join. ``sides``: see :class:`RouteForJoin`."""
+    """Gives the pairs of a join. See :class:`RouteForJoin` for ``sides``, and
+    :class:`ProbeBroadcast` for ``known``."""
 
     how: JoinKind
     sides: tuple[int, int]
-
-
-class JoinRows(JoinGroups, frozen=True):
-    """Adds the columns of the sides that can be missing to each pair (``side_columns.py``)."""
-
-    known: KnownColumns
+    known: KnownColumns = ()
 
 
 class LaterSteps(msgspec.Struct, frozen=True):
@@ -565,3 +558,6 @@ class PipelinePlan(msgspec.Struct, frozen=True):
             )
             for stage in self.stages
         )
+
+
+serve_former_names(__name__)
