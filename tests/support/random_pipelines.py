@@ -74,7 +74,7 @@ def draw_case(server, seed, sizes=(0, 1, 5, 40, 40, 150, 150, 600), options=OPTI
 
 
 def draw_options(seed, options=OPTIONS):
-    """A quarter of the cases has none, because options switch off much of the planner's tuning."""
+    """A quarter of the cases has none, because options can switch off some of the tuning."""
     draw = random.Random(f"options {seed}")
     share = draw.choice((0, 0.3, 0.5, 0.7))
     return tuple(name for name in options if draw.random() < share)

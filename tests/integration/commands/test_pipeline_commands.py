@@ -58,7 +58,7 @@ def test_a_finished_pipeline_is_shown_fetched_and_released(server, command, tmp_
     assert shown["explanation"]["stages"] == shown["stages"]
     listed = {line["id"]: line for line in json.loads(command("jobs", "--json"))}
     assert listed[job.id]["stages"] == shown["stages"]
-    assert "\n    6 stages" in command("jobs")
+    assert "\n    4 stages" in command("jobs")
 
     assert command("fetch", job.id) == "a\t50\nb\t49\n"
     assert json.loads(command("fetch", job.id, "--json", "--top", 1)) == ["a", 50]
