@@ -123,11 +123,8 @@ class TableFile:
         raise NotImplementedError
 
     def select(self, columns: tuple[str, ...]) -> None:
-        """Let :meth:`read` leave out the other columns, if that saves time."""
-
-    def find_bounds(self, column: str) -> list[int] | None:
-        """Return the least and the greatest stored number of each group; None if unknown."""
-        return None
+        """Let :meth:`read` leave out the other columns."""
+        raise NotImplementedError
 
     def keep_dictionaries(self, columns: list[str]) -> None:
         """Let :meth:`read` give these columns as dictionaries, if that saves time."""
@@ -246,15 +243,6 @@ class _ParquetTable(TableFile):
         self._columns = list(columns)
         self._int96 = [name for name in self._int96 if name in columns]
 
-    def find_bounds(self, column: str) -> list[int] | None:
-        chunks = self._list_chunks(column)
-        if not chunks or chunks[0].physical_type == "INT96":
-            return None
-        statistics = [chunk.statistics for chunk in chunks]
-        if not all(one is not None and one.has_min_max for one in statistics):
-            return None
-        return [bound for one in statistics for bound in (one.min_raw, one.max_raw)]
-
     def keep_dictionaries(self, columns: list[str]) -> None:
         def has_few_values(column: str) -> bool:
             chunks = self._list_chunks(column)
@@ -300,6 +288,9 @@ class _ArrowTable(TableFile):
         if group not in self._rows:
             self._rows[group] = self._first.get_batch(group).num_rows
         return self._rows[group]
+
+    def select(self, columns: tuple[str, ...]) -> None:
+        self._order = [name for name in columns if name in self.schema.names]
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         batch = self._file.get_batch(group)

@@ -82,7 +82,7 @@ class TableRows(RecordKind):
         from map_reduce.readers.tables import arrow_values, unread_columns  # they need pyarrow
 
         if self.rows.unread and not (is_narrow or self.batches):
-            checked = unread_columns.leave_out(table, columns, self.rows.unread)
+            checked = unread_columns.leave_out(table, columns, self.rows)
         if is_scanned and not self.batches:
             unread_columns.keep_text_codes(table, columns or names)
         partition_values = parse_partition_columns(
@@ -100,10 +100,8 @@ class TableRows(RecordKind):
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
             # A row's size counts all columns, but those that are read can be the large ones.
             factor = min(len(table.names) // read_count, BATCH_FACTOR)
-            piece_bytes, rows_max = (
-                max(factor, ROWS_FACTOR if may_grow else 1) * piece_bytes,
-                ROWS_MAX,
-            )
+            piece_bytes *= max(factor, ROWS_FACTOR if may_grow else 1)
+            rows_max = ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):

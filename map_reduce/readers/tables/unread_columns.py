@@ -1,9 +1,9 @@
 """Leaves out the columns of a table that no step of a pipeline can see.
 
-A value that Python cannot represent makes its row bad, whether or not a step needs it. So a column
-is not read only if its type, or the statistics of the file, rule such values out. Any other column
-is read and checked in Arrow's form. If that leaves a doubt, it stays in the batch, and is converted
-like the others.
+They are not read, as with ``columns=``. But a run that skips bad records counts a row as bad for a
+value in any column, and other runs store their outputs for it in the cache. There, these columns
+are read and checked in Arrow's form. If that leaves a doubt, a column stays in the batch, and is
+converted like the others.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import types
 
+from map_reduce.messages.splits import Rows
 from map_reduce.readers.tables.files import TableFile
-from map_reduce.readers.tables.plain_columns import has_valid_texts, is_extension
+from map_reduce.readers.tables.plain_columns import has_valid_texts, is_extension, plain_values
 
 _FIRST_DAY, _LAST_DAY = -719_160, 2_932_894
 """The days since 1970 that are in the years 1 to 9999 in every time zone."""
@@ -28,20 +29,21 @@ _ALWAYS_VALID = (
 )
 
 
-def leave_out(table: TableFile, columns: tuple[str, ...], unread: Collection[str]) -> set[str]:
+def leave_out(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str]:
     """Let a table read fewer columns, and return those that it reads only to check them.
 
     Args:
         columns: the ones that the user has chosen, as the file spells them; () means all.
-        unread: names in the user's spelling.
+        rows: has the unread columns, in the user's spelling.
     """
     stored = {field.name: field for field in table.schema}
     names = [name for name in columns or stored if name in stored]
-    unseen = [name for name in names if table.wanted_names.get(name, name) in unread]
+    unseen = [name for name in names if table.wanted_names.get(name, name) in rows.unread]
     unseen = unseen[len(unseen) == len(names) :]  # a batch needs a column to have rows
-    skipped = {name for name in unseen if _is_valid_in_file(table, stored[name])}
-    if skipped:
-        table.select(tuple(name for name in names if name not in skipped))
+    if not rows.decodes_unread:
+        if unseen:
+            table.select(tuple(name for name in names if name not in unseen))
+        return set()
     keep_text_codes(table, unseen)
     return {*unseen}
 
@@ -60,15 +62,6 @@ def drop_checked(batch: Any, unseen: Collection[str]) -> Any:
         if field.name not in unseen or not _are_valid(field, batch.column(at))
     ]
     return batch if len(kept) == batch.num_columns else batch.select(kept)
-
-
-def _is_valid_in_file(table: TableFile, field: Any) -> bool:
-    if _is_always_valid(field):
-        return True
-    if is_extension(field) or not (units := _count_units_in_day(field.type)):
-        return False
-    bounds = table.find_bounds(field.name)
-    return bounds is not None and _are_in_calendar(bounds, units)
 
 
 def _is_always_valid(field: Any) -> bool:
@@ -96,6 +89,8 @@ def _are_valid(field: Any, column: Any) -> bool:
         has_unique_names = len({part.name for part in kind}) == kind.num_fields
         return has_unique_names and all(map(_are_valid, kind, column.flatten()))
     if units := _count_units_in_day(kind):
+        if plain_values(column) is not None:
+            return True
         from pyarrow import compute  # late: it takes about 50 ms
 
         numbers = column.view(pa.int32() if types.is_date32(kind) else pa.int64())
