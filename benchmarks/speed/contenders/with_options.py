@@ -28,7 +28,7 @@ def main(option: str, folder: str) -> None:
         keyed = recent.join(orders, left_on="l_orderkey", right_on="o_orderkey", merge=True)
         totals = keyed.aggregate("o_orderpriority", total=("l_extendedprice", reducers.sum))
         rows = totals.collect()
-    measure.report({row["o_orderpriority"]: str(row["total"]) for row in rows})
+    measure.report({row["o_orderpriority"]: int(100 * row["total"]) for row in rows})
 
 
 if __name__ == "__main__":
