@@ -502,7 +502,7 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
     ):
         share = explanation.partitions.largest / explanation.partitions.total
         advice.append(
-            (f"in stage {shuffling[0].number}, " if stages else "")
+            (f"in stage {shuffling[0].label}, " if stages else "")
             + f"one partition has {share:.0%} of what is shuffled: one key has far more values "
             "than the others, and one reduce task gets all of them"
             + ("" if combines or stages else "; a combiner, if the job allows one, makes it small")

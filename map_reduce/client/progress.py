@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import NamedTuple
 
 import msgspec
@@ -24,8 +23,7 @@ class StageInfo(msgspec.Struct, frozen=True):
     """One stage of a pipeline.
 
     Attributes:
-        number: from 1 and without gaps, as in :meth:`Pipeline.explain`; 0 if it is skipped, or is
-            not expected to run.
+        number: its position among all stages, from 1.
         name: its steps.
         state: as :attr:`JobProgress.phase`; or ``skipped`` if it had no input, for example because
             a join was broadcast; or ``not run`` if the job ended in an earlier stage.
@@ -37,6 +35,8 @@ class StageInfo(msgspec.Struct, frozen=True):
         is_reused: whether it is done without having run, because it was in the cache.
         remaining_s: the time that it still needs, by its pace so far; None if it is unknown.
         is_open: whether it gets its input while it runs. Its ``fraction`` is 0 until it is done.
+        label: its number in :meth:`Pipeline.explain`, tables and errors, which count only the
+            stages that run; 0 if it is skipped, or is not expected to run.
     """
 
     number: int
@@ -53,6 +53,7 @@ class StageInfo(msgspec.Struct, frozen=True):
     is_reused: bool = False
     remaining_s: float | None = None
     is_open: bool = False
+    label: int = 0
 
 
 def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
@@ -60,10 +61,9 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
     has_ended = progress.phase in ENDED
     are_shown = [stage.phase != "skipped" and not stage.is_spare for stage in progress.stages]
     are_shown = are_shown if any(are_shown) else [True] * len(are_shown)
-    numbers = accumulate(map(int, are_shown))
     return tuple(
         StageInfo(
-            number=number if is_shown else 0,
+            number=number,
             name=stage.name,
             state=NOT_RUN if has_ended and stage.phase == "waiting" else stage.phase,
             is_broadcast=stage.is_broadcast and stage.phase != "skipped",
@@ -77,14 +77,15 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
             is_reused=stage.is_reused,
             remaining_s=_remaining_s(progress) if stage.phase in WORKING else None,
             is_open=stage.is_open,
+            label=sum(are_shown[:number]) if are_shown[number - 1] else 0,
         )
-        for stage, number, is_shown in zip(progress.stages, numbers, are_shown, strict=True)
+        for number, stage in enumerate(progress.stages, 1)
     )
 
 
 def list_shown(stages: Sequence[StageInfo]) -> list[StageInfo]:
-    """Leave out the stages without a number, such as those of the other ways of a join."""
-    return [stage for stage in stages if stage.number]
+    """Leave out the stages without a label, such as those of the other ways of a join."""
+    return [stage for stage in stages if stage.label]
 
 
 def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
@@ -101,7 +102,7 @@ def format_position(stages: Sequence[StageInfo]) -> str:
         return ""
     if stage.state in ("done", "skipped") or stages[0].state == "waiting":
         return f"{len(stages)} stage{'s' if len(stages) > 1 else ''}"
-    return f"stage {stage.number} of {len(stages)}"
+    return f"stage {stage.label} of {len(stages)}"
 
 
 def format_calls(calls: CallProgress | None) -> str:

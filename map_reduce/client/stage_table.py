@@ -20,7 +20,7 @@ def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:
     tasks = f"{stage.tasks_done:,}" + ("" if is_done else f" of {stage.tasks_total:,}")
     state = "broadcast" if stage.is_broadcast and is_done else stage.state
     return (
-        str(stage.number),
+        str(stage.label),
         "reused" if stage.is_reused else state,
         tasks if has_run else "",
         f"{stage.records:,}" if has_run else "",

@@ -31,7 +31,7 @@ def run(pipeline):
     """Return the items, and whether each stage that people see was reused."""
     handle = pipeline.start()
     items = handle.result()
-    return items, [stage.is_reused for stage in handle.progress.stages if stage.number]
+    return items, [stage.is_reused for stage in handle.progress.stages if stage.label]
 
 
 def test_cheap_steps_have_the_plan_of_a_run_without_a_cache(read, sales):

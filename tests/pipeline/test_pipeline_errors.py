@@ -90,7 +90,8 @@ def test_stages_have_the_same_numbers_in_plans_progress_and_errors(read):
     handle = joined.sort().start()
     with pytest.raises(MapError, match="stage 2, map task"):
         handle.result()
-    assert [stage.number for stage in handle.progress.stages] == [1, 0, 0, 2, 3, 4]
+    assert [stage.label for stage in handle.progress.stages] == [1, 0, 0, 2, 3, 4]
+    assert [stage.number for stage in handle.progress.stages] == [1, 2, 3, 4, 5, 6]
 
 
 def test_an_error_after_a_shuffle_names_the_key(read, letters):

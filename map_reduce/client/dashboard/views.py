@@ -163,11 +163,11 @@ def _pipeline_view(progress: JobProgress) -> JsonObject | None:
         return None
     return {
         "position": format_position(progress.stages),
-        "current": progress.stage.number,
+        "current": progress.stage.label,
         "columns": [(column, column not in TEXT_COLUMNS) for column in COLUMNS],
         "rows": [(stage.state, format_stage_cells(stage)) for stage in list_shown(progress.stages)],
         "count": len(list_shown(progress.stages)),
-        "names": {str(stage.number): stage.name for stage in progress.stages if stage.tasks_total},
+        "names": {str(stage.label): stage.name for stage in progress.stages if stage.tasks_total},
     }
 
 
