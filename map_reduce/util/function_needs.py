@@ -130,7 +130,6 @@ def _list_names(code: CodeType) -> set[str]:
 
 def read_cells(function: FunctionType) -> dict[str, Any]:
     """Return the values of a function's free variables, by their names."""
-    """Return the values of a function's free variables."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     return {name: value for name, cell in cells for value in gc.get_referents(cell)}  # if not empty
 

@@ -50,9 +50,14 @@ def joined(rows):
     return rows.filter(lambda row: row["x"] > 1).join(names, on="k", merge=True)
 
 
-def total(rows, source, reducer=reducers.sum):
+def changes_key(row):
+    row["k"] = row["k"] if row["x"] > 4 else float(row["k"])
+    return True
+
+
+def total(rows, source, reducer=reducers.sum, by="k"):
     matched = rows.filter(lambda row: abs(row["x"] - 1) > 0.5).join(rows, on="x", merge=True)
-    return matched.aggregate("k", total=(source, reducer))
+    return matched.aggregate(by, total=(source, reducer))
 
 
 def sorts_by_places(pipeline):
@@ -68,15 +73,25 @@ SUMS = {
     "quotients": (True, lambda rows: total(rows, lambda row: row["price"] / 7)),
     "new Decimals": (True, lambda rows: total(rows, lambda row: Decimal(row["x"]))),
     "changed rows": (True, lambda rows: total(rows.filter(divides), "price")),
+    "floats as keys": (True, lambda rows: total(rows, "k", by="x")),
+    "computed keys": (True, lambda rows: total(rows, "k", by=lambda row: row["k"] or 0.0)),
+    "changed keys": (True, lambda rows: total(rows.filter(changes_key), "x", reducers.count)),
     "first": (True, lambda rows: total(rows, "x", reducers.first)),
     "own reducer": (True, lambda rows: total(rows, "x", lambda key, values: sum(values))),
 }
 
 
 @pytest.mark.parametrize("name", SUMS)
-def test_only_rounded_sums_sort_their_items(read, table, name):
+def test_only_sums_that_can_show_an_order_sort_their_items(read, table, name):
     is_sorted, build = SUMS[name]
     assert sorts_by_places(build(read(table, options=SEED))) == 1 + is_sorted
+
+
+@pytest.mark.parametrize(("key", "sorts"), [(1, 1), (1.0, 2)])
+def test_the_keys_of_all_files_count(read, tmp_path, key, sorts):
+    for name, own in {"a": 1, "b": key}.items():
+        pq.write_table(pa.table({"k": [own], "x": [2.0]}), tmp_path / f"{name}.parquet")
+    assert sorts_by_places(total(read(Parquet(tmp_path), options=SEED), "x")) == sorts
 
 
 def test_steps_that_cannot_draw_have_the_plan_of_a_run_without_a_seed(read, table):

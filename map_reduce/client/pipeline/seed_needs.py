@@ -19,16 +19,19 @@ from msgspec.structs import asdict, astuple
 
 from map_reduce import files, reducers
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.source_columns import read_schema
+from map_reduce.client.pipeline.known_columns import find_schema
+from map_reduce.client.pipeline.source_columns import has_one_schema, read_schema
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.counters import counter
-from map_reduce.execution.pipeline import folding, plan
+from map_reduce.execution.pipeline import folding, plan, rows
+from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import is_user_class, is_user_module
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.util import bytecode
 from map_reduce.util.function_needs import FunctionNeeds
 from map_reduce.util.harmless import HarmlessValues, Reach
+from map_reduce.util.schema import Schema
 
 ROW_COUNT_DIGITS = 10
 """A sum of billions of values has so many more digits than they have."""
@@ -39,6 +42,7 @@ _ADDING = (reducers.sum, reducers.mean, reducers.stdev)
 _WITHOUT_TYPES = (files.Csv, files.JsonLines, files.JsonArray, files.Excel, files.TextRecords)
 _CALLABLES = frozenset((BuiltinFunctionType, MethodDescriptorType, partial))
 _ROUNDED_TYPES = ("decimal", "halffloat", "extension")
+_IDENTICAL_IF_EQUAL = ("bool", "bytes", "date", "int", "str")
 
 _UNKNOWN = object()
 
@@ -72,18 +76,37 @@ class SeedNeeds:
                     self.quiet.add(step)
 
     def ignores_order(self, step: steps.ReduceStep) -> bool:
-        """Whether a reduction gives the same values for any order of its items.
+        """Whether a reduction gives the same keys and values for any order of its items.
 
         Ints and floats are added exactly, but Decimals are rounded at each addition. A minimum is
         the first of equal values, such as 0.0 and -0.0.
         """
         if step not in self.quiet or step.combine not in (None, step.reduce):
             return False
-        parts = _list_reducers(step.reduce)
-        if all(part in _COUNTING for part in parts):
-            return True
-        adds = all(part in _COUNTING + _ADDING for part in parts)
-        return adds and self._gives_exact_sums(steps.in_running_order(step.inputs[0]))
+        parts, earlier = _list_reducers(step.reduce), steps.in_running_order(step.inputs[0])
+        return (
+            all(part in _COUNTING + _ADDING for part in parts)
+            and self._has_identical_keys(step, earlier)
+            and (all(part in _COUNTING for part in parts) or self._gives_exact_sums(earlier))
+            and all(map(has_one_schema, filter(_has_stored_types, _list_data(earlier))))
+        )
+
+    def _has_identical_keys(self, step: steps.ReduceStep, earlier: list[Step]) -> bool:
+        """Whether equal keys cannot be told from each other, unlike 1 and 1.0, or 0.0 and -0.0.
+        A group gets the first of its keys."""
+        pairing = step.inputs[0]
+        if isinstance(pairing, steps.ConcatStep) and pairing.is_part:
+            return True  # an aggregate without a key
+        function = _list_functions(pairing)[0]
+        if not isinstance(function, rows.KeyAndValues):
+            return False
+        for one in earlier:
+            fills_from_right = getattr(one, "how", "") in ("right", "outer")
+            if fills_from_right or any(map(bytecode.can_set_items, self.harmless[one].codes)):
+                return False
+        types = _find_types(pairing.inputs[0])
+        names = function.key if isinstance(function.key, tuple) else (function.key,)
+        return all(type(name) is str and types.get(name) in _IDENTICAL_IF_EQUAL for name in names)
 
     def _gives_exact_sums(self, ordered: list[Step]) -> bool:
         """Whether the only Decimals that some steps can give are short cells of their files."""
@@ -148,6 +171,24 @@ def _get_data(source: steps.SourceFacts) -> Any:
     return files.Files(data) if isinstance(data, str | os.PathLike) else data
 
 
+def _find_types(last: Step) -> dict[Any, str]:
+    """Return the types of a step's columns, including those that pruning has dropped."""
+    known: dict[Step, Schema] = {}
+    for step in steps.in_running_order(last):
+        if isinstance(_list_functions(step)[0], DropColumns):
+            known[step] = find_schema(step.inputs[0], known)
+    return {column.name: column.type for column in find_schema(last, known).columns}
+
+
+def _list_data(ordered: list[Step]) -> list[Any]:
+    return [_get_data(source) for step in ordered for source in getattr(step, "sources", ())]
+
+
+def _has_stored_types(data: Any) -> bool:
+    """Whether each file of an input can have types of its own."""
+    return isinstance(data, files.Files) and not isinstance(data, _WITHOUT_TYPES)
+
+
 def _describe_items(source: steps.SourceFacts) -> Any:
     """Return a value that is harmless only if the items of a source are."""
     data = _get_data(source)
@@ -168,7 +209,7 @@ def _list_decimal_types(source: steps.SourceFacts) -> list[Any] | None:
     """Return Arrow's types of the Decimals that are read from files; None if they are unknown, or
     if other numbers can have rounded sums."""
     data = _get_data(source)
-    if not isinstance(data, files.Files) or isinstance(data, _WITHOUT_TYPES):
+    if not _has_stored_types(data):
         return []
     columns, found = read_schema(data, with_types=True).columns, []
     for column in columns:

@@ -23,6 +23,8 @@ from map_reduce.util.user_warnings import no_warnings
 FILES_MAX = 8
 """If this many files show no names, the others are not tried."""
 
+COMPARED_FILES_MAX = 64
+
 BEGINNING_BYTES = 1 << 13
 
 _ARROW_TYPES = {
@@ -67,6 +69,16 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
                 found = _with_partitions(found, files)
                 return _with_types_of(given, found) if given else found
     return given
+
+
+def has_one_schema(data: Files[Any, Any]) -> bool:
+    """Whether all files are known to have the same columns and types. Many are not compared."""
+    with no_warnings(), suppress(InputError, OSError):
+        files = describe_input(data, skip_unreadable=True)
+        assert isinstance(files, FileInput)
+        if not files.pipes and len(files.paths) <= COMPARED_FILES_MAX:
+            return len({_read_file(files, path, True) for path in files.paths} - {UNKNOWN}) <= 1
+    return False
 
 
 def _untyped(names: Iterable[Any]) -> Schema:
