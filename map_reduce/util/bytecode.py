@@ -163,12 +163,12 @@ def uses_argument(code: types.CodeType, name: str) -> bool:
     )
 
 
-def has_long_loops(code: types.CodeType) -> bool:
-    """Whether the code has several loops, or jumps back outside a ``for`` loop."""
+def count_loops(code: types.CodeType) -> float:
+    """Return the number of ``for`` loops; infinity if the code also jumps back outside them."""
     steps = _decode(code)
     for_loops = sum(step.opname == "FOR_ITER" for step in steps)
     starts = {step.argval for step in steps if step.opcode in _JUMPS and step.argval <= step.offset}
-    return for_loops > 1 or len(starts) > for_loops
+    return math.inf if len(starts) > for_loops else for_loops
 
 
 def has_calls(code: types.CodeType) -> bool:

@@ -1,5 +1,7 @@
 """With a cache, cheap steps keep their tuning, and costly ones keep their results."""
 
+from itertools import product
+
 import pytest
 from msgspec.structs import replace
 
@@ -119,6 +121,8 @@ def factorial(number):
         (lambda number: any(one == number for one in (1, 2)), False),
         (lambda number: sum(range(number)), True),
         (lambda number: open(number), True),  # noqa: SIM115
+        (lambda words: any(all(one in word for one in "ab") for word in words), True),
+        (lambda words: max(product(words, words)), True),
         (count_down, True),
         (factorial, True),
     ],

@@ -7,11 +7,14 @@ are *costly*: they can ask a service, or run a model.
 
 from __future__ import annotations
 
+from itertools import combinations, product
 from types import CodeType
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.seed_needs import SeedNeeds
 from map_reduce.util import bytecode
+
+_LONG_SERIES = frozenset((range, combinations, product))
 
 
 def find_costly_step(last: steps.Step) -> steps.Step | None:
@@ -22,13 +25,13 @@ def find_costly_step(last: steps.Step) -> steps.Step | None:
     def is_costly(step: steps.Step) -> bool:
         if step not in proofs.quiet:
             return True
-        reach = proofs.harmless[step]
-        has_range = range in reach.classes and not isinstance(step, steps.ReadStep)
-        return has_range or any(map(_repeats_itself, reach.codes))
+        classes, codes = proofs.harmless[step]
+        if not (isinstance(step, steps.ReadStep) or _LONG_SERIES.isdisjoint(classes)):
+            return True
+        return sum(map(bytecode.count_loops, codes)) > 1 or any(map(_is_recursive, codes))
 
     return next(filter(is_costly, ordered), None)
 
 
-def _repeats_itself(code: CodeType) -> bool:
-    is_recursive = code.co_name in (*bytecode.global_names(code), *code.co_freevars)
-    return is_recursive or bytecode.has_long_loops(code)
+def _is_recursive(code: CodeType) -> bool:
+    return code.co_name in (*bytecode.global_names(code), *code.co_freevars)
