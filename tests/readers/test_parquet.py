@@ -26,6 +26,7 @@ from map_reduce.client.inputs.sampling.key_ranges import sample_frame_rows
 from map_reduce.errors import ConfigError, InputError, InputTypeError
 from map_reduce.files import Files, Parquet
 from map_reduce.readers.frames import DataFrameRows
+from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.readers.tables import pyarrow_import
 
 DAY = datetime.datetime(2024, 2, 29, 12, 0, 0, 1)
@@ -290,3 +291,12 @@ def test_without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
         pyarrow_import.import_pyarrow()
     with pytest.raises(InputTypeError, match=r"or pass frame.to_dicts\(\)"):
         describe_input(pl.DataFrame(ROWS))
+
+
+def test_long_values_that_repeat_are_read_in_small_pieces(tmp_path):
+    path, texts = tmp_path / "long.parquet", [f"{number:02}" * 10_000 for number in range(45)]
+    pq.write_table(pa.table({"text": texts * 20}), path)
+    [split] = plan_file_splits(describe_input(Parquet(path)), 1).splits
+    sizes = [len(data) for text in read_text_streams(split) for data, _ in text.pieces]
+    assert sum(sizes) > 18_000_000
+    assert max(sizes) < 6_000_000

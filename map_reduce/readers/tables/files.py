@@ -109,6 +109,7 @@ class TableFile:
     wanted_names: Mapping[str, str] = MappingProxyType({})
     metadata: Mapping[bytes, bytes] | None = None
     _index: tuple[str, range] | None = None
+    _first_bytes = 0
 
     def __init__(self, file_size: int, sizes: list[int]) -> None:
         sizes = [max(1, size) for size in sizes]
@@ -125,6 +126,11 @@ class TableFile:
     def select(self, columns: tuple[str, ...]) -> None:
         """Let :meth:`read` leave out the other columns."""
         raise NotImplementedError
+
+    def measure_rows(self, first_bytes: int) -> None:
+        """Let :meth:`read` begin a group with a batch of this size, and size the others by the rows
+        that it has seen. In a file, a long value that repeats takes almost no space."""
+        self._first_bytes = first_bytes
 
     def keep_dictionaries(self, columns: list[str]) -> None:
         """Let :meth:`read` give these columns as dictionaries, if that saves time."""
@@ -259,15 +265,23 @@ class _ParquetTable(TableFile):
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
         row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1
-        rows = max(1, min(rows_max, piece_bytes // row_bytes))
+        rows = max(1, min(rows_max, (self._first_bytes or piece_bytes) // row_bytes))
         options = {"batch_size": rows, "row_groups": [group], "use_threads": False}
         batches: Iterator[Any] = self._file.iter_batches(columns=self._columns, **options)
         if not self._int96:
-            return batches
+            rows_max = min(rows_max, piece_bytes // row_bytes)
+            return self._resize(batches, piece_bytes, rows_max) if self._first_bytes else batches
         from map_reduce.readers.tables.int96 import is_from_pyarrow, repair_overflows
 
         coarse = self._coarse.iter_batches(columns=self._int96, **options)
         return repair_overflows(batches, coarse, from_pyarrow=is_from_pyarrow(self._file))
+
+    def _resize(self, batches: Iterator[Any], piece_bytes: int, rows_max: int) -> Iterator[Any]:
+        """Yield the batches, and let each one decide the length of the next."""
+        for batch in batches:
+            rows = piece_bytes * batch.num_rows // (batch_bytes(batch) + 1)
+            self._file.reader.set_batch_size(max(1, min(rows_max, rows)))
+            yield batch
 
 
 class _ArrowTable(TableFile):

@@ -99,9 +99,11 @@ class TableRows(RecordKind):
         else:
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
             # A row's size counts all columns, but those that are read can be the large ones.
-            factor = min(len(table.names) // read_count, BATCH_FACTOR)
-            piece_bytes *= max(factor, ROWS_FACTOR if may_grow else 1)
-            rows_max = ROWS_MAX
+            factor = max(1, min(len(table.names) // read_count, BATCH_FACTOR))
+            if may_grow:
+                table.measure_rows(factor * piece_bytes)
+                factor = max(factor, ROWS_FACTOR)
+            piece_bytes, rows_max = factor * piece_bytes, ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
