@@ -53,6 +53,18 @@ def test_a_filtered_side_is_stored_first_unless_that_changes_a_seen_order(read, 
     assert (text.index("a list of 200") < text.index("a list of 100")) == (side == "left")
 
 
+@pytest.mark.parametrize(
+    "add_view",
+    [
+        lambda rows: rows.map(lambda row: {**row, "view": (n for n in row)}),
+        lambda rows: rows.assign(view=lambda row: (n for n in row)),
+    ],
+)
+def test_a_filter_does_not_make_a_join_store_objects_that_cannot_be_pickled(read, add_view):
+    lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
+    assert add_view(lefts).filter(bool).join(rights, "n").count() == 100
+
+
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
 def test_a_small_side_that_the_join_keeps_narrows_the_large_one(read, calls, how):
     lefts, rights = (MANY, FEW) if how == "right" else (FEW, MANY)

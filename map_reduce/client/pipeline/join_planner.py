@@ -80,8 +80,15 @@ class JoinPlanner:
             return [0.0, 0.0]
         if self._builder.is_stable:  # released keys depend on the side that this chooses
             return [*map(side_sizes.sum_input_bytes, sides)]
-        share = side_sizes.FILTERED_SHARE if how == "inner" and not self._shows_order else 1.0
-        return [side_sizes.guess_bytes(side, share) for side in sides]
+        sizes = [*map(side_sizes.guess_bytes, sides)]
+        if how != "inner" or self._shows_order:
+            return sizes
+        filtered = [side_sizes.guess_bytes(side, side_sizes.FILTERED_SHARE) for side in sides]
+        small = _side_to_broadcast(how, filtered)
+        assert small is not None
+        # The items of the side with more input need not be picklable while the other is broadcast.
+        is_same = small == _side_to_broadcast(how, sizes)
+        return filtered if is_same or side_sizes.is_surely_storable(sides[small]) else sizes
 
     def _plan_narrowed_join(self, sides: tuple[Flow, ...], large: int, sizes: list[float]) -> Flow:
         """Store the side that the join keeps, and of the large side only what matches it."""

@@ -7,6 +7,7 @@ from typing import Any
 from map_reduce import reducers
 from map_reduce.client.pipeline import steps
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.rows import NewColumns
 
 ITEM_BYTES = 100
 REDUCED_SHARE = 0.1
@@ -14,6 +15,13 @@ REDUCED_SHARE = 0.1
 FILTERED_SHARE = 0.25
 """What a filter is taken to keep. If it keeps more, a join can store its larger side."""
 
+_SHUFFLING = (
+    steps.CountStep,
+    steps.DistinctStep,
+    steps.GroupStep,
+    steps.ReduceStep,
+    steps.SortStep,
+)
 _ONE_BY_ONE = (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
 _IN_ANY_ORDER = (
     reducers.count,
@@ -50,6 +58,27 @@ def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
             case _:
                 sizes[step] = sum(inputs)
     return sizes[last]
+
+
+def is_surely_storable(last: steps.Step) -> bool:
+    """Whether a step's items can be pickled, as no function of the user has made a part of them
+    since they were read or shuffled."""
+    storable: dict[steps.Step, bool] = {}
+    for step in steps.in_running_order(last):
+        storable[step] = isinstance(step, _SHUFFLING) or (
+            all(storable[earlier] for earlier in step.inputs) and not _can_make_objects(step)
+        )
+    return storable[last]
+
+
+def _can_make_objects(step: steps.Step) -> bool:
+    operation = getattr(step, "operation", None)
+    if not isinstance(operation, plan.MapItems):
+        return not (operation is None or isinstance(operation, plan.FilterItems))
+    function: Any = operation.function
+    if issubclass(type(function), NewColumns):
+        return any(map(callable, function.sources))
+    return not issubclass(type(function), plan.PlanFunction)
 
 
 def find_seen_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.Step]:
