@@ -120,8 +120,8 @@ class Session:
         self.flags = ""
         """The flags from :func:`flags_for` for this cluster."""
         self.is_tunnelled = False
-        self.reads_tables = False
         """Whether it has connected through ssh, so that a loopback address is another machine's."""
+        self.reads_tables = False
         self.is_quiet = False
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
         self.notices: set[str] = set()
