@@ -14,6 +14,35 @@ typedef struct {
 /* Short Decimals that were read. Quantities and rates repeat, and finding one is much faster than making it. */
 static RecentDecimal recent[1 << RECENT_BITS];
 
+typedef struct {
+    PyObject *value, *text;
+} WrittenDecimal;
+
+/* Decimals that were written, by their addresses. Readers give one object for a value that repeats. */
+static WrittenDecimal written_lately[1 << RECENT_BITS];
+
+static inline size_t
+place_of(uint64_t word)
+{
+    return (size_t)(word * 0x9e3779b97f4a7c15u >> (64 - RECENT_BITS));
+}
+
+/* NULL: an exception. */
+static PyObject *
+text_of(PyObject *value)
+{
+    WrittenDecimal *place = &written_lately[place_of((uintptr_t)value)];
+    if (place->value == value) {
+        return Py_NewRef(place->text);
+    }
+    PyObject *text = PyObject_Str(value);
+    if (text != NULL && Py_REFCNT(value) > 1 && PyUnicode_GET_LENGTH(text) <= UINT8_MAX) {
+        Py_XSETREF(place->value, Py_NewRef(value));
+        Py_XSETREF(place->text, Py_NewRef(text));
+    }
+    return text;
+}
+
 /* The class, which is imported at its first use. NULL: an exception. */
 static PyObject *
 decimal_class(void)
@@ -38,7 +67,7 @@ put_decimal(char **at, PyObject *object)
         return class == NULL ? -1 : 0;
     }
     Py_ssize_t length;
-    PyObject *text = PyObject_Str(object);
+    PyObject *text = text_of(object);
     const char *characters = text == NULL ? NULL : PyUnicode_AsUTF8AndSize(text, &length);
     int written = characters == NULL ? -1 : length <= UINT8_MAX;
     if (written > 0) {
@@ -70,7 +99,7 @@ value_of_decimal(const char *item)
     if (length <= sizeof word && memchr(characters, 'N', length) == NULL) { /* each NaN is an object of its own */
         memcpy(&word, characters, length);
     }
-    RecentDecimal *place = &recent[word * 0x9e3779b97f4a7c15u >> (64 - RECENT_BITS)];
+    RecentDecimal *place = &recent[place_of(word)];
     if (word != 0 && place->word == word) {
         return Py_NewRef(place->value);
     }

@@ -77,7 +77,7 @@ def pack_run(numbers: Sequence[Decimal]) -> tuple[Any, ...]:
     """Return one run for these Decimals, or themselves if they are few or unusual."""
     if len(numbers) < RUN_LENGTH_MIN:
         return tuple(numbers)
-    text = " ".join(map(str, numbers))
+    text = " ".join(map(_NEVER_ROUNDING.to_sci_string, numbers))  # as ``str``, but quicker
     try:
         with decimal.localcontext(_NEVER_ROUNDING):
             total = sum(numbers[1:], numbers[0])
