@@ -234,7 +234,7 @@ class PerTask:
         raise NotImplementedError
 
     def begin_record_by_record(self) -> TaskFunction:
-        """Return the function for a task that leaves bad records out. If it can, it gives all pairs
+        """Return the function for a task that skips bad records. If it can, it gives all pairs
         of a record before it is called for the next one."""
         return self.begin()
 

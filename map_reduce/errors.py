@@ -229,7 +229,7 @@ class BlockCorruptError(ClusterError):
 
 
 class MapReduceWarning(UserWarning):
-    """Something was left out, or is most probably not meant. The text says what to write."""
+    """Something was skipped, or is most probably not meant. The text says what to write."""
 
 
 def is_missing_package(error: InputError) -> bool:

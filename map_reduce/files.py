@@ -200,7 +200,7 @@ class Csv(Files[int, _Record]):
         quotes: False if quotes are text like any other, as in many TSV files.
 
     Quoted fields can contain line ends. Empty rows, and rows that repeat the names of the columns,
-    are left out. Cells missing at the end of a row are empty. If stray quotes seem to join several
+    are skipped. Cells missing at the end of a row are empty. If stray quotes seem to join several
     rows into one cell, the job warns.
     """
 
@@ -401,7 +401,7 @@ class JsonLines(Files[int, Any]):
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
         partitions: as for :class:`Csv`. Each value that is an object gets these columns.
 
-    Empty lines are left out. Values that are written over several lines, or without line ends
+    Empty lines are skipped. Values that are written over several lines, or without line ends
     between them, are numbered as items.
     """
 
@@ -549,7 +549,7 @@ class TextRecords(Files[int, str]):
             ``"\\n\\n"`` (an empty line) or ``"\\n//\\n"``, or one character, such as ``"\\0"``.
 
     The number of a record is that of its first line. If one character separates records, the
-    records are counted instead. Empty records are left out. A record has to fit in memory.
+    records are counted instead. Empty records are skipped. A record has to fit in memory.
     """
 
     begin: str = ""

@@ -35,7 +35,7 @@ PRIORITY_MIN, PRIORITY_MAX = 0.01, 100.0
 
 
 class Skip(msgspec.Struct, frozen=True):
-    """Leave bad records out of the result, up to a limit. Above it the job fails.
+    """Skip bad records, up to a limit. Above it the job fails.
 
     Give one of the two.
 
@@ -55,12 +55,12 @@ class Skip(msgspec.Struct, frozen=True):
             raise ConfigError("write either Skip(up_to=10) or Skip(share=0.01)")
         if self.up_to is not None and not (type(self.up_to) is int and self.up_to >= 0):
             raise ConfigError(
-                f"Skip(up_to={self.up_to!r}): the number of records that can be left out is a "
+                f"Skip(up_to={self.up_to!r}): the number of records that can be skipped is a "
                 "whole number"
             )
         if self.share is not None and not (_is_number(self.share) and 0 <= self.share <= 1):
             raise ConfigError(
-                f"Skip(share={self.share!r}): the share of records that can be left out is "
+                f"Skip(share={self.share!r}): the share of records that can be skipped is "
                 "between 0 and 1"
             )
 
@@ -131,7 +131,7 @@ class Options(msgspec.Struct, frozen=True):
     """Settings for the tasks of a job. ``docs/reference/options.md`` has a table.
 
     Args:
-        on_bad_record: "fail", the default; or how many bad records can be left out of the result:
+        on_bad_record: "fail", the default; or how many bad records can be skipped:
             ``Skip(up_to=10)`` or "skip:10", ``Skip(share=0.01)`` or "skip:1%"; "skip" for all.
         timeout_s: seconds that one record or key can take; by default ``MR_MAX_TASK_TIMEOUT`` of
             the cluster. ``math.inf``: no limit.
@@ -253,7 +253,7 @@ class Options(msgspec.Struct, frozen=True):
 
     @property
     def skip(self) -> Skip | None:
-        """How many bad records can be left out; None: the first one fails the job."""
+        """How many bad records can be skipped; None: the first one fails the job."""
         return self.on_bad_record if isinstance(self.on_bad_record, Skip) else None
 
 

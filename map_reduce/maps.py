@@ -97,7 +97,7 @@ def groups(
     and the others are the key. Without groups, the key is the whole match.
 
     Args:
-        pattern: as for :func:`re.finditer`. Lines without a match are left out.
+        pattern: as for :func:`re.finditer`. Lines without a match are skipped.
         key: the number or name of the group that is the key, or a list of several.
         value, number: the group that is the value, as for :func:`fields`.
 
@@ -119,8 +119,8 @@ def fields(
 
     Lines and lists have fields by number, from 1 as for ``awk`` and ``cut``, or from the end: -1 is
     the last. Rows of :class:`~map_reduce.Csv` and objects of :class:`~map_reduce.JsonLines` have
-    them by name. Empty lines are left out. A line or row without the field is an error that names
-    it; ``Options(on_bad_record="skip:1%")`` leaves some out.
+    them by name. Empty lines are skipped. A line or row without the field is an error that names
+    it; ``Options(on_bad_record="skip:1%")`` skips some.
 
     Args:
         field: its number or name; or a list of several, which makes the key a tuple of these

@@ -98,7 +98,7 @@ class StageStore:
         return [entries[name] for name in names] if entries.keys() >= set(names) else None
 
     def find_bad_records(self, stored: StoredStage) -> list[CacheEntry] | None:
-        """Return the entries with what a stage has left out; None if one is missing."""
+        """Return the entries with what a stage has skipped; None if one is missing."""
         if not stored.tally.skipped:
             return []
         names, entries = _bad_record_names(stored), self._entries(stored.edition)

@@ -67,7 +67,7 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         "--bad-records",
         action=StoreOnce,
         metavar="FILE",
-        help="save all records that were left out, with their errors, as JSON Lines",
+        help="save all records that were skipped, with their errors, as JSON Lines",
     )
     add = command.add_mutually_exclusive_group().add_argument
     add("--table", action="store_true", help="print an aligned table (default on a terminal)")

@@ -295,13 +295,13 @@ def _escape(text: str, encoding: str, *, as_json: bool) -> str:
 
 
 def write_summary(job: JobControl, out: TextIO) -> None:
-    """Write what the job has reused, its counters, and the records and keys it has left out."""
+    """Write what the job has reused, its counters, and the records and keys it has skipped."""
     if reuse := job.report.cache:
         out.write(f"map-reduce: cache: {reuse}\n")
     for name, count in sorted(job.counters.items()):
         out.write(f"map-reduce: {name}: {count:,}\n")
     if total := job.skipped_total:
-        out.write("map-reduce: left out:\n")  # a warning has told their number, before any result
+        out.write("map-reduce: skipped:\n")  # a warning has told their number, before any result
         skipped = job.skipped
         for where, record, error in skipped:
             out.write(f"  {where}{': ' if record else ''}{record}: {error}\n")

@@ -169,7 +169,7 @@ class WithNumber:
         counter_name: of the counter of missing values.
         text_reducer: a reducer that would get the unchanged values if it were alone.
         for_aggregate: whether a third element has what counts get: the unchanged value, or None.
-        keeps_missing: whether only counts leave out a missing value.
+        keeps_missing: whether only counts skip a missing value.
     """
 
     convert: Callable[[Any], Any] | None

@@ -54,7 +54,7 @@ def run_job(options: argparse.Namespace) -> int:
     cache = _cache_from_flags(options)
     if options.bad_records is not None and options.on_bad_record == "fail":
         raise ConfigError(
-            "--bad-records saves the records that are left out, so allow some: add "
+            "--bad-records saves the records that are skipped, so allow some: add "
             "--on-bad-record skip, or a limit such as skip:1%"
         )
     check_bad_records_file(options.bad_records)

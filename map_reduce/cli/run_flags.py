@@ -205,7 +205,7 @@ def _add_job_options(add: Any) -> None:
         "--on-bad-record",
         default="fail",
         metavar="fail|skip|skip:N|skip:P%",
-        help="how many bad records can be left out (default: none)",
+        help="how many bad records can be skipped (default: none)",
     )
     add("--task-timeout", type=float, metavar="S", help="seconds that one record or key can take")
     add("--memory", type=int, metavar="MIB", help="MiB of memory that a worker process can use")

@@ -147,7 +147,7 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
         counted += [format_position(progress.stages)] if progress.stages else []
         counted += [format_calls(job.progress.calls)] if job.progress.calls else []
         counted += [f"{name} {count:,}" for name, count in job.counters]
-        counted += [f"left out {job.skipped:,}"] if job.skipped else []
+        counted += [f"skipped {job.skipped:,}"] if job.skipped else []
         if job.waiting_for:
             counted.append(f"waits for {format_missing_nodes(job.waiting_for, here)}")
         counted += [f"{node.member} {job.note}"] if job.note else []

@@ -390,7 +390,7 @@ def explain_measured(
     combines: bool | None,
     tally: Tally = NO_TALLY,
 ) -> Explanation:
-    """Return the explanation of a job from its figures and its tally.
+    """Return the explanation of a job from its metrics and its tally.
 
     Args:
         combines: whether the job has a combiner; None if unknown.
@@ -411,7 +411,7 @@ def explain_measured(
 
 
 def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
-    """Estimate a job over all of the input from the figures of a job over a sample."""
+    """Estimate a job over all of the input from the metrics of a job over a sample."""
     splits = spread(sample.split_bytes)
     total = int(splits.total)
     return _build_explanation(

@@ -48,7 +48,7 @@ def tell_new_problems(session: Session) -> None:
 def _tell_once(session: Session, problems: Iterable[findings.Finding]) -> None:
     new = []
     for problem in problems:
-        subject = f"{problem.word}: {sorted(problem.nodes)}"  # the text has figures that change
+        subject = f"{problem.word}: {sorted(problem.nodes)}"  # the text has numbers that change
         if subject not in session.notices:
             session.notices.add(subject)
             new.append(problem)

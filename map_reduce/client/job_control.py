@@ -151,7 +151,7 @@ class JobControl(StoredInput):
 
     @property
     def skipped(self) -> list[Skipped]:
-        """The first 100 records and keys that were left out, as ``on_bad_record`` allows.
+        """The first 100 records and keys that were skipped, as ``on_bad_record`` allows.
 
         While the job runs, these are the ones of finished tasks. :attr:`skipped_total` has the
         total number, and :meth:`bad_records` all of them. Raises as :attr:`state`.
@@ -163,7 +163,7 @@ class JobControl(StoredInput):
 
     @property
     def skipped_total(self) -> int:
-        """The number of records and keys that were left out. Raises as :attr:`state`."""
+        """The number of records and keys that were skipped. Raises as :attr:`state`."""
         tally = self._monitor.status(tally=True).tally
         return tally.records_skipped + tally.keys_skipped
 
@@ -173,7 +173,7 @@ class JobControl(StoredInput):
         return self._monitor.status(tally=True).figures.calls_charged
 
     def bad_records(self, timeout_s: float | None = None) -> BadRecords:
-        """Wait for the end, and return all records and keys that were left out, with their errors.
+        """Wait for the end, and return all records and keys that were skipped, with their errors.
 
         Each is a :class:`SkippedRecord`. They come stage by stage: records in the order of the
         input, then keys. They stay available after the results were fetched or saved, and can be
@@ -253,7 +253,7 @@ class JobControl(StoredInput):
 
         Args:
             number: 1 is the failure that ended the job, if there is one; the records and keys that
-                were left out follow.
+                were skipped follow.
             pdb: open Python's debugger at the line that raises.
 
         Returns:
@@ -369,7 +369,7 @@ class JobControl(StoredInput):
             self._warn(used.add(answers.step, answers.ids))
 
     def _take_over_left_out(self) -> Tally:
-        """Wait for the end, and return the tally. The caller warns of what was left out."""
+        """Wait for the end, and return the tally. The caller warns of what was skipped."""
         from map_reduce.client import job_warnings
 
         self._told.add(job_warnings.left_out_subject(self.id))

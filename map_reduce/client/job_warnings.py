@@ -1,4 +1,4 @@
-"""Lists the warnings of a job, and words the one about what it has left out."""
+"""Lists the warnings of a job, and words the one about what it has skipped."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
     if not (tally.records_skipped or tally.keys_skipped):
         return list(tally.warnings)
     text = (
-        f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} left out, as on_bad_record allows. "
+        f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} skipped, as on_bad_record allows. "
         f"{_describe_most_frequent(tally)}. To see the first ones: map-reduce show "
         f"{short_id(job_id)}{flags}. For all: job.bad_records(), "
         "pipeline.start().bad_records(), or in the shell --bad-records FILE"

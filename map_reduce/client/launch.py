@@ -124,7 +124,7 @@ def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> D
 def estimate_job(
     session: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
-    """Run the job on a share of ``data``, and scale its figures up to all of the data."""
+    """Run the job on a share of ``data``, and scale its metrics up to all of the data."""
     from map_reduce.client import explain
     from map_reduce.client.inputs.sampling import costs
 

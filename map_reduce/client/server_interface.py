@@ -332,6 +332,11 @@ class ServerInterface:
     ) -> Iterator[Result]:
         """Call the function for each item on all workers, as the built-in ``map`` would.
 
+        >>> list(server.map(len, ["one", "three"]))
+        [3, 5]
+        >>> list(server.map(lambda base, exponent: base**exponent, [2, 3], [3, 2]))
+        [8, 9]
+
         The work begins with the loop over the results, and leaving the loop cancels the rest. Items
         are read only a little ahead of it, so they can be endless. Texts and paths are items, not
         files. An error is raised in the place of its item, as :meth:`JobHandle.result` raises it.
@@ -339,7 +344,7 @@ class ServerInterface:
         Args:
             iterables: the function gets an item of each, until the shortest one ends.
             ordered: if false, results come as soon as they are ready.
-            options: as for :meth:`read`, but calls have no time limit unless you set one.
+            options: as for :meth:`read`, but calls have no timeout unless you set one.
             concurrency, rate, retry, version, dedupe, calls_max: as for :meth:`Pipeline.map`.
         """
         from map_reduce.client.items import mapping

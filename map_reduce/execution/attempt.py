@@ -369,7 +369,7 @@ class _Attempt:
         return self._run_filtered(skipping, pickling=True)
 
     def _run_filtered(self, skipping: Skipping, *, pickling: bool) -> tuple[Outcome, Path | None]:
-        """Start over, and leave out what cannot be processed."""
+        """Start over, and skip what cannot be processed."""
         from map_reduce.execution.bad_records import BadRecordFilter
 
         self._restart()

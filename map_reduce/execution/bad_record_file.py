@@ -1,4 +1,4 @@
-"""Writes all records and keys that an attempt leaves out to a file.
+"""Writes all records and keys that an attempt skips to a file.
 
 When the attempt has succeeded, its node stores the file as a block of the job, and names that in
 the attempt's tally. So the records count exactly if the attempt's output does.

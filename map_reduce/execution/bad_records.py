@@ -1,17 +1,17 @@
-"""Decides which records and keys are left out, if the job allows bad ones.
+"""Decides which records and keys are skipped, if the job allows bad ones.
 
 An attempt starts like any other, so ``on_bad_record`` costs nothing until a record fails. Then the
 attempt starts over with wrappers around the user's functions (``wrappers.py`` in ``map/`` and
 ``reduce/``), which report each failure to a :class:`BadRecordFilter`.
 
-These are left out: a record whose map raises or returns something other than pairs, or whose keys
+These are skipped: a record whose map raises or returns something other than pairs, or whose keys
 are unusable, or (if that is the problem) do not pickle; a line that is invalid in its encoding; a
 file, or the rest of one, that cannot be read; a key whose reduce raises or returns something that
 does not pickle; and records and keys that have ended earlier attempts with their processes, which
-are not mapped at all (``Skipping.known``). A fault of the node, such as a missing package, leaves
-out nothing (``faults.py``). Errors that can have either cause need confirmation (``doubts.py``).
+are not mapped at all (``Skipping.known``). A fault of the node, such as a missing package, skips
+nothing (``faults.py``). Errors that can have either cause need confirmation (``doubts.py``).
 
-If a combiner raises for some values, nothing is left out: reduce gets the values as they are.
+If a combiner raises for some values, nothing is skipped: reduce gets the values as they are.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ LISTED_RECORDS_MAX = 5
 
 
 class BadRecordFilter:
-    """Decides and notes what one attempt leaves out.
+    """Decides and notes what one attempt skips.
 
     Args:
         skipping: the rules in the attempt's order.
         counters: the counters of user code.
-        file: gets all that is left out.
+        file: gets all that is skipped.
         pickling: whether to check that all results of user code pickle.
         doubts: those of the attempt, which can have several filters, one after another.
         on_unsettled: called for a record that has failed for a reason that can pass.
@@ -119,7 +119,7 @@ class BadRecordFilter:
     def failed(
         self, phase: str, record: int | str, failure: UserCodeFailure, given: TaskInput
     ) -> None:
-        """Leave out a record or key that has failed, or raise the error if that would not help."""
+        """Skip a record or key that has failed, or raise the error if that would not help."""
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
         if self._on_failure is not None:

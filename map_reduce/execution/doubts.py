@@ -2,7 +2,7 @@
 
 If a record raises an OSError, for example, the cause can be the record, the process or the node.
 The attempt continues without it, so that one pass finds all such records, and then fails with their
-identifiers. The master decides which of them later attempts can leave out
+identifiers. The master decides which of them later attempts can skip
 (``jobs/scheduling/evidence.py``).
 """
 

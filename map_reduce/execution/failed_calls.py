@@ -11,7 +11,7 @@ CALL_BYTES_MAX = 16 << 10
 """The limit for a call that ends its task. Longer ones are not sent."""
 
 SKIPPED_CALL_BYTES_MAX = 1 << 10
-"""The limit for a call whose record is left out: a job can have a hundred of these."""
+"""The limit for a call whose record is skipped: a job can have a hundred of these."""
 
 
 class _BoundedFile(io.BytesIO):

@@ -136,7 +136,7 @@ class UserCodeFailure(Exception):
 
     @property
     def affects_whole_job(self) -> bool:
-        """Whether leaving out a record or key would not help."""
+        """Whether skipping a record or key would not help."""
         if isinstance(self.original, CounterError) or self.fault is Fault.NODE:
             return True
         if isinstance(self.original, FunctionError):  # it used a value that could not be sent
@@ -144,7 +144,7 @@ class UserCodeFailure(Exception):
         return self.location is None and not self.unpicklable and self.kind is not CombineError
 
     def bad_record(self) -> BadRecord:
-        """Describe the record that is left out."""
+        """Describe the record that is skipped."""
         location = self.location or RecordLocation("", -1, self.where, "")
         error = shortened(self.headline or format_error(self.original), ERROR_CHARACTERS_MAX)
         where = shortened(location.where, WHERE_CHARACTERS_MAX)

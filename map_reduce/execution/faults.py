@@ -1,6 +1,6 @@
 """Classifies exceptions by what can have caused them: the record, or the node that ran the task.
 
-A record must not be left out of a result because of the node that it happened to run on. The class
+A record must not be skipped because of the node that it happened to run on. The class
 of an error decides how much evidence is needed before its record counts as bad.
 """
 

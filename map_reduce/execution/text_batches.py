@@ -192,7 +192,7 @@ def _read_files(
                     break  # it is in an earlier part, which reports it
                 if has_started:
                     warn(
-                        f"the rest of {path!r} is left out, and counts as one bad record however "
+                        f"the rest of {path!r} is skipped, and counts as one bad record however "
                         f"many it has: {error}",
                         subject="the rest of a file",
                     )

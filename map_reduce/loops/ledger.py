@@ -41,7 +41,7 @@ class ItemOutcomes(NamedTuple):
 
     Attributes:
         results: pickled, of all but those that are ``left_out``.
-        bad: the errors of the first ones that are left out.
+        bad: the errors of the first ones that are skipped.
     """
 
     first: int
@@ -140,7 +140,7 @@ class LoopLedger:
             del self._missing[task.index], self.batches[task.index]
 
     def count(self, tally: Tally, place: TaskPlace = (0, 0)) -> None:
-        """Add what user code has counted, left out or warned of."""
+        """Add what user code has counted, skipped or warned of."""
         if tally != NO_TALLY:
             self.tally.add("map", place, tally)
 

@@ -296,7 +296,7 @@ class Lender:
             self._pool.stop(*astuple(id_))
 
     def _on_entry(self, loop: _LentLoop, id_: AttemptId, name: str, path: Path) -> None:
-        """Keep the large result of a lane's item. Nobody reads the records that are left out."""
+        """Keep the large result of a lane's item. Nobody reads the records that are skipped."""
         if name == BAD_RECORDS_FILE:
             discard_file(path)
         else:

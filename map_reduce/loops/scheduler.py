@@ -36,7 +36,7 @@ class LoopTerms(NamedTuple):
     """The settings of a loop.
 
     Attributes:
-        rules: as for a job. The reader of the outcomes checks how many items can be left out.
+        rules: as for a job. The reader of the outcomes checks how many items can be skipped.
         attempts_max: how many attempts at a task can fail through their own fault.
         lease_s: of an allowance; infinite if no worker can be cut off from the script.
         length: the number of items, if it is known.

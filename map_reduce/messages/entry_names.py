@@ -4,7 +4,7 @@ A name says which records the entry has, and which jobs can use it. So a client 
 without opening them::
 
     0-5120.16                    records 0 … 5119, in 16 partitions
-    5120-end.16.sums.s.at-9f3c   the rest, with ints added up, bad records left out, and origins
+    5120-end.16.sums.s.at-9f3c   the rest, with ints added up, bad records skipped, and origins
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class OutputName(NamedTuple):
     Attributes:
         first, last: its records are first … last - 1 of their split; None: up to the split's end.
         combiner: a digest of the combiner that has run, ``ADDED_UP``, or "" if all values are kept.
-        has_skipped: whether bad records were left out.
+        has_skipped: whether bad records were skipped.
         place: that of its split, if the output depends on where the records come from.
     """
 

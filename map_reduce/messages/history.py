@@ -30,7 +30,7 @@ class PastJobStart(msgspec.Struct, frozen=True, array_like=True):
     ended_at_s: float
     epoch: int
     progress: Progress
-    skipped: int  # records and keys that were left out
+    skipped: int  # records and keys that were skipped
 
 
 class PastJobLine(PastJobStart, frozen=True, array_like=True):

@@ -51,7 +51,7 @@ class Spread(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Figures(msgspec.Struct, frozen=True, array_like=True):
-    """Figures of the attempts whose outputs count, from the ledger, so over all masters.
+    """Metrics of the attempts whose outputs count, from the ledger, so over all masters.
 
     ``attempts`` are all that are known to have begun, and ``repeated`` those at tasks that had been
     begun before (``jobs/scheduling/attempt_counts.py``).
@@ -133,7 +133,7 @@ class StreamPosition(msgspec.Struct, frozen=True, array_like=True):
 class GetJob(ClientRequest, frozen=True):
     """Ask any node for a job's status. -> JobStatus, NoJob, Busy (ask again)
 
-    ``tally``: return the counters and the records left out so far. For an ended job they are always
+    ``tally``: return the counters and the records skipped so far. For an ended job they are always
     returned.
 
     ``hold_s``: the job's master can hold the answer back for this long, until there is news: the

@@ -62,7 +62,7 @@ OPEN_JOURNAL_FILE = "open-journal"
 """The name of the entry with the outcomes of calls that an attempt has not handed over yet."""
 
 BAD_RECORDS_FILE = "bad-records"
-"""The name under which an attempt hands its node the records that it has left out. It does so as
+"""The name under which an attempt hands its node the records that it has skipped. It does so as
 with an entry for the cache."""
 
 PIECE_FILE, PIECE_RESULTS_FILE = "piece", "results"

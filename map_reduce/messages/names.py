@@ -154,7 +154,7 @@ def sample(attempt: AttemptId) -> str:
 
 
 def bad_records(attempt: AttemptId, piece: int = 0) -> str:
-    """What an attempt has left out. Unlike the output of its stage, it lasts as long as the job."""
+    """What an attempt has skipped. Unlike the output of its stage, it lasts as long as the job."""
     suffix = attempt_suffix(attempt) + _piece_suffix(piece)
     return f"{attempt.job_id}/result/bad.{attempt.phase}.{suffix}"
 

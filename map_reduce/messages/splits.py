@@ -290,7 +290,7 @@ class UnreadFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Unreadable files of a job that can leave out bad records: each counts as one record."""
+    """Unreadable files of a job that can skip bad records: each counts as one record."""
 
     files: tuple[UnreadFile, ...]
 

@@ -16,10 +16,10 @@ STACKS_MAX = 200
 """Most stacks of a profile: those that took the most time."""
 
 STEPS_MAX = 100
-"""Most steps of a pipeline that have figures of their own: those that took the most time."""
+"""Most steps of a pipeline that have metrics of their own: those that took the most time."""
 
 BAD_RECORDS_KEPT_MAX = 100
-"""Records left out that an attempt or a job keeps for inspection; all are counted."""
+"""Records skipped that an attempt or a job keeps for inspection; all are counted."""
 
 ERROR_KINDS_MAX = 10
 """Most classes of errors that a tally counts."""
@@ -29,7 +29,7 @@ DOUBTFUL_MAX = 200_000
 
 
 class BadRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A record, or a key of a reduce, that was left out. Long texts are cut.
+    """A record, or a key of a reduce, that was skipped. Long texts are cut.
 
     ``where`` names it ("line 17 of /data/a.txt", "key 'x'"), ``record`` is its repr or "" if
     unknown, and ``error`` is the error. ``call``: the pickled call that failed, or b"" if that is
@@ -68,9 +68,9 @@ def furthest(*suspects: Suspect) -> Suspect:
 class Skipping(msgspec.Struct, frozen=True, array_like=True):
     """Which bad records an attempt may skip.
 
-    ``left``: how many the attempt can leave out; negative: any number. ``known``: those that ended
-    earlier attempts; they are left out without a try. ``confirmed``: doubtful records that are left
-    out if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other
+    ``left``: how many the attempt can skip; negative: any number. ``known``: those that ended
+    earlier attempts; they are skipped without a try. ``confirmed``: doubtful records that are
+    skipped if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other
     nodes could run the task. ``lists_positions``: fill ``Tally.left_out``.
     """
 
@@ -111,16 +111,16 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     """The user-code results of an attempt, or of all attempts of a job whose outputs count.
 
     ``counters`` are (name, count), sorted. ``skipped`` are the first records and keys that were
-    left out. ``stacks``, if the job asks for a profile, are the seconds that workers spent in
-    functions, as "caller (file:line);callee (file:line)". ``uncertain``: how many tasks have left
-    out something that might not fail another time, such as after a lost connection.
-    ``bad_blocks`` have all that was left out, in order (``pickling/skipped_records.py``). If a job
-    ends with many of these, ``bad_list`` is a block with their list instead. ``warnings``
-    are (subject, text), for the script (``util/user_warnings.py``). ``errors`` are the most
-    frequent kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage
-    all "records" or all "keys" were left out, or that some were and no "items" remain.
-    ``steps`` are those of a pipeline. ``answers`` are those of cached calls without ``dedupe``.
-    ``left_out`` has the numbers of all items that an attempt of a loop has left out.
+    skipped. ``stacks``, if the job asks for a profile, are the seconds that workers spent in
+    functions, as "caller (file:line);callee (file:line)". ``uncertain``: how many tasks have
+    skipped something that might not fail another time, such as after a lost connection.
+    ``bad_blocks`` have all that was skipped, in order (``pickling/skipped_records.py``). If a job
+    ends with many of these, ``bad_list`` is a block with their list instead. ``warnings`` are
+    (subject, text), for the script (``util/user_warnings.py``). ``errors`` are the most frequent
+    kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage all
+    "records" or all "keys" were skipped, or that some were and no "items" remain. ``steps`` are
+    those of a pipeline. ``answers`` are those of cached calls without ``dedupe``. ``left_out`` has
+    the numbers of all items that an attempt of a loop has skipped.
     """
 
     counters: tuple[tuple[str, int], ...] = ()

@@ -308,7 +308,7 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_
 class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     """A job's settings for its tasks (``map_reduce.Options``, as data).
 
-    If ``skips`` is true, bad records can be left out: up to ``skips_max`` records and keys together
+    If ``skips`` is true, bad records can be skipped: up to ``skips_max`` records and keys together
     or, if that is negative, up to ``skips_share_max`` of the records and of the keys. ``timeout_s``
     0.0, ``result_ttl_s`` 0.0 and ``backups`` None: the cluster's settings. ``memory_mb_max`` 0:
     only the node's limit. ``priority``: the job's share of a node's slots, relative to other jobs.
@@ -336,7 +336,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     ``careful``: note each record before it is mapped, so that a record that kills the process can
     be named. ``epoch`` is the master's; a node refuses lower ones than it has seen. ``skipping``:
-    set if bad records can be left out. ``rules``: the job's, always with a ``timeout_s``.
+    set if bad records can be skipped. ``rules``: the job's, always with a ``timeout_s``.
     ``stage_label``: the number under which people see the attempt's stage; 0 if there is none.
     ``is_intermediate``: only later stages read the output of its stage.
     """

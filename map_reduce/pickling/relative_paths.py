@@ -152,6 +152,6 @@ def _reads_source(frame: FrameType | None) -> bool:
 def _warn_of(path: str) -> None:
     if current_folder() == PROCESS.node_folder:
         PROCESS.relative_path = path
-        used = "its working folder" if path == os.curdir else f"the relative path {path!r}"
+        used = "its working directory" if path == os.curdir else f"the relative path {path!r}"
         text = f"a function uses {shortened(used, 200)}. {PROCESS.explain_node_folder()}"
         warn(text, subject="relative paths", of_process=True)

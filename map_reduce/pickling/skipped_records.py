@@ -1,4 +1,4 @@
-"""The records and keys that a job has left out, and the format in which they are stored.
+"""The records and keys that a job has skipped, and the format in which they are stored.
 
     ┌ 8 bytes ┐┌ StoredRecord ┐┌ 8 bytes ┐┌ …
     │ length  ││ msgpack      ││ length  ││
@@ -25,7 +25,7 @@ _LENGTH_BYTES = 8
 
 @dataclass(frozen=True, slots=True)
 class SkippedRecord:
-    """A record or key that a job has left out, from :meth:`JobHandle.bad_records`.
+    """A record or key that a job has skipped, from :meth:`JobHandle.bad_records`.
 
     An object that is unknown, or cannot be pickled or unpickled, is None.
 

@@ -58,7 +58,7 @@ def bad_row_error(place: str, reason: str) -> InputUnreadableError:
     """Return the error for a row with a value that Python cannot represent."""
     return InputUnreadableError(
         f"{place} (counted from 0) cannot be read: {reason}. Read only other columns, or pass "
-        'Options(on_bad_record="skip:10") to leave out such rows'
+        'Options(on_bad_record="skip:10") to skip such rows'
     )
 
 

@@ -1,7 +1,7 @@
 """Chooses the members of an archive that are read.
 
 With a pattern, they are its matches. Without one, they are all that can have records
-(``file_choice.py``), hidden ones too. Only what macOS and Windows add is left out without a
+(``file_choice.py``), hidden ones too. Only what macOS and Windows add is skipped without a
 warning.
 """
 
@@ -70,7 +70,7 @@ def _with_data(
             has_data = True
             yield name, PushbackStream(head, stream) if isinstance(head, bytes) else head
     if not has_data and (left_out := choice.describe_left_out()):
-        raise InputUnreadableError(f"all files of {path!r} are left out: {left_out}. {_ADVICE}")
+        raise InputUnreadableError(f"all files of {path!r} are skipped: {left_out}. {_ADVICE}")
 
 
 def _read_head(stream: Stream) -> bytes | _Damaged:

@@ -70,7 +70,7 @@ class InvalidTime(CellPlaceholder):
         return ValueError(
             f"column {self._column!r} has a time that Python cannot represent, "
             f"{self._arguments[0]} nanoseconds after midnight. Read it with Parquet(…, "
-            "batches=True), or leave out such rows with on_bad_record"
+            "batches=True), or skip such rows with on_bad_record"
         )
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -193,7 +193,7 @@ def _unpack_texts(
         if format.rows.title_lines and (is_member or isinstance(source, PipeStream)):
             names = format.rows.title_lines + 1  # the script's samples do not cover these texts
             warn(
-                f"in {path!r}, the lines above line {names} are left out as a title. To confirm "
+                f"in {path!r}, the lines above line {names} are skipped as a title. To confirm "
                 f"that, pass Csv(…, skip_lines={names - 1}) or --skip-lines {names - 1}",
                 subject="title or names",
             )
@@ -232,7 +232,7 @@ def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Itera
         yield from texts
     except InputUnreadableError as error:
         if "members=" not in str(error) and not is_missing_package(error):
-            error.args = (f"{error}. To leave it out, choose files with members= or --members",)
+            error.args = (f"{error}. To skip it, choose files with members= or --members",)
         yield Text(path, format, 0, 0, _failing(error), True)
 
 

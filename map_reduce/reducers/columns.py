@@ -45,7 +45,7 @@ def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
 def condense_figures(
     reducer: figures.FiguresReducer, keys: list[Any], groups: CompiledGroups
 ) -> list[Any]:
-    """Return one part for each key, if all figures combine."""
+    """Return one part for each key, if all aggregates combine."""
     shares: list[list[list[Any]]] = [[] for _ in reducer.figures]
     by_column = sorted(enumerate(reducer.figures), key=lambda one: one[1].position or 0)
     for number, figure in by_column:  # the groups sort each chosen column anew

@@ -1,15 +1,15 @@
-"""The reducer of ``Pipeline.aggregate``, which computes several figures, each of its own values.
+"""The reducer of ``Pipeline.aggregate``, which computes several aggregates, each of its own values.
 
-A group has a tuple for each row, with the values that the figures need. The combiner replaces such
-tuples by a part, which has a list for each figure::
+A group has a tuple for each row, with the values that the aggregates need. The combiner replaces
+such tuples by a part, which has a list for each aggregate::
 
     rows                      count      sum of [0]    median of [1]
     (5, 0.5)
     (None, 0.1)    ──▶      [3 rows]       [12]       [0.5, 0.1, 0.7]
     (7, 0.7)
 
-If a figure needs all its values, as the median does, a part stands for a few rows only, and parts
-are not merged. So no part grows with its group, which can be larger than memory.
+If an aggregate needs all its values, as the median does, a part stands for a few rows only, and
+parts are not merged. So no part grows with its group, which can be larger than memory.
 
 Pickles of jobs and of map outputs name the classes of this module.
 """
@@ -44,7 +44,7 @@ ROWS_PER_PART_MIN, ROWS_PER_PART_MAX = 8, 128
 """Fewer rows are sent faster as they are. The upper limit is for parts that are not merged."""
 
 CHECKED_VALUES_MAX = 1024
-"""A worker looks for numerals in about this many values of a figure that ranks them."""
+"""A worker looks for numerals in about this many values of an aggregate that ranks them."""
 
 ROWS_AT_ONCE_MAX = 1 << 18
 """Groups with more rows in all are reduced one by one, so that a task shows its progress."""
@@ -96,11 +96,11 @@ class FigureWithNone(NamedTuple):
 
 
 class _FiguresPart(Part):
-    """A list of values, or of combined values, for each figure."""
+    """A list of values, or of combined values, for each aggregate."""
 
 
 class FiguresReducer(Reducer):
-    """Returns a dict with the result of each figure."""
+    """Returns a dict with the result of each aggregate."""
 
     def __init__(self, figures: tuple[Figure, ...]) -> None:
         super().__init__("figures")
@@ -117,7 +117,7 @@ class FiguresReducer(Reducer):
         ]
 
     def __repr__(self) -> str:
-        return f"the figures {', '.join(figure.name for figure in self.figures)}"
+        return f"the aggregates {', '.join(figure.name for figure in self.figures)}"
 
     def __reduce__(self) -> Any:
         return FiguresReducer, (self.figures,)
@@ -152,13 +152,14 @@ class FiguresReducer(Reducer):
                 figure = self.figures[number]
                 if not isinstance(figure.reducer, Reducer):
                     raise
-                message = f"the figure {name!r}: {error}{_advise(figure, str(error))}"
+                message = f"the aggregate {name!r}: {error}{_advise(figure, str(error))}"
                 raise TypeError(message) from error.__cause__
         return results
 
     def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
-        """Return what a call for each key would, but figure by figure, which is much quicker for
-        small groups. None if that could run code of the user, or if the calls have more to say."""
+        """Return what a call for each key would, but for one aggregate at a time. That is much
+        quicker for small groups. None if that could run code of the user, or if the calls have more
+        to say."""
         if self.has_user_code or any(left > 0 for left in self._unchecked):
             return None
         if kinds_of(groups) != {list}:  # some are on disk
@@ -181,7 +182,7 @@ class FiguresReducer(Reducer):
         return results
 
     def _values_for(self, number: int, values: Any) -> list[Any]:
-        """Return a new list with the values of one figure. It is on disk if these are."""
+        """Return a new list with the values of one aggregate. It is on disk if these are."""
         if type(values) is not list:
             on_disk: list[Any] = values.convert(partial(self._values_for, number))
             return on_disk
@@ -204,15 +205,15 @@ class FiguresReducer(Reducer):
         return own
 
     def needs_check(self, number: int) -> bool:
-        """Whether :meth:`check_ranking` still wants values of this figure."""
+        """Whether :meth:`check_ranking` still wants values of this aggregate."""
         return self._unchecked[number] > 0
 
     def check_ranking(self, number: int, values: list[Any]) -> None:
-        """Warn if a figure ranks numerals as text."""
+        """Warn if an aggregate ranks numerals as text."""
         figure, some = self.figures[number], text_traps.spread(values)
         self._unchecked[number] -= len(some)
         cells = (value for value in some if not isinstance(value, Part))
-        where = f"the figure {figure.name!r} of aggregate"
+        where = f"the aggregate {figure.name!r}"
         text_traps.tell(text_traps.check_ranking(cells, figure.column or None, where))
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
@@ -245,7 +246,7 @@ class FiguresReducer(Reducer):
 def _compute(
     figure: Figure, keys: list[Any], cells: list[Any], spans: list[slice]
 ) -> list[Any] | None:
-    """Return a figure for each key, of its span of the cells. None if it cannot use them."""
+    """Return an aggregate for each key, of its span of the cells. None if it cannot use them."""
     if not (kinds := kinds_of(cells)) <= _CELLS:
         return None
     lists = [*map(cells.__getitem__, spans)]

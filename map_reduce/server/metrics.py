@@ -1,6 +1,6 @@
-"""Writes a node's figures in the format of Prometheus, with its official client.
+"""Writes a node's metrics in the format of Prometheus, with its official client.
 
-Each node reports its own figures, so their sums are those of the cluster. A node's blocks are those
+Each node reports its own metrics, so their sums are those of the cluster. A node's blocks are those
 in its own arc of the ring, and its jobs are those whose master it is.
 """
 

@@ -92,7 +92,7 @@ def describe_crash(
     if "SIGILL" in cause_of_exit:  # the node's processor lacks an instruction
         return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
-    is_local = suspect is not None and order.skipping is not None  # before it is left out
+    is_local = suspect is not None and order.skipping is not None  # before it is skipped
     record = _number_in_split(order, suspect)
     return _failed(
         WorkerDiedError,

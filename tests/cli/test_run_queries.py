@@ -204,5 +204,5 @@ def test_the_help_begins_with_examples_and_lists_all_ready_made_functions(capsys
 def test_bad_records_are_saved_also_if_no_result_is_printed(shell, tmp_path):
     (tmp_path / "n.txt").write_text("1\nx\n")
     flags = f"--on-bad-record skip --bad-records {tmp_path}/bad.jsonl"
-    assert "1 bad record was left out" in shell(f"{tmp_path}/n.txt --map 'int(line)' {flags}", 1)
+    assert "1 bad record was skipped" in shell(f"{tmp_path}/n.txt --map 'int(line)' {flags}", 1)
     assert '"x"' in (tmp_path / "bad.jsonl").read_text()

@@ -1,4 +1,4 @@
-"""A pattern matches each file once, and warns of the files that it leaves out."""
+"""A pattern matches each file once, and warns of the files that it skips."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_folders_that_cannot_be_looked_into_are_named(
     (logs / "2026").mkdir()
     (logs / "c.log").rename(logs / "2026" / "c.log")
     monkeypatch.setattr(os, "scandir", scandir)
-    with pytest.warns(UserWarning, match="'logs/2025' are left out: Permission denied"):
+    with pytest.warns(UserWarning, match="'logs/2025' are skipped: Permission denied"):
         assert matching_files(pattern) == ["2026/c.log"]
 
 

@@ -181,7 +181,7 @@ def test_as_many_bad_items_as_the_share_allows_are_left_out(server):
 
 
 def test_bad_items_can_be_left_out(server):
-    with pytest.warns(MapReduceWarning, match="1 bad record was left out"):
+    with pytest.warns(MapReduceWarning, match="1 bad record was skipped"):
         results = list(server.map(int, ["1", "x", "3"], options=Options(on_bad_record="skip")))
     assert results == [1, 3]
 

@@ -341,7 +341,7 @@ def test_up_to_so_many_in_all_tasks():
         assert (cluster.ending is not None) == ends
     assert failure_of(cluster).kind == "BadRecordsError"
     assert failure_of(cluster).message.splitlines() == [
-        "6 records and keys cannot be processed, and at most 5 may be left out (on_bad_record). "
+        "6 records and keys cannot be processed, and at most 5 may be skipped (on_bad_record). "
         "The first ones:",
         *(f"  record {n}: ValueError" for n in (0, 1, 2, 100, 101)),
     ]
@@ -363,7 +363,7 @@ def test_an_attempt_that_leaves_out_too_much_also_names_the_skips_of_other_tasks
     end_map(cluster, 1, 1)
     fail(cluster, Failed(Failure("BadRecordsError", "more than may be"), retry=False))
     message = failure_of(cluster).message
-    assert message.startswith("more than may be\nOther tasks had already left out")
+    assert message.startswith("more than may be\nOther tasks had already skipped")
     assert "  record 100: ValueError" in message
 
 
@@ -375,7 +375,7 @@ def test_the_skipped_share_is_checked_when_all_is_mapped():
         end_map(cluster, 1, 0)
         end_map(cluster, 2, 0)
         assert (cluster.ending is not None) == ends
-    assert "4 of 30 records (13.3 %) cannot be processed, and at most 10 % may be left out" in (
+    assert "4 of 30 records (13.3 %) cannot be processed, and at most 10 % may be skipped" in (
         failure_of(cluster).message
     )
 

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from map_reduce import Pipeline, reducers
+from map_reduce import Pipeline, ServerInterface, reducers
 from map_reduce.client.pipeline.foreign_names import ADVICE
 
 METHODS = [name for name in dir(Pipeline) if not name.startswith("_")]
@@ -34,6 +34,14 @@ def test_the_example_of_a_docstring_runs(server, name, empty_folder):
         example.source for example in doctest.DocTestParser().get_examples(text)
     ), "it has no example"
     examples = doctest.DocTestParser().get_doctest(text, {"server": server}, name, None, 0)
+    failed, attempted = doctest.DocTestRunner().run(examples)
+    assert attempted
+    assert not failed
+
+
+def test_the_example_of_server_map_runs(server, empty_folder):
+    text = inspect.getdoc(ServerInterface.map)
+    examples = doctest.DocTestParser().get_doctest(text, {"server": server}, "map", None, 0)
     failed, attempted = doctest.DocTestRunner().run(examples)
     assert attempted
     assert not failed

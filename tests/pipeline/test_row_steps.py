@@ -228,7 +228,7 @@ def test_a_key_of_another_length_than_the_directions(read):
         (lambda rows: rows.select("a", a=len), "two columns the name 'a'"),
         (lambda rows: rows.assign(), "at least one column"),
         (lambda rows: rows.assign(year=2026), "lambda row: 2026"),
-        (lambda rows: rows.aggregate(), "a key or a figure"),
+        (lambda rows: rows.aggregate(), "a key or a reducer"),
         (lambda rows: rows.aggregate("a", a=reducers.count), "two columns the name 'a'"),
         (lambda rows: rows.aggregate(by=("a", reducers.sum)), "a name other than by"),
         (lambda rows: rows.aggregate(["a", len]), "needs a name for its column"),

@@ -160,5 +160,5 @@ def test_figures(read):
     figures = {"most": ("n", reducers.max), "long": ("n", reducers.top(1, key=len))}
     result, [text] = told(amounts.aggregate(**figures, first=("n", reducers.first)).collect)
     assert result == [{"most": "9", "long": ["100"], "first": "9"}]
-    assert "the figure 'most'" in text
+    assert "the aggregate 'most'" in text
     assert 'types={"n": int}' in text

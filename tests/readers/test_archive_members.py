@@ -100,7 +100,7 @@ def test_a_hidden_file_is_read_to_its_end(archive, read, size):
 )
 def test_members_that_are_passed_over_are_named(archive, read, name, data):
     path = archive({name: data, "a.log": "a"})
-    with pytest.warns(MapReduceWarning, match=f"1 file of .* left out: '{name}'.*--members"):
+    with pytest.warns(MapReduceWarning, match=f"1 file of .* skipped: '{name}'.*--members"):
         assert read(Files(path)) == ["a"]
     assert read(Files(path, members="*.log")) == ["a"]
 
@@ -127,7 +127,7 @@ def test_a_member_that_cannot_be_read_names_the_argument(archive, read):
 )
 def test_text_beside_tables_is_left_out(download, read, kind, name, data, other):
     path = download(dict(sorted({other: PROSE, name: data}.items())))
-    with pytest.warns(MapReduceWarning, match=f"left out: '.*{other}' .of another kind"):
+    with pytest.warns(MapReduceWarning, match=f"skipped: '.*{other}' .of another kind"):
         assert read(kind(path)) == [ROW]
 
 
@@ -166,7 +166,7 @@ def test_empty_files_beside_tables_cause_no_warning(download, read):
 def test_a_readme_with_the_ending_of_the_tables_is_named(tmp_path, read):
     files = {"README.txt": PROSE, "a.txt": TABLE}
     write_folder(tmp_path / "a", files)
-    with pytest.warns(MapReduceWarning, match="left out: .*README"):
+    with pytest.warns(MapReduceWarning, match="skipped: .*README"):
         assert read(Csv(tmp_path / "a/*.txt")) == [ROW]
     path = write_zip(tmp_path / "a.zip", files | {"README.txt": TABLE})
     with pytest.warns(MapReduceWarning, match="are read as records.*README"):

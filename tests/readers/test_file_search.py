@@ -1,4 +1,4 @@
-"""Which files an input has: none is left out in silence, and none is read twice."""
+"""Which files an input has: none is skipped in silence, and none is read twice."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def test_documents_beside_tables_are_left_out(anywhere: Place) -> None:
             writer.writestr(name, data)
     anywhere.put("sales.zip", archive.getvalue())
     for path in ("sales/*", "sales.zip"):
-        with pytest.warns(UserWarning, match=r"2 files of .* left out: .*README'.*notes\.md'"):
+        with pytest.warns(UserWarning, match=r"2 files of .* skipped: .*README'.*notes\.md'"):
             assert anywhere.read(Csv, path) == [{"n": "1", "m": "2"}]
 
 
@@ -159,7 +159,7 @@ def test_other_files_of_a_table_are_named_in_a_warning(with_folders: Place) -> N
     with_folders.put("t/a.parquet", table(1))
     with_folders.put("t/a.parquet.bak", table(1))
     with_folders.put("t/notes.md", b"about this table")
-    with pytest.warns(UserWarning, match=r"left out, .*: 'a.parquet.bak', 'notes.md'\."):
+    with pytest.warns(UserWarning, match=r"skipped, .*: 'a.parquet.bak', 'notes.md'\."):
         assert numbers(with_folders.read(Parquet, "t/")) == [1]
 
 
@@ -290,7 +290,7 @@ def test_a_pattern_of_tables_leaves_out_summaries(anywhere: Place) -> None:
 def test_wildcards_enter_neither_hidden_nor_temporary_folders(anywhere: Place) -> None:
     for name in ("a", "sub/b", ".tmp/c", "sub/.git/d", "_temporary/0/a"):
         anywhere.put(f"{name}.csv", f"name\n{name}\n".encode())
-    with pytest.warns(UserWarning, match="_temporary folders are left out"):
+    with pytest.warns(UserWarning, match="_temporary folders are skipped"):
         assert anywhere.read(Csv, "**/*.csv") == [{"name": "a"}, {"name": "sub/b"}]
     assert anywhere.read(Csv, "*/*.csv") == [{"name": "sub/b"}]
     assert anywhere.read(Csv, ".*/*.csv") == [{"name": ".tmp/c"}]
@@ -522,7 +522,7 @@ def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
     web.files["logs/a.log"] = b"a"
     web.page("logs/", '<a href="a.log"></a><a href="/old/b.log"></a><a href="closed/"></a>')
     web.answers["logs/closed/"] = 403, b"", {}
-    with pytest.warns(UserWarning, match="left out") as caught:
+    with pytest.warns(UserWarning, match="skipped") as caught:
         assert values(web.address("logs/**/*.log")) == ["a"]
     elsewhere, closed = (
         str(one.message) for one in caught if issubclass(one.category, UserWarning)

@@ -78,7 +78,7 @@ def test_a_table_that_gains_a_column_is_no_title(save, above):
 )
 def test_a_title_that_looks_like_a_table_is_not_left_out_in_silence(save, above):
     lines = above.count("\n")
-    with pytest.warns(MapReduceWarning, match=rf"left out.*skip_lines={lines}.*skip_lines=0"):
+    with pytest.warns(MapReduceWarning, match=rf"skipped.*skip_lines={lines}.*skip_lines=0"):
         found = rows(save(above + "nail,east,soon\n" + "pin,west,5\n" * 30))
     assert found == [{"nail": "pin", "east": "west", "soon": "5"}] * 30
 
@@ -210,7 +210,7 @@ def test_an_array_with_commas_on_lines_of_their_own_is_an_array():
 
 def test_the_rest_of_a_file_is_not_left_out_in_silence(save):
     splits = plan_file_splits(describe_input(JsonArray(save("[1, 2, oops, 4]"))), 1).splits
-    with pytest.warns(MapReduceWarning, match="the rest of .* is left out"):
+    with pytest.warns(MapReduceWarning, match="the rest of .* is skipped"):
         found = [*records_of(((split, None) for split in splits), keep_bad=True)]
     assert len(found) == 3
 

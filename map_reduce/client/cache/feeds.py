@@ -65,7 +65,7 @@ def choose_ranges(
     """Return those of a split's entries that a job uses, in order and without overlaps.
 
     Args:
-        skips: whether the job can leave out bad records.
+        skips: whether the job can skip bad records.
     """
     usable = [
         (name, entry)

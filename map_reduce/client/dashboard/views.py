@@ -48,9 +48,9 @@ _ON = re.compile(r"  on node ")
 
 
 ADVICE: Mapping[str, str] = {
-    "MapError": "Fix the line above, then run the job again. Or leave out such records: "
+    "MapError": "Fix the line above, then run the job again. Or skip such records: "
     'on_bad_record="skip:1%".',
-    "ReduceError": "Fix the line above, then run the job again. Or leave such keys out: "
+    "ReduceError": "Fix the line above, then run the job again. Or skip such keys: "
     'on_bad_record="skip:1%".',
     "CombineError": "The combiner gets values from map and values that it returned itself. Fix "
     "it, or run the job without it.",

@@ -85,7 +85,7 @@ class JobRecord:
         submitted_at_s, ended_at_s: seconds since 1970; None if unknown, or if the job still runs.
         time_s: how long the job has taken.
         counters: what your functions have counted.
-        skipped: the first records and keys that were left out; ``skipped_total``: their number.
+        skipped: the first records and keys that were skipped; ``skipped_total``: their number.
         error_text: the error, and what to do about it; "" if the job did not fail.
         output: the last lines that the failed task had written.
         report: the cost of the job.
@@ -163,7 +163,7 @@ class JobRecord:
             rows.append(("", "counters are those of finished tasks; records include running ones"))
         rows += [("warning", text) for _, text in self._tally.warnings]
         if self.skipped_total:
-            rows.append(("left out", f"{self.skipped_total:,} records and keys"))
+            rows.append(("skipped", f"{self.skipped_total:,} records and keys"))
             if errors := self._tally.errors:
                 rows.append(("", ", ".join(f"{count:,} × {kind}" for kind, count in errors)))
             rows += [
@@ -311,7 +311,7 @@ def build_job_report(job: PastJob, replicas: int) -> JobReport:
 
 
 class Skipped(NamedTuple):
-    """A record or key that was left out."""
+    """A record or key that was skipped."""
 
     where: str
     """Such as "line 17 of /data/a.txt", "item 3", "key 'x'"."""

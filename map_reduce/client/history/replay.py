@@ -75,7 +75,7 @@ def select_call(calls: list[FailedCall], number: int) -> FailedCall:
     if not calls:
         raise JobError(
             "there is nothing to replay: no record of this job failed in map or reduce, or the "
-            "record was longer than 16 KiB (1 KiB if it was left out), or contained a secret"
+            "record was longer than 16 KiB (1 KiB if it was skipped), or contained a secret"
         )
     if not 1 <= number <= len(calls):
         raise ConfigError(f"there is no failed record {number}; there are {len(calls)}")

@@ -7,6 +7,7 @@ paths. Everything else is stored in blocks.
 from __future__ import annotations
 
 import itertools
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -42,6 +43,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
+from map_reduce.transport.threads import map_at_once
 
 if TYPE_CHECKING:
     from map_reduce.client.function_check import FunctionCheck
@@ -84,8 +86,8 @@ class InputSplitter:
 
     Args:
         slots: worker processes in the cluster; the size of splits depends on their number.
-        put: stores a block of the job's input.
-        check: checks that the job's functions unpickle, before anything big is stored.
+        put: takes a block of the job's input, which is stored before the job is submitted.
+        check: begins to check that the job's functions unpickle, before anything big is stored.
         numbered: whether the job needs the numbers of lines.
         stable: for a job with a cache: cut by the input alone, whatever ``slots`` and ``numbered``
             are, and describe the content of each split.
@@ -299,17 +301,22 @@ class InputSplitter:
 
     def _find_readers(self, stamps: tuple[FileStamp, ...]) -> tuple[Member, ...]:
         """Return the nodes that read the files themselves; none if the files have to be sent."""
-        readers = []
-        for member in self._session.with_retries(self._session.members):
+        session, unable = self._session, threading.Event()
+
+        def can_read(member: Member) -> bool:
             try:
-                if not self._can_read_files(member, stamps):
-                    return ()
-                readers.append(member)
+                if not unable.is_set() and self._can_read_files(member, stamps):
+                    return True
             except ClusterError:
                 # Files that are sent have other splits, so a node's death would cost all entries.
-                if not self._stable:
-                    return ()
-        return tuple(readers)
+                if self._stable:
+                    return False
+            unable.set()
+            return False
+
+        members = session.with_retries(session.listed_members)
+        answers = map_at_once(can_read, members)
+        return () if unable.is_set() else tuple(itertools.compress(members, answers))
 
     def _can_read_files(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
@@ -327,5 +334,5 @@ def _check_table_rows(files: FileInput) -> None:
 
 
 def _unread_splits(unread: Sequence[UnreadFile]) -> tuple[UnreadFiles, ...]:
-    """Return the message that tells a job which files it has to leave out."""
+    """Return the message that tells a job which files it has to skip."""
     return (UnreadFiles(tuple(unread)),) if unread else ()

@@ -5,7 +5,7 @@
 A future is *running* from the moment its batch is sent. Few batches are in flight, so all other
 calls can still be cancelled. A batch takes only calls that already wait, so none waits for company.
 
-The run leaves out a call that ends its worker or takes too long, and its future gets the reason.
+The run skips a call that ends its worker or takes too long, and its future gets the reason.
 If workers cannot load a function, the run fails after all earlier calls have ended. The calls of
 that function get the error, and a new run gets the others. Any other failure goes to all running
 futures, and the next batch begins a new run. Only an initializer that fails breaks the executor.

@@ -11,7 +11,7 @@ GROWTH = 8
 """A batch has at most so many times the items of the largest one that has ended."""
 
 ITEMS_MAX = 1 << 17
-"""The numbers of all items that a batch leaves out must fit into a message."""
+"""The numbers of all items that a batch skips must fit into a message."""
 
 MEMORY = 0.5
 """The weight of all earlier batches beside the latest one."""

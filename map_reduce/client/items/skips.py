@@ -1,4 +1,4 @@
-"""Counts the items that a loop leaves out, and finds the one that is too many."""
+"""Counts the items that a loop skips, and finds the one that is too many."""
 
 from __future__ import annotations
 

@@ -219,7 +219,7 @@ class WindowLoop:
             if options is not self._options:
                 error.args = (
                     f"on_bad_record is '{skip}', and {self._skipped:,} items before item "
-                    f"{bar.window.start:,} were left out. Of the next {len(bar.window):,}: {error}",
+                    f"{bar.window.start:,} were skipped. Of the next {len(bar.window):,}: {error}",
                 )
             raise
         finally:

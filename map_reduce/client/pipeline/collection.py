@@ -325,7 +325,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         >>> rows.map_batches(lambda table: table.select(["price"]), format="arrow").collect()
         [{'price': 2}]
 
-        The last batch of each task can be shorter. A task that leaves a bad record out maps its
+        The last batch of each task can be shorter. A task that skips a bad record maps its
         records in batches of one, to find it.
 
         With the other arguments (see :meth:`map`) or ``async def``, a batch is one call, and if
@@ -580,7 +580,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         by: KeyOf[T_co] | Mapping[str, ValueOf[T_co]] | None = None,
         **figures: FigureOf[T_co],
     ) -> Pipeline[dict[str, Any]]:
-        """Give a dict for each group, with the columns of its key and the figures.
+        """Give a dict for each group, with the columns of its key and the aggregates.
 
         >>> from map_reduce import reducers
         >>> sales = server.read([{"city": "Rome", "amount": 5}, {"city": "Rome", "amount": None}])
@@ -591,8 +591,9 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             by: a column, a list of columns, or a dict of new names with a column or function for
                 each. The column of a function without a name is "key". Without ``by`` there is
                 exactly one row, also for no input.
-            figures: each is a reducer, which gets the rows, or (column or function, reducer), which
-                gets the values that are not None. Of no values, a count is 0, and any other None.
+            figures: the aggregates, by their names. Each is a reducer, which gets the rows, or
+                (column or function, reducer), which gets the values that are not None. Of no
+                values, a count is 0, and any other None.
         """
         from map_reduce.client.pipeline import row_steps
 

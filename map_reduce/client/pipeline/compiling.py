@@ -126,7 +126,7 @@ def _explain_stable_plan(last: steps.Step, options: Options) -> str:
     assert options.caching is not None
     if options.caching.version is not None:
         return "the version of the cache, whose entries outlast edits"
-    if options.skip is not None:  # its stages decide which items are left out with a bad one
+    if options.skip is not None:  # its stages decide which items are skipped with a bad one
         return _BAD_RECORDS
     from map_reduce.client.pipeline.costly_steps import find_costly_step
 

@@ -68,7 +68,7 @@ def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
 
 
 def with_last_run(planned: PlanText, status: JobStatus | None) -> PlanText:
-    """Add the figures of a run that has ended, if there is one."""
+    """Add the metrics of a run that has ended, if there is one."""
     if status is None:
         return planned
     from map_reduce.client.explain import explain_measured

@@ -71,7 +71,7 @@ def plan_pipeline(
     Args:
         action: names what is done with their items, which is ``operations`` and then ``output``.
         is_stable: whether to make the stable plan (``compiling.py``).
-        skips: whether bad records are left out. The side of a join that is not broadcast is the
+        skips: whether bad records are skipped. The side of a join that is not broadcast is the
             source of a bad pair, and all its pairs go with it. So a filter must not change it.
 
     Raises:

@@ -55,7 +55,7 @@ def get_folded(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]
         return pairs[0][1]
     if handle._monitor.status(tally=True).tally.keys_skipped:
         raise JobError(
-            "the function of reduce has failed, and on_bad_record cannot leave out a part of its "
+            "the function of reduce has failed, and on_bad_record cannot skip a part of its "
             f"result: {[*handle.bad_records()][-1].error}"
         )
     if not initial:

@@ -97,7 +97,7 @@ def aggregate(
     """Return the last step of ``aggregate(by, **given)``."""
     key_names, key = _check_by(by)
     if key == () and not given:
-        raise ConfigError(f'aggregate needs a key or a figure, as in aggregate("city", {_FIGURE})')
+        raise ConfigError(f'aggregate needs a key or a reducer, as in aggregate("city", {_FIGURE})')
     _check_unique("aggregate", (*_as_tuple(key_names), *given))
     sources: list[ValueSource] = []
     figures = tuple(_check_figure(name, figure, sources) for name, figure in given.items())
@@ -140,7 +140,7 @@ def sort(
 
 
 def _warn_of_group_by(group: steps.GroupStep, sources: Sequence[ValueSource]) -> None:
-    """Warn unless a figure shows that the groups are meant, by a function or a position."""
+    """Warn unless an aggregate shows that the groups are meant, by a function or a position."""
     if all(isinstance(source, str) for source in sources):
         key = [*group.key] if isinstance(group.key, tuple) else group.key
         written = "function" if callable(key) else repr(key)
@@ -190,8 +190,8 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[Value
         parts = list(by) if isinstance(by, list | tuple) else [by]
     if any(isinstance(part, reducers.Reducer) for part in parts):
         raise ConfigError(
-            f"by is the key of aggregate, not a figure such as {shown(by)}; give each figure a "
-            f"name other than by, as in aggregate(rows=reducers.count, {_FIGURE})"
+            f"by is the key of aggregate, not a reducer such as {shown(by)}; give each aggregate "
+            f"a name other than by, as in aggregate(rows=reducers.count, {_FIGURE})"
         )
     if isinstance(by, Mapping) and all(isinstance(name, str) for name in by):
         return tuple(by), tuple(_check_source("aggregate", *part) for part in by.items())
@@ -207,16 +207,16 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[Value
 
 
 def _check_figure(name: str, figure: Any, sources: list[ValueSource]) -> Figure:
-    """Return a figure, and add its source to ``sources`` if no other figure has that."""
+    """Return an aggregate, and add its source to ``sources`` if no other aggregate has that."""
     source, reducer = None, figure
     if isinstance(figure, tuple | list):
         if len(figure) != 2 or isinstance(figure[0], reducers.Reducer) or figure[0] is None:
             raise FunctionError(
-                f"the figure {name!r} is {shown(figure)}; it can be a reducer, or a column and "
+                f"the aggregate {name!r} is {shown(figure)}; it can be a reducer, or a column and "
                 f"then a reducer, as in {_FIGURE}"
             )
         source, reducer = _check_source("aggregate", name, figure[0]), figure[1]
-    reducer = check_reducer(f"the reducer of the figure {name!r}", reducers.as_reducer(reducer))
+    reducer = check_reducer(f"the reducer of the aggregate {name!r}", reducers.as_reducer(reducer))
     check_function("aggregate", reducer)
     if source is None and reducer is reducers.count:
         return Figure(name, reducer, None, False, "")

@@ -1,4 +1,4 @@
-"""Keeps the records that a job has left out in this process, where they outlive the job."""
+"""Keeps the records that a job has skipped in this process, where they outlive the job."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IN_MEMORY_BYTES_MAX = 1 << 20
 
 
 class BadRecords:
-    """All records and keys that a job has left out, each as a :class:`SkippedRecord`.
+    """All records and keys that a job has skipped, each as a :class:`SkippedRecord`.
 
     It has a length, and can be read any number of times, also as the input of a job or pipeline.
     The records need not fit in memory together.

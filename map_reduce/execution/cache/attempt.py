@@ -62,9 +62,9 @@ class MappedPiece(NamedTuple):
     """The outcome of mapping some records.
 
     Attributes:
-        settled: the tally without the last record, if that was left out for a reason that can pass,
+        settled: the tally without the last record, if that was skipped for a reason that can pass,
             such as a lost connection. A later run tries that record again.
-        is_storable: False if a file was left out for such a reason.
+        is_storable: False if a file was skipped for such a reason.
     """
 
     output: MapOutput

@@ -4,7 +4,7 @@
     │ segments, or pickled ([keys], [values]) ││ msgpack ││ length of the summary │
     └───────────────────────────────────────┘└─────────┘└───────────────────────┘
 
-If records were left out, they follow the output (``pickling/skipped_records.py``).
+If records were skipped, they follow the output (``pickling/skipped_records.py``).
 The summary comes last, so a finished output becomes an entry without being copied. The cache's
 store checks the file's bytes. If the file has a secret, all of it is concealed
 (``util/secret_values.py``).
@@ -37,7 +37,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         tokens: those by which the output's pickles refer to the script's classes and markers.
-        bad_bytes: the size of the records that were left out.
+        bad_bytes: the size of the records that were skipped.
     """
 
     size_bytes: int

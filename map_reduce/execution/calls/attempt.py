@@ -282,7 +282,7 @@ class AttemptCalls:
                 failure.kind = TaskTimeoutError
 
     def note_failure(self, failure: UserCodeFailure) -> None:
-        """Look at the failure of a record that can be left out, and mark it if it is final.
+        """Look at the failure of a record that can be skipped, and mark it if it is final.
 
         Raises:
             UserCodeFailure: all calls fail (``jobs/scheduling/breaker.py``).
@@ -304,7 +304,7 @@ class AttemptCalls:
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
 
     def add_to(self, output: MapOutput) -> MapOutput:
-        """Return an output with the figures of the calls since the last piece."""
+        """Return an output with the metrics of the calls since the last piece."""
         status = self._tracker.call_status()
         assert status is not None
         counts = replace(

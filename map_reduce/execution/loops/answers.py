@@ -62,7 +62,7 @@ class ItemAnswerer:
         self._node = node
 
     def conclude(self, fed: FedItem, call: RecordCall) -> MapOutput | Failed:
-        """Return an item's result, its failure, or that it is left out. Raises OSError."""
+        """Return an item's result, its failure, or that it is skipped. Raises OSError."""
         if call.error is not None:
             failure = self._point_at(fed).step_failure(
                 StepFailure(self._loop.label, fed.read().values[0], call.error)

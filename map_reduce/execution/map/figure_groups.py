@@ -1,6 +1,6 @@
 """Groups the cells of an ``aggregate`` by names, as ``column_groups.py`` does for one value.
 
-The pairs are those that the reducer of figures takes (``reducers/figures.py``): a part for each
+The pairs are those that the reducer of aggregates takes (``reducers/figures.py``): a part for each
 key, or a tuple for each row if keys hardly repeat.
 """
 

@@ -66,7 +66,7 @@ def sample_bounds(
 ) -> Sampled:
     """Map some records of each input, and cut their keys into ranges of about equal weight.
 
-    Records that cannot be mapped are left out: the job itself will report them.
+    Records that cannot be mapped are skipped: the job itself will report them.
 
     Raises:
         UserCodeFailure: two keys have no order.
@@ -198,7 +198,7 @@ class _SampledPairs:
 
 def _emitted_keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
     """The keys of a call's first pairs. All pairs are read first, because a record that raises is
-    left out, and its other keys may not be comparable with the rest."""
+    skipped, and its other keys may not be comparable with the rest."""
     keys = [key for key, _ in islice(call(*arguments), PAIRS_OF_RECORD_MAX)]
     for key in keys:
         hash(key)

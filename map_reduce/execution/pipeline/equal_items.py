@@ -18,7 +18,7 @@ from map_reduce.pickling import dumps
 
 
 class EqualItemError(Exception):
-    """The call for an equal item has failed, so this one is left out too."""
+    """The call for an equal item has failed, so this one is skipped too."""
 
 
 class Occurrence(NamedTuple):

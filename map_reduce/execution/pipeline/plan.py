@@ -205,7 +205,7 @@ class NumberOccurrences(ItemOperation, frozen=True):
 
 class TryBatches(FlatMapPlaced, frozen=True):
     """Maps whole batches, and passes on the items of one that fails. The retry maps each of these
-    alone, so that only the bad ones are left out."""
+    alone, so that only the bad ones are skipped."""
 
     is_retry: bool
 

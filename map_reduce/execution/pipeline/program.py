@@ -440,7 +440,7 @@ def _find_figure_fields(function: object) -> FigureFields | None:
 
 
 def _watched(chain: ItemChain, task: StageTask) -> ItemChain:
-    """Return the chain, whose counts are from now on included in the attempt's figures."""
+    """Return the chain, whose counts are from now on included in the attempt's metrics."""
     if task.meter is not None:
         task.meter.watch(chain.counts)
     return chain

@@ -59,7 +59,7 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
 
 
 class KeyAndValues(PlanFunction, frozen=True, dict=True):
-    """Makes a pair of a row: the key of its group, and a tuple of the values that figures need.
+    """Makes a pair of a row: the key of its group, and a tuple of the values that aggregates need.
 
     A ``key`` that is a tuple has the source of each of its parts.
     """
@@ -80,7 +80,7 @@ class KeyAndValues(PlanFunction, frozen=True, dict=True):
 
 
 class GroupAsRow(PlanFunction, frozen=True):
-    """Makes a row of a group's key and figures. ``key`` names the key's column, or its columns."""
+    """Makes a row of a group's key and aggregates. ``key`` names the key's column or columns."""
 
     key: str | tuple[str, ...]
 

@@ -37,7 +37,7 @@ _Part = plan.ItemOperation | plan.StageOutput
 
 
 class StepMap:
-    """Says to which step each part of a plan belongs. A step is its figures while they are empty.
+    """Says to which step each part of a plan belongs. A step is its metrics while they are empty.
 
     Attributes:
         steps: the step of each part, by the number of its label.
@@ -119,7 +119,7 @@ def _shown(name: str) -> str:
 
 
 class StepMeter:
-    """The figures of one attempt. The watcher thread calls :meth:`sample`.
+    """The metrics of one attempt. The watcher thread calls :meth:`sample`.
 
     Args:
         feed: the one that the attempt maps; None if it reduces.
@@ -161,7 +161,7 @@ class StepMeter:
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
 
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
-        """Return the figures of the attempt or piece that has ended with these counts, and begin
+        """Return the metrics of the attempt or piece that has ended with these counts, and begin
         those of the next piece."""
         self.keep_counts()
         items_in, items_out = Counter[StepFigures](), Counter[StepFigures]()

@@ -27,7 +27,7 @@ from map_reduce.messages.tally import Suspect
 ReduceCallable = Callable[[Any, list[Any]], Any]
 
 SKIPPED: Any = object()
-"""The result of a key that is left out."""
+"""The result of a key that is skipped."""
 
 
 FLATTENED_AT_A_TIME = 1 << 12

@@ -30,7 +30,7 @@ class AttemptFiles:
     Attributes:
         take_piece: gets the files of each piece (``execution/calls/pieces.py``).
         take_entry: gets journals and entries of the cache.
-        bad_records: the file with the records that were left out since the last piece.
+        bad_records: the file with the records that were skipped since the last piece.
     """
 
     def __init__(self) -> None:

@@ -101,7 +101,7 @@ class OutputStore:
         return outcome
 
     def put_bad_records(self, attempt: AttemptId, outcome: Outcome, path: Path) -> Steps[Outcome]:
-        """Store the file with what an attempt has left out, and name it in the outcome's tally."""
+        """Store the file with what an attempt has skipped, and name it in the outcome's tally."""
         if not isinstance(outcome, MapOutput | ReduceOutput):
             return outcome
         kept = outcome.kept if isinstance(outcome, MapOutput) else None

@@ -1,4 +1,4 @@
-"""Ends a job whose calls all fail, so that it does not leave out its whole input.
+"""Ends a job whose calls all fail, so that it does not skip its whole input.
 
 Each attempt reports its :class:`FailureStreak`, in heartbeats and with its output. The streak of
 the job is the sum of all failures since the latest success of any attempt. An attempt whose own

@@ -17,7 +17,7 @@ from map_reduce.messages.identifiers import Member
 
 class Start(msgspec.Struct, frozen=True):
     """Start an attempt on the node. ``careful``: an earlier attempt ended badly, so the worker
-    notes each input record. ``skipping``: which bad ones can be left out."""
+    notes each input record. ``skipping``: which bad ones can be skipped."""
 
     node: Member
     attempt: AttemptId

@@ -4,7 +4,7 @@ Some errors, such as a missing file or a refused connection, can be caused by th
 node. An attempt reports all records with such errors (``execution/doubts.py``), and the task is
 repeated in *rounds*. A round has an attempt on every node that can run the task, and at least two
 attempts; two nodes are enough if the errors are answers of a server. Records that failed in every
-attempt of a round are *confirmed*: an attempt leaves them out if they fail again. The last attempt
+attempt of a round are *confirmed*: an attempt skips them if they fail again. The last attempt
 of a round can already do so, and usually completes the task.
 
 The evidence is not written to the ledger. Another master collects it again.
@@ -42,7 +42,7 @@ class Evidence(NamedTuple):
         return Evidence(self.confirmed | self.common)
 
     def confirmed_for(self, node: Member, able: Collection[Member]) -> frozenset[int]:
-        """The records that the next attempt, on this node, leaves out if they fail."""
+        """The records that the next attempt, on this node, skips if they fail."""
         is_last = self._replace(nodes=(*self.nodes, node)).is_complete(able)
         return self.confirmed | self.common if is_last else self.confirmed
 

@@ -76,16 +76,16 @@ def _named_nodes(addresses: Sequence[Address]) -> str:
 
 
 def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
-    """The failure of a job that left out more input records or keys than it allows."""
-    message = f"{excess} left out (on_bad_record). The first ones:{_listed(skipped)}"
+    """The failure of a job that skipped more input records or keys than it allows."""
+    message = f"{excess} skipped (on_bad_record). The first ones:{_listed(skipped)}"
     return Failure(BadRecordsError.__name__, message)
 
 
 def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
-    """An attempt left out too much; add what other tasks have left out."""
+    """An attempt skipped too much; add what other tasks have skipped."""
     if last.kind != BadRecordsError.__name__ or not skipped:
         return last
-    message = f"{last.message}\nOther tasks had already left out, among others:{_listed(skipped)}"
+    message = f"{last.message}\nOther tasks had already skipped, among others:{_listed(skipped)}"
     return Failure(last.kind, message, output=last.output)
 
 

@@ -8,16 +8,16 @@ The task is tried again, perhaps without an input record, or it fails::
     with an exception at a record, the first time         is tried again, elsewhere, with tracing
     with the same exception at the same record again      fails: it would happen again
     for a reason that can be the node (a missing package) goes to every other node first
-    with doubtful records, if records can be left out     is tried again (``evidence.py``)
+    with doubtful records, if records can be skipped      is tried again (``evidence.py``)
     with a transient error (OSError, MemoryError)         is tried again, up to attempts_max
     with its process, killed or broken                    is tried again, up to attempts_max
     out of time                                           is tried again once
 
-If the job allows bad input records to be left out, a worker itself leaves out those that raise or
+If the job allows bad input records to be skipped, a worker itself skips those that raise or
 give no pairs. Records that end the whole attempt are found here. A repeated attempt *traces* its
 records, so the record at which it ended is known. That record counts as bad if it is surely the
 cause (its process crashed on every node, or the record took half of the attempt's time), or if two
-attempts ended at it. The next attempts leave it out, and the task's failures are forgotten, so a
+attempts ended at it. The next attempts skip it, and the task's failures are forgotten, so a
 task with many such records still ends.
 """
 
@@ -63,7 +63,7 @@ class AbleNodes(Protocol):
 
 
 class RetryPolicy:
-    """Decides for one job or loop whether to retry a task, leave out a record, or fail.
+    """Decides for one job or loop whether to retry a task, skip a record, or fail.
 
     Args:
         attempts_max: how many attempts at a task can fail through their own fault.
@@ -133,7 +133,7 @@ class RetryPolicy:
         return None
 
     def skipping(self, task: Task, node: NodeState) -> Skipping | None:
-        """What an attempt at the task on this node can leave out, or None if nothing."""
+        """What an attempt at the task on this node can skip, or None if nothing."""
         if not self._rules.skips:
             return None
         left = self._rules.skips_max
@@ -148,7 +148,7 @@ class RetryPolicy:
         )
 
     def excess(self, ledger: Ledger) -> Failure | None:
-        """The job's failure if its user code has counted or left out more than allowed, else None.
+        """The job's failure if its user code has counted or skipped more than allowed, else None.
 
         A limit that is a share is checked only when all records are mapped, or all keys reduced.
         It holds for each stage of a pipeline.
@@ -183,9 +183,9 @@ class RetryPolicy:
 
 
 def should_skip(task: Task, suspect: Suspect) -> bool:
-    """Whether to leave the input record out from now on."""
+    """Whether to skip the input record from now on."""
     if suspect.position < 0:
-        return False  # for example if a combiner raised: there is no record to leave out
+        return False  # for example if a combiner raised: there is no record to skip
     return suspect.sure or any(_same(suspect, ending.suspect) for ending in task.endings)
 
 

@@ -1,4 +1,4 @@
-"""Adds the progress and the figures of a job's stages up to those of the job.
+"""Adds the progress and the metrics of a job's stages up to those of the job.
 
 Only the job's sources count as its input, and not the data that its stages pass on.
 """
@@ -73,7 +73,7 @@ def add_progress(
 
 
 def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figures:
-    """Add the figures of the current stage to those of all earlier ones."""
+    """Add the metrics of the current stage to those of all earlier ones."""
     fullest = max(earlier, current, key=lambda figures: figures.stored_bytes)
     return Figures(
         cpu_s=earlier.cpu_s + current.cpu_s,

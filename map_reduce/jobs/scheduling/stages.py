@@ -356,7 +356,7 @@ class StageSequence:
         )
 
     def figures(self, current: Figures) -> Figures:
-        """Return the job's figures, from those of its current stage."""
+        """Return the job's metrics, from those of its current stage."""
         if not self._ends:
             return current
         if (limits := self._current.calls) is not None and limits.cache_key:

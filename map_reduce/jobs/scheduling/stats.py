@@ -22,7 +22,7 @@ from map_reduce.messages import (
 
 
 class InputFigures(NamedTuple):
-    """The figures that stay the same while a job runs. Takes time in proportion to the splits."""
+    """The metrics that stay the same while a job runs. Takes time in proportion to the splits."""
 
     split_bytes: Spread
     stored_bytes: int
@@ -49,7 +49,7 @@ class InputFigures(NamedTuple):
 def compute_figures(
     input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: NodeTable
 ) -> Figures:
-    """The figures of the committed tasks. Takes time in proportion to the number of tasks."""
+    """The metrics of the committed tasks. Takes time in proportion to the number of tasks."""
     maps = [task.output.counts for task in ledger.map_tasks() if task.output is not None]
     done = [task for task in ledger.finals if task.winner_node is not None]
     finals = [task.counts for task in done]

@@ -19,10 +19,10 @@ class StepTotals:
 
     def __init__(self) -> None:
         self._totals: dict[_Key, StepFigures] = {}
-        self._named: set[_Key] = set()  # the steps whose names some figures that count have kept
+        self._named: set[_Key] = set()  # the steps whose names some metrics that count have kept
 
     def add(self, steps: Iterable[StepFigures]) -> tuple[StepFigures, ...]:
-        """Add the figures of a task. Returns what to keep of them: each name is kept only once."""
+        """Add the metrics of a task. Returns what to keep of them: each name is kept only once."""
         kept = []
         for step in steps:
             key = self._change(step, 1)
@@ -62,7 +62,7 @@ def _add(total: int | None, count: int | None, sign: int) -> int | None:
 
 
 def keep_slowest(steps: Sequence[StepFigures], count: int) -> tuple[StepFigures, ...]:
-    """Return at most ``count`` figures. If there are more, the quickest become ``OTHER_STEPS``."""
+    """Return at most ``count`` metrics. If there are more, the quickest become ``OTHER_STEPS``."""
     if len(steps) <= count:
         return tuple(steps)
     named = [step for step in steps if step.name != OTHER_STEPS.name]

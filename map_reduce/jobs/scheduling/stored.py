@@ -121,7 +121,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
 
 class FailureHistory(msgspec.Struct, frozen=True, array_like=True):
     """The failed attempts of a task: how they ended, and the input records that
-    ended attempts and are now left out. ``first``: see MapWin."""
+    ended attempts and are now skipped. ``first``: see MapWin."""
 
     phase: str
     task: int
@@ -163,7 +163,7 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     """How a job has ended: ``progress.phase`` is done, failed or cancelled.
 
     For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. A failed
-    job has parts only if it streams. The fields after the figures are for the job's history
+    job has parts only if it streams. The fields after the metrics are for the job's history
     (``jobs/history``).
     """
 

@@ -1,4 +1,4 @@
-"""Sums what a job's user code has counted or left out, over the attempts that count.
+"""Sums what a job's user code has counted or skipped, over the attempts that count.
 
 A task's tally is added when the task is committed, and subtracted when its output is lost. So
 each committed task is counted exactly once.
@@ -38,7 +38,7 @@ STACKS_KEPT_MAX = 5000
 """Limits the profile of a job, and so its master's memory."""
 
 STEP_BYTES = 30
-"""The size of the figures of a step in a message, without its name."""
+"""The size of the metrics of a step in a message, without its name."""
 
 
 class JobTally:

@@ -44,7 +44,7 @@ class FigureFields(NamedTuple):
     Attributes:
         fields: the columns of the key; there can be none.
         is_single: whether the key is one cell, and not a tuple.
-        values: the columns that the figures need.
+        values: the columns that the aggregates need.
     """
 
     fields: tuple[str, ...]

@@ -181,7 +181,7 @@ def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -
         f"line {first + lines + 1} ({shortened(sample[lines].strip())!r})"
         for lines in (title.lines, title.other_lines)
     )
-    left_out = ", and the lines above it are left out as a title" if title.lines else ""
+    left_out = ", and the lines above it are skipped as a title" if title.lines else ""
     warn(
         f"the names of the columns in {path!r} are taken from {used}{left_out}. To confirm that, "
         f"pass Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "

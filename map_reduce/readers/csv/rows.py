@@ -370,7 +370,7 @@ class CsvReader:
         return self._to_dicts(rows) if self._named else rows
 
     def _finish_row(self, row: Any, number: int, text: str) -> Any:
-        """Finish one row. Returns None for one that is left out."""
+        """Finish one row. Returns None for one that is skipped."""
         if isinstance(row, csv.Error):
             return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
         width = len(self._columns)
@@ -413,7 +413,7 @@ class CsvReader:
             advice = "It may be a remark" if len(row) == 1 else cause
             if not self._lines.keep_bad:
                 advice += (
-                    ": correct the file, or leave such lines out with "
+                    ": correct the file, or skip such lines with "
                     'Options(on_bad_record="skip:10") or --on-bad-record skip:10'
                 )
             if len(row) == 1 or number > HEADER_LINES_MAX:

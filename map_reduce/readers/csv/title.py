@@ -6,7 +6,7 @@ The first row names the columns, unless all of this holds:
 - The rows above it are not the beginning of a table that gains columns. If they look like a table,
   they must be a heading, or a block of settings or totals that is set off, and the user is warned.
 - Each of these rows is too short to name the columns. Or it is a remark that is set off from a
-  table with names above figures.
+  table with names above numbers.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class _Row(NamedTuple):
 
     @property
     def figures(self) -> list[bool]:
-        """Which of its cells are figures."""
+        """Which of its cells are numbers."""
         return [bool(_FIGURE.fullmatch(cell.strip())) for cell in self.cells]
 
     @property
@@ -319,7 +319,7 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
 
 
 def _stands_out(names: _Row, below: list[_Row]) -> bool:
-    """Whether the row has a word above a column of figures, other than one for a missing value."""
+    """Whether the row has a word above a column of numbers, other than one for a missing value."""
     for index, name in enumerate(names.cells):
         cells = [cell.strip() for row in below for cell in row.cells[index : index + 1]]
         is_word = not (re.fullmatch(UNKNOWN_VALUE, name.strip()) or _YEAR.fullmatch(name.strip()))

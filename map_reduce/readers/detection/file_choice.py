@@ -1,6 +1,6 @@
 """Chooses the files of an archive or a pattern by their names, and warns of the others.
 
-Downloads have a README beside their tables. A file is left out only if its name says that it is of
+Downloads have a README beside their tables. A file is skipped only if its name says that it is of
 another kind. If its name says nothing, it is read; beside tables, the warning says so.
 """
 
@@ -69,15 +69,15 @@ class FileChoice:
             self._readmes.append(name)
 
     def describe_left_out(self) -> str:
-        """Return the names of the files that were left out, with the reasons; "" for none."""
+        """Return the names of the files that were skipped, with the reasons; "" for none."""
         return "; ".join(f"{_listed(names)} ({why})" for why, names in self._left_out.items())
 
     def warn(self, where: str, advice: str) -> None:
-        """Warn of the files that were left out, and of those that may have no records."""
+        """Warn of the files that were skipped, and of those that may have no records."""
         if count := sum(map(len, self._left_out.values())):
             warn(
                 f"{count} {'file' if count == 1 else 'files'} of {where} "
-                f"{'is' if count == 1 else 'are'} left out: {self.describe_left_out()}. {advice}",
+                f"{'is' if count == 1 else 'are'} skipped: {self.describe_left_out()}. {advice}",
                 subject=f"files are left out: {', '.join(sorted(self._left_out))}",
             )
         if doubtful := self._readmes + (self._unknown if self._has_table else []):

@@ -1,7 +1,7 @@
 """Reads the rows of a sheet as records.
 
 A workbook is first converted to a text with a line for each row, which is then cut, sent and
-cached like any other. A line is a JSON array of cells, or empty if its row is left out.
+cached like any other. A line is a JSON array of cells, or empty if its row is skipped.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
 
     The names cover most columns of the table, and are text. A title fills few of them, or an empty
     row sets it apart from a full row of text. Names of groups have gaps, and stand directly
-    above such a row, which has figures below it.
+    above such a row, which has numbers below it.
     """
     filled = [_filled_columns(row) for _, row in sample]
     wide = [columns for columns in filled if len(columns) > 1]
@@ -201,7 +201,7 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
 
 
 def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
-    """Refuse to leave out the first ``titles`` rows if they can be data, or warn of a doubt."""
+    """Refuse to skip the first ``titles`` rows if they can be data, or warn of a doubt."""
     rows = sample[: titles + 1 + ROWS_COMPARED]
     columns = sorted(set().union(*(_filled_columns(row) for _, row in rows)))
     texts = [
@@ -218,7 +218,7 @@ def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
     if title.other_lines is not None:
         warn(
             f"the names of the columns in {where} are taken from row {last + 1}, and the rows "
-            f"above it are left out as a title. To confirm that, pass Excel(…, skip_lines={last}) "
+            f"above it are skipped as a title. To confirm that, pass Excel(…, skip_lines={last}) "
             f"or --skip-lines {last}. If row {first + 1} has the names, pass skip_lines={first}",
             subject="title or names",
         )

@@ -125,7 +125,7 @@ def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
     ]
     if 2 * non_ascii.count("\ufffd") < len(non_ascii):
         return (
-            "The text around it is UTF-8, so it is probably damaged; to leave out such lines, pass "
+            "The text around it is UTF-8, so it is probably damaged; to skip such lines, pass "
             f'Options(on_bad_record="skip:10"); {lenient}'
         )
     encoding, purpose = "cp1252", "for Western European text from Windows"

@@ -26,7 +26,7 @@ from map_reduce.readers.text.lines import (
 
 
 class SeparatedRecords(RecordKind):
-    """The text between two separators, which replace line ends. Empty records are left out."""
+    """The text between two separators, which replace line ends. Empty records are skipped."""
 
     unit = "record"
 

@@ -95,7 +95,7 @@ def test_run_skips_bad_records_and_prints_the_counters(folder):
                 folder=folder)  # fmt: skip
     assert (done.returncode, done.stdout) == (0, "sum\t7\n"), done.stderr
     assert "map-reduce: lines: 3\n" in done.stderr
-    assert "map-reduce: 1 bad record was left out" in done.stderr
+    assert "map-reduce: 1 bad record was skipped" in done.stderr
     assert "numbers.txt: 'three': ValueError: invalid literal" in done.stderr
     done = call(*arguments, folder=folder)
     assert done.returncode == 1

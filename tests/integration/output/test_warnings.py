@@ -1,4 +1,4 @@
-"""Whatever a run leaves out is said: once, at the user's line, and by every way to the results."""
+"""Whatever a run skips is said: once, at the user's line, and by every way to the results."""
 
 import asyncio
 import warnings
@@ -61,7 +61,7 @@ JOB_ACTIONS = {
 def test_each_action_of_a_pipeline_tells_what_was_left_out(server, tmp_path, action):
     items = server.read(PRICES, options=SKIP).map(int)
     text = only_warning(lambda: PIPELINE_ACTIONS[action](items, tmp_path / "out"))
-    assert text.startswith("137 bad records were left out")
+    assert text.startswith("137 bad records were skipped")
     assert "ValueError (137 times), as at item 0, in step 1" in text
     assert "invalid literal" in text
     assert "bad_records()" in text
@@ -71,7 +71,7 @@ def test_each_action_of_a_pipeline_tells_what_was_left_out(server, tmp_path, act
 def test_each_way_to_a_jobs_results_tells_what_was_left_out(server, tmp_path, action):
     job = server.startup(PRICES, to_pair, reducers.sum, options=SKIP)
     text = only_warning(lambda: JOB_ACTIONS[action](job, tmp_path / "out"))
-    assert text.startswith("137 bad records were left out")
+    assert text.startswith("137 bad records were skipped")
     assert server.record(job.id).warnings == (text,)
 
 
@@ -84,7 +84,7 @@ def test_a_job_that_reads_another_tells_what_that_has_left_out(server):
 def test_the_rounds_of_take_are_added_up(server):
     texts = iter(["x"] * 5000 + ["1"])
     items = server.read(texts, options=SKIP).map(int)
-    assert only_warning(lambda: items.take(1)).startswith("5,000 bad records were left out")
+    assert only_warning(lambda: items.take(1)).startswith("5,000 bad records were skipped")
 
 
 @pytest.mark.parametrize("cache", [False, True])
@@ -163,5 +163,5 @@ def test_a_notebook_shows_it_above_the_results(server):
     job = server.read(PRICES, options=SKIP).map(int).start()
     job.bad_records()
     card = JobCard(job.name, "", job._monitor.status, job._preview, ["item"])
-    assert "137 bad records were left out" in card.html()[0]
+    assert "137 bad records were skipped" in card.html()[0]
     job.release()

@@ -400,7 +400,7 @@ function drawSkipped(about) {
   if (!about) return [];
   const shown = about.first.slice(0, SKIPPED_SHOWN_MAX);
   return [
-    h("h2", {}, "Left out", h("small", {}, about.total === 1 ? "1 bad record or key" : `${count(about.total)} bad records or keys`, about.state !== "done" && ", in finished tasks")),
+    h("h2", {}, "Skipped", h("small", {}, about.total === 1 ? "1 bad record or key" : `${count(about.total)} bad records or keys`, about.state !== "done" && ", in finished tasks")),
     shown.length > 0 && table([["record", "text half"], ["error", "text half"]], shown.map(([where, record, error]) => [[clipped(where), record && h("small", {}, h("code", {}, clipped(record)))], clipped(error)])),
     about.total > shown.length && h("p", { class: "note next" }, `${count(about.total - shown.length)} more are not shown. `, h("code", {}, "job.bad_records()"), " returns all of them."),
   ];

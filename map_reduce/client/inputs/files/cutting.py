@@ -94,7 +94,7 @@ class FilePlan(msgspec.Struct, frozen=True):
     """The splits of some files, in order, for nodes that open the files themselves.
 
     ``stamps`` has each file once, so that nodes can check that they see the same one. An empty file
-    has a stamp and no split. ``unread`` files are left out, as the input allows.
+    has a stamp and no split. ``unread`` files are skipped, as the input allows.
     """
 
     splits: tuple[FileText | FileTexts, ...]
@@ -220,7 +220,7 @@ class FileCuts:
 
     @contextlib.contextmanager
     def _reading(self, number: int) -> Iterator[None]:
-        """Leave out the file with this number if it cannot be read, and the input allows that."""
+        """Skip the file with this number if it cannot be read, and the input allows that."""
         files = self._files
         try:
             yield

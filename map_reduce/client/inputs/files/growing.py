@@ -107,7 +107,7 @@ def _last_complete_line(
         start -= start % width
         end = ends.last(file.read_at(start, size - start))
         if end and start + end < size:
-            log.info("%s is being written: its last line is not complete, and left out", path)
+            log.info("%s is being written: its last line is not complete, and skipped", path)
         return start + end if end else size
     start = size - size % width
     more = file.read_at(start, min(DETECTION_BYTES, new_size - start))

@@ -155,7 +155,7 @@ class _PathMatches(msgspec.Struct, frozen=True):
 
 
 def _of_kind(group: _PathMatches, kind: str) -> _PathMatches:
-    """Leave out the files of a pattern that are of another kind."""
+    """Skip the files of a pattern that are of another kind."""
     if len(group.files) < 2 or not kind:
         return group
     from map_reduce.client.inputs.finding import pattern_choice  # late: lines do not need it
@@ -270,7 +270,7 @@ class _RemoteFiles:
             self._listings = find_all_files(addresses, self._storage, as_tables=is_table)
 
     def matches(self, address: str) -> _PathMatches:
-        """Return the files at an address, and warn of files that are left out."""
+        """Return the files at an address, and warn of files that are skipped."""
         listing = self._listings[address]
         for text in listing.warnings[:WARNINGS_MAX]:
             warn(text)

@@ -1,7 +1,7 @@
 """Finds the local files that match a pattern (``patterns.py``).
 
 No record must be counted twice. So a file that is found in several ways, such as by a link, is
-found once, and wildcards leave out ``_temporary`` folders.
+found once, and wildcards skip ``_temporary`` folders.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def refuse_half_saved(folder: str) -> None:
 
 def list_partitioned(folder: str | Path) -> list[str]:
     """Return the names in a folder. A folder such as ``year=2026`` stands for its contents, and the
-    name of any other folder ends with a slash. Staging folders are left out. Raises OSError."""
+    name of any other folder ends with a slash. Staging folders are skipped. Raises OSError."""
     names = []
     with os.scandir(folder) as entries:
         for entry in entries:
@@ -199,7 +199,7 @@ def _warn_of_folder(error: OSError) -> None:
     """Warn of a folder that cannot be read. The other folders are still used, as with all
     patterns."""
     if not isinstance(error, FileNotFoundError | NotADirectoryError):
-        warn(f"the files in {error.filename!r} are left out: {error.strerror}")
+        warn(f"the files in {error.filename!r} are skipped: {error.strerror}")
 
 
 def warn_of_links(pattern: str, links: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""Leaves out the matches of a pattern that are of another kind, such as a README among tables."""
+"""Skips the matches of a pattern that are of another kind, such as a README among tables."""
 
 from __future__ import annotations
 

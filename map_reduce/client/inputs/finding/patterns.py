@@ -108,7 +108,7 @@ def _is_visible(name: str, part: str) -> bool:
 
 
 def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
-    """Leave out the matches in ``_temporary`` folders that the pattern does not name, and add a
+    """Skip the matches in ``_temporary`` folders that the pattern does not name, and add a
     warning. They repeat records of the finished files."""
     named = pattern.split("/").count(TEMPORARY)
     kept = [
@@ -118,7 +118,7 @@ def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -
     ]
     if len(kept) < len(paths):
         warnings.append(
-            f"files in {TEMPORARY} folders are left out, because they are the unfinished output "
+            f"files in {TEMPORARY} folders are skipped, because they are the unfinished output "
             f"of Spark or Hadoop; to read them, write {TEMPORARY} in the pattern"
         )
     return kept

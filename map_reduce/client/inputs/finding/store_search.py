@@ -109,7 +109,7 @@ class FileSearch:
             return self._list(folder)
         except InputError as error:
             if folder.path and not store_errors.is_transient_error(error):
-                self._warnings.append(f"the files of a folder are left out: {error}")
+                self._warnings.append(f"the files of a folder are skipped: {error}")
             elif not isinstance(error, InputMissingError):
                 raise
             return []

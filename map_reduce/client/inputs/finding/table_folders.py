@@ -42,13 +42,13 @@ def table_files(
 ) -> list[str]:
     """Return the files with a table's rows, among all files in its folder.
 
-    Like Spark and pyarrow, this leaves out names that begin with an underscore. Files without the
+    Like Spark and pyarrow, this skips names that begin with an underscore. Files without the
     ending ``.parquet`` are recognised by their first bytes.
 
     Args:
         read_heads: returns the first bytes of each file, or None if it cannot be read. Such a file
             is kept, so that the job reports its error.
-        warnings: gets a warning if other files are left out.
+        warnings: gets a warning if other files are skipped.
 
     Raises:
         InputMissingError: there are no such files.
@@ -76,7 +76,7 @@ def table_files(
         names = ", ".join(map(repr, with_data[:NAMES_SHOWN]))
         more = len(with_data) - NAMES_SHOWN
         warnings.append(
-            f"files in {name!r} are left out, because they are backups, unfinished, or neither "
+            f"files in {name!r} are skipped, because they are backups, unfinished, or neither "
             f"Parquet nor Arrow: {names}{f' and {more:,} more' if more > 0 else ''}. To choose the "
             "files yourself, pass a pattern"
         )

@@ -172,7 +172,7 @@ class WebSearch(FileSearch):
             if path_below(self._root, link) and self._pattern.is_recursive(()):
                 return  # the search reaches it in its own folder
             self._warnings.append(
-                f"links that lead out of {redact_address(self._root)!r} are left out, such as "
+                f"links that lead out of {redact_address(self._root)!r} are skipped, such as "
                 f"{redact_address(link)!r}; to read them, pass their addresses"
             )
 

@@ -95,7 +95,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     where = f"line {number + 1} of {path!r}"
     advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
     if files.format.rows.columns and _casefold(rows[0]) == _casefold(written):
-        return f"{where} repeats the names of the columns; to leave it out, {advice}"
+        return f"{where} repeats the names of the columns; to skip it, {advice}"
     if not files.format.rows.columns and _is_data(written, rows[:ROWS_COMPARED]):
         return (
             f"the names of the columns in {path!r} seem to be data: "
@@ -111,7 +111,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
         )
     if columns and _has_units(rows[0], others):
         shown = shortened(", ".join(filter(None, rows[0])))
-        return f"{where} seems to contain units, not data: {shown!r}. To leave it out, {advice}"
+        return f"{where} seems to contain units, not data: {shown!r}. To skip it, {advice}"
     if block.packed:
         return ""
     last = rows[-1] if block.start + len(block.data) >= size else _last_row(whole, block)
@@ -141,7 +141,7 @@ def _check_total(last: list[str], columns: Sequence[str], path: str) -> str:
     cell = f"row[{columns[total] if columns else total!r}]"
     return (
         f"the last row of {path!r} seems to be the total of the others: "
-        f"{shortened(', '.join(last))!r}. To leave it out, return [] from map where "
+        f"{shortened(', '.join(last))!r}. To skip it, return [] from map where "
         f"{cell} == {last[total]!r}"
     )
 
@@ -163,7 +163,7 @@ def _numeric_columns(rows: list[list[str]]) -> list[bool]:
 
 
 def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
-    """Whether the names look like the figures below them. Years and 0, 1, 2… can be names."""
+    """Whether the names look like the numbers below them. Years and 0, 1, 2… can be names."""
     if not any(names) or [*names] == [str(number) for number in range(len(names))]:
         return False
     alike = [

@@ -97,7 +97,7 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
 def sample_file_lines(
     files: FileInput, count: cutting.LineCounter = cutting.count_nothing
 ) -> tuple[InlineItems]:
-    """Return lines of files. Unreadable files are left out, because the job will report them."""
+    """Return lines of files. Unreadable files are skipped, because the job will report them."""
     records: list[SampledRecord] = []
     positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
     with contextlib.suppress(InputError, OSError):
