@@ -169,8 +169,8 @@ class Lines:
         advice = encoding_advice(self.path, error)
         if self.format.rows.guesses_encoding:
             advice = (
-                f"{encoding} was a guess; pass the right one as encoding= or --encoding, or leave "
-                'such lines out with Options(on_bad_record="skip:10")'
+                f"{encoding} was a guess; pass the right one as encoding= or --encoding, or skip "
+                'such lines with Options(on_bad_record="skip:10")'
             )
         return InputEncodingError(
             f"{self.path} is not {encoding}: byte 0x{byte:02x} at offset {offset}{packed}: "
