@@ -47,6 +47,10 @@ class _DictReducer(Reducer):
         return _DictReducer, (self.parts,)
 
     @property
+    def has_small_parts(self) -> bool:
+        return self.combines and all(part.has_small_parts for part in self.parts.values())
+
+    @property
     def has_user_code(self) -> bool:
         return any(not isinstance(one, Reducer) or one.has_user_code for one in self.parts.values())
 

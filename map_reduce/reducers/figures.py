@@ -132,6 +132,10 @@ class FiguresReducer(Reducer):
         reducers = (figure.reducer for figure in self.figures)
         return any(not isinstance(one, Reducer) or one.has_user_code for one in reducers)
 
+    @property
+    def has_small_parts(self) -> bool:
+        return all(one.combines and one.reducer.has_small_parts for one in self.figures)
+
     def __call__(self, key: object, values: Any) -> dict[str, Any]:
         has_only_rows = type(values) is list and kinds_of(values) == _ROWS
         results: dict[str, Any] = {}

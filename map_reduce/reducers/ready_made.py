@@ -107,6 +107,11 @@ class Reducer:
         """Whether a call can run any code of the user, such as a key function or a subclass."""
         return not type(self).__module__.startswith(f"{__package__}.")
 
+    @property
+    def has_small_parts(self) -> bool:
+        """Whether its combiner always leaves far fewer objects than it gets."""
+        return self.combines
+
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         """The result for a key.
 
@@ -596,6 +601,8 @@ class _Distinct(Reducer):
     Raises:
         TypeError: a value cannot be hashed, or its class compares instances only by identity.
     """
+
+    has_small_parts = False
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         return self._different(key, values)

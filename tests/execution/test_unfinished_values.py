@@ -65,42 +65,6 @@ def test_an_early_combiner_waits_for_a_list_that_is_being_filled(tmp_path, monke
     assert mapped_and_reduced(tmp_path, functions) == {"all": [SESSIONS]}
 
 
-def test_a_key_keeps_its_early_results_while_its_latest_list_is_filled(tmp_path, monkeypatch):
-    patch_everywhere(monkeypatch, EARLY_PAIRS_MIN=20, EARLY_PAIRS_PER_KEY=0)
-
-    def sessions(index, count):
-        for number in range(count):
-            yield ("rare" if number < 19 or number % 1000 == 39 else "usual"), (pages := [])
-            pages.append(number)
-
-    def total(key, lists):
-        return [sum(page for pages in lists for page in pages)]
-
-    rare = sum(range(19)) + 39 + 1039 + 2039
-    results = mapped_and_reduced(tmp_path, LoadedFunctions(sessions, total, total))
-    assert results == {"rare": [rare], "usual": [sum(range(SESSIONS)) - rare]}
-
-
-@pytest.mark.parametrize(("shrinks", "calls"), [(True, 30), (False, 5)])
-def test_an_early_combiner_runs_less_often_if_it_saves_nothing(
-    tmp_path, monkeypatch, shrinks, calls
-):
-    patch_everywhere(monkeypatch, EARLY_PAIRS_MIN=100)
-    seen = []
-
-    def combine(key, values):
-        seen.append(values)
-        return len(values) if shrinks else values
-
-    functions = LoadedFunctions(
-        lambda index, count: (("all", number) for number in range(count)),
-        lambda key, values: len(values),
-        combine,
-    )
-    assert mapped_and_reduced(tmp_path, functions) == {"all": calls}
-    assert [number for values in seen for number in values] == list(range(SESSIONS))
-
-
 @pytest.mark.parametrize("changes", [False, True])
 def test_an_object_in_all_values_is_spilled_and_watched(tmp_path, changes):
     def rows(index, count):

@@ -74,7 +74,7 @@ class Mapper:
         self._cursor = cursor
         self._collector = collector
         self._changes = context.changes
-        self._combines = context.combine is not None
+        self._is_ready_made = context.may_skip_combiner
         self._tracker = tracker
         self._batch_sizer = context.spiller.sizer(BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX)
         self._chunk_sizer = context.spiller.sizer(CHUNK_PAIRS_AT_FIRST, CHUNK_PAIRS_MAX)
@@ -151,7 +151,7 @@ class Mapper:
             self._checkpoint(sizer, count, new_pairs=count)
 
     def _choose_chunk_length(self) -> int:
-        may_combine_early = self._combines and type(self._collector) is GroupCollector
+        may_combine_early = self._is_ready_made and type(self._collector) is GroupCollector
         most = self._chunk_sizer.size
         return min(most, EARLY_PAIRS_MIN) if may_combine_early else most
 

@@ -46,9 +46,8 @@ class UnfinishedPairs(NamedTuple):
     can_stay: bool
 
 
-def take_from_groups(groups: Groups, keeps_keys: bool = False) -> UnfinishedPairs:
-    """Remove the values of each key from its first unfinished one on. A key without other values is
-    removed too, unless ``keeps_keys``."""
+def take_from_groups(groups: Groups) -> UnfinishedPairs:
+    """Remove the values of each key from its first unfinished one on."""
     taken = Pairs()
     values = list(chain.from_iterable(groups.values()))
     if not can_change(values):
@@ -69,7 +68,7 @@ def take_from_groups(groups: Groups, keeps_keys: bool = False) -> UnfinishedPair
             taken.keys += [key] * (len(values) - cut)
             taken.values += values[cut:]
             del values[cut:]
-            if not (values or keeps_keys):
+            if not values:
                 emptied.append(key)
     for key in emptied:
         del groups[key]

@@ -56,14 +56,6 @@ def can_change(values: Collection[Any]) -> bool:
     return False
 
 
-def count_objects(values: list[Any], most: int) -> int:
-    """Return the number of values and of all objects in them, or some number from ``most`` on."""
-    count = len(values)
-    while count < most and (values := gc.get_referents(*_without_constants(values))):
-        count += len(values)
-    return count
-
-
 def objects_in_use(values: Iterable[Any]) -> Objects:
     """Return the mutable objects in the values that can also be reached from elsewhere.
 

@@ -45,7 +45,7 @@ class DeferringCollector(TableCollector):
         if not self._add_waiting():
             return self._to_groups()
         pairs = self.table.count_pairs()
-        if can_combine_early(pairs, len(self.table)):
+        if can_combine_early(self._context, pairs, len(self.table)):
             return self._to_groups().optimize(pairs)
         if pairs < self._check_at:
             return self

@@ -4,10 +4,10 @@ It accepts every usable key, finds an unusable one at once, and needs no compile
 the only collector that calls a combiner. That happens in *sweeps* over all keys, which are so rare
 that their cost does not matter.
 
-If there are few keys, the combiner also takes the latest values much sooner, while they are still
-in the processor's cache. Its results are *set aside* until the next sweep, so that no value is
-combined again and again. If they are hardly smaller than the values, it waits longer the next time.
-No rule depends on the clock, because a combiner that rounds must give the same results in each run.
+If there are few keys, a ready-made combiner also takes the latest values much sooner, while they
+are still in the processor's cache. Its results are *set aside* until the next sweep, so that no
+value is combined again and again. A user's combiner is not called sooner: if it rounds, its results
+depend on how the values are divided.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from map_reduce.execution.map.collectors.contract import (
 from map_reduce.execution.map.unfinished import take_from_groups
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import Pairs
-from map_reduce.execution.shuffle.values_in_use import count_objects
-from map_reduce.reducers.ready_made import SeveralValues
+from map_reduce.execution.shuffle.values_in_use import can_change
+from map_reduce.reducers.ready_made import Reducer, SeveralValues
 from map_reduce.util.native import compiled
 
 PAIRS_PER_SWEEP = 1 << 18
@@ -41,13 +41,16 @@ PAIRS_PER_SWEEP = 1 << 18
 UNCOMBINED_VALUES_MAX = 16
 """A sweep combines the values of a key if it has more than these."""
 
-EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY = 1 << 11, 1 << 6
+EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY = 1 << 11, 1 << 8
 """How many pairs are worth combining between two sweeps, in all and for the average key."""
 
 
-def can_combine_early(pairs: int, keys: int) -> bool:
-    """Whether so many pairs are worth combining before a sweep."""
-    return pairs >= max(EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY * keys)
+def can_combine_early(context: CollectorContext, pairs: int, keys: int) -> bool:
+    """Whether it is right to combine so many pairs before a sweep, and pays."""
+    if pairs < max(EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY * keys):
+        return False
+    reducer = getattr(context.combine, "__self__", None)
+    return isinstance(reducer, Reducer) and reducer.has_small_parts and not reducer.has_user_code
 
 
 class GroupCollector:
@@ -65,7 +68,6 @@ class GroupCollector:
         self._pairs_since_sweep = 0
         self._left_by_sweep = 0  # unfinished values
         self._combined_pairs = 0  # of those since the sweep
-        self._patience = 1  # early combining waits for so many times the usual number of pairs
         self._aside: list[tuple[list[Any], list[Any]]] = []  # a key's list, and its earlier values
 
     def add_pair(self, key: Any, value: Any) -> Collector:
@@ -79,14 +81,21 @@ class GroupCollector:
             groups[key].append(value)
 
     def optimize(self, new_pairs: int) -> Collector:
-        if self._context.combine is None:
-            return self
         self._pairs_since_sweep += new_pairs
-        keys, latest = len(self.groups), self._pairs_since_sweep - self._combined_pairs
-        if self._pairs_since_sweep >= max(PAIRS_PER_SWEEP, 4 * keys, self._left_by_sweep):
-            self._sweep()
-        elif can_combine_early(latest // self._patience, keys):
-            self._combine_early(latest)
+        interval = max(PAIRS_PER_SWEEP, 4 * len(self.groups), self._left_by_sweep)
+        if self._context.combine is not None and self._pairs_since_sweep >= interval:
+            self._put_back()
+            unfinished = take_from_groups(self.groups).pairs
+            self._combine(UNCOMBINED_VALUES_MAX)
+            if can_combine_early(self._context, self._pairs_since_sweep, len(self.groups)):
+                self._set_aside()
+            self.extend(unfinished)
+            self._pairs_since_sweep, self._left_by_sweep = 0, len(unfinished)
+            self._combined_pairs = 0
+        elif can_combine_early(
+            self._context, self._pairs_since_sweep - self._combined_pairs, len(self.groups)
+        ):
+            self._combine_early()
         return self
 
     def spill(self) -> Collector:
@@ -107,36 +116,21 @@ class GroupCollector:
         return self
 
     def finish(self) -> EncodedSegments:
-        # A user's combiner gets its own results only in a sweep or a spill. So one that cannot take
-        # them, such as ``len``, is still right in a small task.
-        if self._context.may_skip_combiner:
-            self._put_back()
-        self._combine(1)
         self._put_back()
+        self._combine(1)
         return self._context.spiller.segments(self.groups, plain=not self.groups.irregular)
 
-    def _sweep(self) -> None:
-        self._put_back()
-        unfinished = take_from_groups(self.groups).pairs
-        combined = self._combine(UNCOMBINED_VALUES_MAX)
-        if can_combine_early(self._pairs_since_sweep, len(self.groups)):
-            self._set_aside(combined)
-        self.extend(unfinished)
-        self._pairs_since_sweep, self._combined_pairs, self._left_by_sweep = 0, 0, len(unfinished)
-
-    def _combine_early(self, pairs: int) -> None:
-        """Combine the latest values that map cannot change, and set the results aside."""
-        unfinished = take_from_groups(self.groups, keeps_keys=True).pairs
-        combined = self._combine(UNCOMBINED_VALUES_MAX)
-        left = count_objects([*chain.from_iterable(combined)], pairs)
-        self._set_aside(combined)
-        self.extend(unfinished)
+    def _combine_early(self) -> None:
+        """Combine the latest values and set the results aside, unless map can change a value."""
+        if can_change([*chain.from_iterable(self.groups.values())]):
+            self._combined_pairs = PAIRS_PER_SWEEP  # so there is no other try before the sweep
+            return
         self._combined_pairs = self._pairs_since_sweep
-        if 2 * (left + sum(map(len, self.groups.values()))) > pairs:
-            self._patience *= 2
+        self._combine(UNCOMBINED_VALUES_MAX)
+        self._set_aside()
 
-    def _set_aside(self, lists: list[list[Any]]) -> None:
-        for values in lists:
+    def _set_aside(self) -> None:
+        for values in filter(None, self.groups.values()):
             self._aside.append((values, values[:]))
             values.clear()
 
@@ -145,24 +139,21 @@ class GroupCollector:
             values, earlier = self._aside.pop()
             values[:0] = earlier
 
-    def _combine(self, length_max: int) -> list[list[Any]]:
-        """Put the combiner's result in each list with more than ``length_max`` values, in place of
-        these. Return those lists."""
-        combine, changed = self._context.combine, list[list[Any]]()
+    def _combine(self, length_max: int) -> None:
+        """Replace each list with more than ``length_max`` values by the combiner's result."""
+        combine = self._context.combine
         if combine is None:
-            return changed
+            return
         for key, values in self.groups.items():
             if len(values) > length_max:
                 try:
                     combined = combine(key, values[:])
                     values[:] = combined if type(combined) is SeveralValues else [combined]
-                    changed.append(values)
                 except BaseException as error:
                     failure = _combiner_failure(key, error)
                     is_fatal = failure.is_out_of_memory or failure.affects_whole_job
                     if is_fatal or not self._context.survives_combiner:
                         raise failure from error
-        return changed
 
 
 def _combiner_failure(key: Any, error: BaseException) -> UserCodeFailure:
