@@ -13,7 +13,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +28,8 @@ FREE_BYTES_MIN = 1 << 30
 """The cache leaves this much of its disk free, or a tenth of a small disk."""
 
 MEASURE_INTERVAL_S = 86400.0
-"""A loss of power, or files deleted by hand, can make the estimate wrong."""
+"""A loss of power, files deleted by hand, or hosts that append at the same moment can make the
+estimate wrong."""
 
 
 class StoredKey(NamedTuple):
@@ -40,11 +41,21 @@ class StoredKey(NamedTuple):
     files: dict[str, int]
 
 
+@contextmanager
+def unless_gone() -> Iterator[None]:
+    """Leave the block if its file or folder is gone. NFS says ESTALE if another host deleted it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
+            raise
+
+
 def stored_keys(keys: Path) -> Iterator[StoredKey]:
     """Yield the folders of all keys, except those that are deleted meanwhile."""
     for key in os.listdir(keys):
         path = os.path.join(keys, key)
-        with suppress(FileNotFoundError, NotADirectoryError):
+        with unless_gone():
             status = os.stat(path)
             files = {
                 name: _disk_bytes(os.lstat(os.path.join(path, name))) for name in os.listdir(path)
@@ -123,6 +134,8 @@ class FolderSpace:
                 lock_file(lock.fileno())
             except BlockingIOError:
                 return False
+            except OSError:
+                pass  # the file system has no locks; two evictions choose about the same keys
             units_before = os.fstat(usage).st_size
             keys = sorted(stored_keys(self._keys))
             used = sum(sum(key.files.values()) for key in keys)
@@ -131,7 +144,7 @@ class FolderSpace:
                     break
                 shutil.rmtree(key.path, ignore_errors=True)  # others can be at work in it
                 used -= sum(key.files.values())
-            added_meanwhile = os.fstat(usage).st_size - units_before
+            added_meanwhile = max(0, os.fstat(usage).st_size - units_before)
             os.truncate(self._usage, _units(used) + added_meanwhile)
             os.utime(self._measured)
         return True

@@ -1,7 +1,7 @@
-"""Keeps the cache of a script's own node in a folder of its user (``docs/internals/cache.md``).
+"""Keeps the cache in a folder of one user, which hosts can share (``docs/internals/cache.md``).
 
     entries-1/keys/KEY/NAME   an entry; the time of the folder KEY is that of its last use
-    entries-1/new/            entries that are being written, each locked by its writer
+    entries-1/new/            entries that are being written
 
 The number is the version of this format.
 """
@@ -24,7 +24,7 @@ from typing import BinaryIO
 from map_reduce.blocks.disk_space import DiskSpace, measure
 from map_reduce.cache.delayed_sync import DelayedSync
 from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
-from map_reduce.cache.folder_space import FolderSpace, StoredKey, stored_keys
+from map_reduce.cache.folder_space import FolderSpace, StoredKey, stored_keys, unless_gone
 from map_reduce.cache.store import (
     CacheListing,
     EntryOwner,
@@ -42,7 +42,6 @@ from map_reduce.system.files import (
     delete_file,
     discard_file,
     is_open_to_others,
-    lock_file,
     open_descriptor,
     remove_tree,
     replace_equal_file,
@@ -57,8 +56,9 @@ MEMO_FOLDER, MEMO_FILES = "files", "memo.sqlite*"
 """Where clients remember the digests of input files. ``MR_CACHE_FOLDER`` can name a folder with
 other things in it, so nothing else is deleted there."""
 
-UNLOCKED_S_MAX = 600.0
-"""A writer locks its new file within this time, and before it writes to it."""
+LEFTOVER_S = 3600.0
+"""A new file that nobody has written to for this long has lost its writer. A lock could not tell
+that, since some network file systems keep locks within one host."""
 
 
 class FolderStore:
@@ -84,10 +84,13 @@ class FolderStore:
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
         found = {}
         try:
+            for folder in (self._root, self._folder, self._keys):
+                os.scandir(folder).close()  # NFS then forgets which names were missing in it
             self._check_private()
             for key in filter(is_key, keys):
-                if entries := self._entries_of(key):
-                    found[key] = entries
+                with unless_gone():
+                    if entries := self._entries_of(key):
+                        found[key] = entries
         except FileNotFoundError:
             return {}  # nothing has been stored yet
         except OSError as error:
@@ -96,15 +99,12 @@ class FolderStore:
 
     def _entries_of(self, key: str) -> list[CacheEntry]:
         folder = os.path.join(self._keys, key)
-        try:
-            names = sorted(os.listdir(folder))
-        except (FileNotFoundError, NotADirectoryError):
-            return []
+        names = sorted(os.listdir(folder))
         with suppress(OSError):  # a read-only cache still serves
             os.utime(folder, (time.time(),) * 2)  # finer than the file system's own clock
         entries = []
         for name in filter(is_entry_name, names):
-            with suppress(FileNotFoundError):  # evicted meanwhile
+            with unless_gone():
                 size_bytes = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
                 if size_bytes >= 0:
                     entries.append(CacheEntry(key, name, size_bytes))
@@ -173,10 +173,9 @@ class FolderStore:
         new = self._new / os.urandom(12).hex()
         try:
             with open(path, "rb") as source, open(new, "xb", opener=open_descriptor) as file:
-                lock_file(file.fileno(), wait=True)
                 write_entry(key, name, label, source, file)
-                folder.mkdir(mode=0o700, exist_ok=True)
-                replace_equal_file(new, folder / name)
+            folder.mkdir(mode=0o700, exist_ok=True)
+            replace_equal_file(new, folder / name)  # other hosts see its bytes once it is closed
         except BaseException:
             discard_file(new)
             raise
@@ -198,13 +197,8 @@ class FolderStore:
     def _delete_leftovers(self) -> None:
         """Delete the unfinished entries of processes that were killed."""
         for path in self._new.iterdir():
-            with (
-                suppress(FileNotFoundError, BlockingIOError, PermissionError),
-                open(path, "r+b", opener=DELETABLE) as file,
-            ):
-                status = os.fstat(file.fileno())
-                if status.st_size or time.time() - status.st_mtime > UNLOCKED_S_MAX:
-                    lock_file(file.fileno())
+            with suppress(OSError):
+                if time.time() - path.stat().st_mtime > LEFTOVER_S:
                     discard_file(path)
 
     def _check_private(self) -> None:
@@ -253,7 +247,7 @@ class FolderStore:
         for key in stored_keys(self._keys):
             for name, disk_bytes in key.files.items():
                 with (
-                    suppress(FileNotFoundError),
+                    unless_gone(),
                     open(os.path.join(key.path, name), "rb", opener=DELETABLE) as file,
                 ):
                     yield key, name, JobUsage(read_label(file), 1, disk_bytes, key.used_at_s)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
+import os
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from map_reduce.blocks.service import Locate, RingBlocks
+from map_reduce.errors import ConfigError
 from map_reduce.server.configs import NodeConfig
 from map_reduce.transport.peers import Peers
 from map_reduce.util.user_folders import cache_folder
@@ -25,11 +27,22 @@ GROUPS_MIN = 16
 """At least this many groups of entries fit into a node's limit."""
 
 
-def open_folder_cache(config: NodeConfig) -> ManagedStore:
-    """Return the cache in this user's cache folder."""
+def open_folder_cache(config: NodeConfig, shared_folder: str = "") -> ManagedStore:
+    """Return the cache in the folder that a ring shares, or else in this user's cache folder."""
     from map_reduce.cache.folder_store import FolderStore  # late: see the module's docstring
 
-    return FolderStore(cache_folder(), config.cache_mb_max)
+    return FolderStore(Path(shared_folder or cache_folder()), config.cache_mb_max)
+
+
+def open_shared_cache(folder: str) -> ManagedStore:
+    """Return the cache in the folder that a ring shares, for a client. Raises ConfigError."""
+    if not os.path.isdir(folder):
+        raise ConfigError(
+            f"this cluster keeps its cache in {folder} (MR_SHARED_CACHE_FOLDER), and this machine "
+            "has no such folder. Make it on a file system that all nodes see, and run the script "
+            "on a machine that sees it too"
+        )
+    return open_folder_cache(NodeConfig.from_environment(), folder)
 
 
 def open_ring_cache(

@@ -171,6 +171,12 @@ class ClusterConfig(_Settings):
     hash_seed: int = _setting(
         0, "HASH_SEED", 0, 4294967295, "PYTHONHASHSEED of the worker processes"
     )
+    shared_cache_folder: str = _setting(
+        "",
+        "SHARED_CACHE_FOLDER",
+        description="folder for the cache, which all nodes and clients see; unset: the cache is "
+        "in the ring",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -178,6 +184,11 @@ class ClusterConfig(_Settings):
             raise ConfigError(
                 f"successors (MR_SUCCESSORS) is {self.successors}, too few for "
                 f"{self.replicas} replicas; it must be at least {self.replicas - 1}"
+            )
+        if self.shared_cache_folder and not os.path.isabs(self.shared_cache_folder):
+            raise ConfigError(
+                f"shared_cache_folder (MR_SHARED_CACHE_FOLDER) is {self.shared_cache_folder!r}; "
+                "write an absolute path, so that it is the same folder for all nodes and clients"
             )
 
     def settings(self) -> dict[str, int | float | str]:
@@ -191,7 +202,7 @@ class ClusterConfig(_Settings):
             here, there = getattr(self, setting.name), theirs.get(setting.name, setting.default)
             if here != there:
                 return (
-                    f"{setting.name} is {here} here and {there} {where}; set "
+                    f"{setting.name} is {here!r} here and {there!r} {where}; set "
                     f"{setting.metadata['variable']} to the same value on all nodes"
                 )
         return ""

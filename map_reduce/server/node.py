@@ -169,6 +169,9 @@ class Node:
             self._answers = self._answer_table()
             self._start(join, found)
             self._closers.callback(self.stop_calls)  # first, while answers can still be stored
+            if self.cluster.shared_cache_folder:
+                # The whole ring can be ending, and answers must not queue behind refused blocks.
+                self._closers.callback(self.blocks.close)
         except BaseException:
             self.close()
             raise
@@ -324,7 +327,8 @@ class Node:
         from map_reduce.server.shared_files import sees_file
 
         remote = self._parts.local.remote_workers
-        return all(map(sees_file, files)) if remote is None else remote.sees(files)
+        sees = partial(sees_file, on_any_device=bool(self.cluster.shared_cache_folder))
+        return all(map(sees, files)) if remote is None else remote.sees(files)
 
     def _describe_packages(self, request: GetPackages) -> Message:
         from map_reduce.server.packages import describe_packages  # late: not for an embedded node

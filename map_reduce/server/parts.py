@@ -139,7 +139,7 @@ class RingParts(NamedTuple):
 
 
 class CacheParts(NamedTuple):
-    """A node's access to the cache. Only a node whose cache is in the ring has a ``service``."""
+    """A node's access to the cache. Only a node of a ring has a ``service``."""
 
     store: LazyCache
     journals: Callable[[], CallJournals]
@@ -309,7 +309,7 @@ def _list_members(directory: NodeDirectory) -> list[Member]:
 def _build_cache(
     base: NodeBase, local: NodeResources, ring: RingParts, delete: Callable[[EndedJob], None]
 ) -> CacheParts:
-    """A script's node uses its user's folder, and all others the ring."""
+    """A script's node uses its user's folder, and all others the ring or a shared folder."""
     config = base.config
     if base.is_embedded:
         cache = LazyCache(partial(open_folder_cache, config))
@@ -330,7 +330,10 @@ def _build_cache(
     )
     reach = requests, local.peers, ring.service.locate, ring.blocks
     replicas, limit_mb = base.cluster.replicas, config.cache_mb_max
-    cache = LazyCache(lambda: open_ring_cache(*reach, replicas=replicas, limit_mb=limit_mb))
+    if folder := base.cluster.shared_cache_folder:
+        cache = LazyCache(partial(open_folder_cache, config, folder))
+    else:
+        cache = LazyCache(lambda: open_ring_cache(*reach, replicas=replicas, limit_mb=limit_mb))
     return CacheParts(cache, lazy_journals(ring.blocks, requests.find_journals, cache), service)
 
 

@@ -9,12 +9,21 @@ from map_reduce.system.files import file_identity
 from map_reduce.system.paths import long_form
 
 
-def sees_file(stamp: FileStamp) -> bool:
-    """Whether this node has the very same file at that path. It can have grown since."""
+def sees_file(stamp: FileStamp, *, on_any_device: bool = False) -> bool:
+    """Whether this node has the very same file at that path. It can have grown since.
+
+    Args:
+        on_any_device: the nodes share a file system, to which each machine gives its own device
+            number. A file with another number must not have grown.
+    """
     try:
         status = os.stat(path := long_form(stamp.path))
     except OSError:
         return False
-    same = file_identity(status) == (stamp.device, stamp.inode)
+    device, inode = file_identity(status)
     unchanged = (status.st_size, status.st_mtime_ns) == (stamp.size, stamp.mtime_ns)
-    return same and (unchanged or status.st_size > stamp.size) and os.access(path, os.R_OK)
+    if device == stamp.device:
+        is_alike = unchanged or status.st_size > stamp.size
+    else:
+        is_alike = unchanged and on_any_device
+    return inode == stamp.inode and is_alike and os.access(path, os.R_OK)

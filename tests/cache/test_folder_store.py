@@ -1,5 +1,6 @@
 """The cache folder with damage, little room and other processes; and its commands."""
 
+import errno
 import json
 import os
 import queue
@@ -21,7 +22,7 @@ from map_reduce.cli.parser import build_parser
 from map_reduce.errors import ConfigError
 from map_reduce.job import Cache
 from map_reduce.messages.cache import derive_key
-from map_reduce.system.files import allocated_bytes, lock_file
+from map_reduce.system.files import allocated_bytes
 from map_reduce.system.paths import long_folder
 
 A, B = map(derive_key, "ab")
@@ -111,10 +112,19 @@ def test_leftovers_go_but_running_work_stays(folder):
     new = folder / "entries-1/new"
     for name in ("killed", "running"):
         (new / name).write_bytes(b"half")
-    with open(new / "running") as running:
-        lock_file(running.fileno())
-        put(FolderStore(folder, 1), folder, B)
+    os.utime(new / "killed", (0, 0))
+    put(FolderStore(folder, 1), folder, B)
     assert os.listdir(new) == ["running"]
+
+
+def test_it_stores_and_evicts_on_a_file_system_without_locks(folder, monkeypatch):
+    def lock_file(_):
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(folder_space, "lock_file", lock_file)
+    store = FolderStore(folder, 1)
+    assert all(put(store, folder, key, bytes(600_000)) for key in (A, B))
+    assert [*store.find([A, B])] == [B]
 
 
 def test_tiny_entries_count_as_disk_blocks_and_cause_few_scans(folder, monkeypatch):

@@ -19,7 +19,7 @@ from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decode
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling.aliases import adopt_tokens
-from map_reduce.system.files import DELETABLE, delete_file, discard_file, replace_file
+from map_reduce.system.files import DELETABLE, discard_file, replace_file
 from map_reduce.util.secret_values import reveal
 
 _LENGTH_BYTES = 8
@@ -137,18 +137,17 @@ def _write(path: Path, journal: _JournalFile) -> str:
     return journal_name(min(numbers), max(numbers) + 1, os.urandom(8).hex())
 
 
-def keep_reusable_rows(path: Path) -> bool:
-    """Cut a journal down to what a later run uses: no failed call, and no printed line. These often
-    have a key in them. Returns whether a row is left.
+def copy_reusable_rows(path: Path, target: Path) -> bool:
+    """Copy the part of a journal that a later run uses: no failed call, and no printed line. These
+    often have a key in them. If no row is left, writes nothing and returns False.
 
     Raises:
         OSError, msgspec.DecodeError: the file cannot be read or written.
     """
     journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
     rows = [msgspec.structs.replace(row, printed=[]) for row in journal.rows if not row.has_failed]
-    if rows and rows != journal.rows:
-        delete_file(path)  # it can be a hard link to a block
-        path.write_bytes(msgspec.msgpack.encode(_JournalFile(journal.tokens, rows)))
+    if rows:
+        target.write_bytes(msgspec.msgpack.encode(_JournalFile(journal.tokens, rows)))
     return bool(rows)
 
 

@@ -15,7 +15,7 @@ from map_reduce.blocks.disk_store import digest_of_file
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.calls.journal import close_journal, keep_reusable_rows
+from map_reduce.execution.calls.journal import close_journal, copy_reusable_rows
 from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.entry_names import journal_records
@@ -56,6 +56,10 @@ class CallJournals:
         if name == OPEN_JOURNAL_FILE and not (name := _close(path)):
             discard_file(path)
             return
+        if calls.limits.cache_key:  # first, since a ring that is ending keeps a block waiting
+            self._put_in_cache(
+                calls.limits.cache_key, name, path, EntryOwner(attempt.job_id, calls.label)
+            )
         try:
             ref = BlockRef(
                 names.journals(attempt) + name, path.stat().st_size, digest_of_file(path)
@@ -64,11 +68,16 @@ class CallJournals:
                 self._blocks.put_copy(ref, path)
         except (MapReduceError, OSError) as error:
             log.info("a journal of %s was not stored: %s", attempt, error)
-        if calls.limits.cache_key and _prepare_for_cache(path):
-            owner = EntryOwner(attempt.job_id, calls.label)
-            self._cache.put(calls.limits.cache_key, name, path, owner)
-        else:
-            discard_file(path)
+        discard_file(path)
+
+    def _put_in_cache(self, key: str, name: str, path: Path, owner: EntryOwner) -> None:
+        entry = path.with_name(f"{path.name}.entry")
+        try:
+            if copy_reusable_rows(path, entry):
+                self._cache.put(key, name, entry, owner)
+        except (OSError, *NOT_DECODABLE) as error:
+            log.info("a journal was not cached: %s", error)
+            discard_file(entry)
 
     def fetch(self, attempt: AttemptId, work: MapWork, folder: Path) -> tuple[Path, ...]:
         """Fetch the journals that earlier attempts have written about this one's records."""
@@ -101,11 +110,3 @@ def _close(path: Path) -> str:
     except (OSError, *NOT_DECODABLE) as error:
         log.info("the open journal of a stopped attempt cannot be read: %s", error)
         return ""
-
-
-def _prepare_for_cache(path: Path) -> bool:
-    try:
-        return keep_reusable_rows(path)
-    except (OSError, *NOT_DECODABLE) as error:
-        log.info("a journal was not cached: %s", error)
-        return False

@@ -1,0 +1,61 @@
+"""A ring that keeps its cache in a folder, as under Slurm."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import paid_calls
+import pytest
+from waiting import eventually
+
+from map_reduce import Options, ServerInterface
+from map_reduce.client.inputs.stable import file_scans
+from map_reduce.errors import ConfigError
+from map_reduce.server.configs import ClusterConfig
+from map_reduce.testing import ChaosCluster
+
+
+def test_the_path_must_be_absolute():
+    with pytest.raises(ConfigError, match="write an absolute path"):
+        ClusterConfig.from_environment({"MR_SHARED_CACHE_FOLDER": "cache"})
+
+
+@pytest.mark.long
+@pytest.mark.posix  # a ring
+def test_a_ring_and_a_script_go_on_with_each_others_answers(tmp_path, monkeypatch):
+    cache, early, late = tmp_path / "cache", tmp_path / "early", tmp_path / "late"
+    early.mkdir()
+    late.mkdir()
+    (late / "stall").touch()
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(cache))
+    settings = {"MR_SHARED_CACHE_FOLDER": str(cache), "MR_HANDOVER_S_MAX": "0"}
+    with (
+        ServerInterface(quiet=True) as script,
+        ChaosCluster(2, settings=settings) as ring,
+        ring.server() as client,
+    ):
+        with pytest.raises(ConfigError, match="has no such folder"):
+            client.read([1], options=Options(cache=True)).map(str).collect()
+
+        assert paid_calls.run(script, "no limits", early) == paid_calls.TOTAL
+        with monkeypatch.context() as patch:  # each host has its own number for a shared device
+            patch.setattr(file_scans, "file_identity", lambda file: (file.st_dev + 1, file.st_ino))
+            assert paid_calls.run(client, "no limits", early) == paid_calls.TOTAL
+        assert paid_calls.list_answers(early) == paid_calls.ITEMS
+
+        program = [sys.executable, paid_calls.__file__, "startup", late]
+        with subprocess.Popen(
+            program, env={**os.environ, "MAP_REDUCE_ADDRESS": str(ring.nodes[0].address)}
+        ) as ended:
+            try:
+                eventually(lambda: paid_calls.has_stalled(late))
+                for node in ring.nodes:
+                    node.process.send_signal(signal.SIGTERM)
+            finally:
+                ended.terminate()
+        for node in ring.nodes:
+            ring.stop(node)
+    (late / "stall").unlink()
+    assert f"total {paid_calls.TOTAL} " in subprocess.check_output(program, text=True)
+    assert paid_calls.list_answers(late) == paid_calls.ITEMS

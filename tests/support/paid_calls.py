@@ -1,0 +1,69 @@
+"""A program whose calls cost money, for tests that end it and start it again.
+
+    python paid_calls.py KIND FOLDER
+
+It notes each answer in FOLDER. While FOLDER has the file ``stall``, only its first calls answer.
+"""
+
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from waiting import hang
+
+from map_reduce import Options, ServerInterface
+
+ITEMS = [str(number) for number in range(60)]
+ANSWERS_BEFORE_STALL = 25
+TOTAL = sum(int(item) ** 2 for item in ITEMS)
+
+
+def take_ticket(folder):
+    for ticket in range(ANSWERS_BEFORE_STALL):
+        with suppress(FileExistsError):
+            os.mkdir(f"{folder}/ticket-{ticket}")
+            return True
+    return False
+
+
+def square(folder, item):
+    if os.path.exists(f"{folder}/stall") and not take_ticket(folder):
+        Path(folder, "waits").touch()
+        hang()
+    with open(f"{folder}/answers", "a") as file:
+        file.write(f"{item}\n")
+    return int(item) ** 2
+
+
+def square_to_pairs(folder, _, item):
+    return [("total", square(folder, item))]
+
+
+def list_answers(folder):
+    path = Path(folder, "answers")
+    return sorted(path.read_text().split(), key=int) if path.exists() else []
+
+
+def has_stalled(folder):
+    return len(list_answers(folder)) == ANSWERS_BEFORE_STALL and Path(folder, "waits").exists()
+
+
+def run(server, kind, folder):
+    call, cached = partial(square, folder), Options(cache=True)
+    if kind == "map":
+        return sum(server.map(call, ITEMS, concurrency=8, options=cached))
+    if kind == "startup":
+        pairs, options = partial(square_to_pairs, folder), Options(cache=True, concurrency=8)
+        job = server.startup(ITEMS, pairs, lambda _, squares: sum(squares), options=options)
+        return job.result()["total"]
+    path = Path(folder, "items.txt")
+    path.write_text("\n".join(ITEMS))
+    limits = {"pipeline": {"concurrency": 8}, "no limits": {}}[kind]
+    return sum(server.read(path, options=cached).map(call, **limits).collect())
+
+
+if __name__ == "__main__":
+    with ServerInterface(quiet=True) as server:
+        print("total", run(server, *sys.argv[1:]), "embedded", server.is_embedded)
