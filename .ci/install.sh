@@ -35,10 +35,11 @@ install_programs() (
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
     if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
     if is_chosen hadoop || is_chosen spark; then install_java; fi
-    if is_chosen ssh || is_chosen dask || is_chosen ray; then # They make networks of their own.
+    if is_chosen ssh || is_chosen slurm || is_chosen dask || is_chosen ray; then # They make networks.
         PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2
     fi
     if is_chosen ssh; then install_ssh_server; fi
+    if is_chosen slurm; then [ -x /usr/sbin/slurmd ] || apt_install slurmctld slurmd slurm-client; fi
     for version in 3.14 3.15; do
         if is_chosen "python-$version"; then install_python $version; fi
     done

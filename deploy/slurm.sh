@@ -7,6 +7,9 @@
 # the memory for each worker. ServerInterface() and map-reduce find the ring in your program, which runs
 # on the first host. The job ends with it, and with its status.
 #
+# The cache is kept in MR_CACHE_FOLDER, or else in ~/.cache/map-reduce. So if Slurm ends a run that has
+# Options(cache=True), the same sbatch goes on with it, on any number of hosts (docs/guides/slurm.md).
+#
 # map-reduce and cryptography must be in the same folder on all hosts, as in an environment below your
 # home folder. Activate it before you submit the job. Settings that you export (MR_...) win over those here.
 #SBATCH --job-name=map-reduce
@@ -35,6 +38,30 @@ find_addresses() {
     fi
 }
 
+# Run a command of bash once on each host, with these arguments. This process becomes srun.
+become_srun() {
+    exec srun --nodes=${#addresses[@]} --ntasks=${#addresses[@]} --ntasks-per-node=1 --overlap \
+        --cpu-bind=none --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 bash -c "$1" node "${@:2}"
+}
+
+# Have the ring keep its cache in the user's cache folder, if all hosts can write to that.
+share_cache() {
+    local cache probe=
+    cache=${MR_SHARED_CACHE_FOLDER-${MR_CACHE_FOLDER:-${XDG_CACHE_HOME:-~/.cache}/map-reduce}}
+    [ -n "$cache" ] || return 0
+    cache=$(realpath -ms -- "${cache/#\~\//~/}")
+    # shellcheck disable=SC2016 # each host expands it
+    if (umask 077 && mkdir -p "$cache") && probe=$(mktemp "$cache/.slurm-XXXXXXXX") &&
+        (become_srun 'test -w "$1"' "$probe") </dev/null; then
+        export MR_SHARED_CACHE_FOLDER=$cache
+    else
+        unset MR_SHARED_CACHE_FOLDER
+        printf 'slurm.sh: not all hosts can write to %s, so the cache ends with this job. %s\n' \
+            "$cache" "To keep it, set MR_CACHE_FOLDER to a folder that they share" >&2
+    fi
+    rm -f "$probe"
+}
+
 # On each host: run a node until it is told to stop. Standard input is the authority for its certificate.
 run_node() {
     local own=${*:SLURM_NODEID+1:1}
@@ -61,7 +88,7 @@ run_node() {
 end() {
     map-reduce stop --address "$first" --certs "$folder/certs/node" >/dev/null 2>&1 ||
         kill $(jobs -p) 2>/dev/null || true
-    wait
+    wait # also after Slurm's SIGTERM, while the nodes store their last answers
     rm -rf "$folder"
 }
 
@@ -78,6 +105,7 @@ unset SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK # a node is one task, with all proc
 addresses=()
 find_addresses
 first=${addresses[0]}:$MR_PORT
+share_cache
 
 folder=$(mktemp -d)
 trap end EXIT
@@ -86,9 +114,7 @@ tar -c -C "$folder/certs" . >"$folder/authority"
 map-reduce certs issue --client client --folder "$folder/certs" >/dev/null
 map-reduce certs issue node --host localhost --folder "$folder/certs" >/dev/null # stops the ring
 
-srun --nodes=${#addresses[@]} --ntasks=${#addresses[@]} --ntasks-per-node=1 --overlap --cpu-bind=none \
-    --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 \
-    bash -c "set -euo pipefail; $(declare -f run_node); run_node \"\$@\"" node "${addresses[@]}" \
+become_srun "set -euo pipefail; $(declare -f run_node); run_node \"\$@\"" "${addresses[@]}" \
     <"$folder/authority" >&2 &
 nodes=$!
 export MAP_REDUCE_CLUSTER_FILE=$folder/cluster.json

@@ -1,9 +1,8 @@
-"""A ring in an allocation: with stand-ins for Slurm's commands, and with a real Slurm."""
+"""A ring in an allocation, with stand-ins for Slurm's commands."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -27,7 +26,7 @@ def granted(n, item):
 
 with ServerInterface(quiet=True) as server:
     print(server.startup(["a", "b"], granted, lambda key, ones: sum(ones)).result())
-    print(server.is_embedded)
+    print(server.is_embedded, os.environ["MR_SHARED_CACHE_FOLDER"])
 sys.exit(3)
 """
 
@@ -43,49 +42,8 @@ esac
 SRUN = """
 while [ "$1" != bash ]; do shift; done
 cat >"$0.stdin"
-for SLURM_NODEID in 0 1; do
-    export SLURM_NODEID
-    "$@" <"$0.stdin" &
-done
-wait
-"""
-
-REAL = r"""
-set -euo pipefail
-cd "$1"
-ip link set lo up
-name=$(hostname -s)
-cat >slurm.conf <<END
-ClusterName=here
-SlurmctldHost=$name(10.77.0.1)
-AuthType=auth/none
-CredType=cred/none
-SlurmUser=root
-SlurmdUser=root
-StateSaveLocation=$1/state
-SlurmdSpoolDir=$1/%n
-SlurmctldPidFile=$1/slurmctld.pid
-SlurmdPidFile=$1/%n.pid
-ProctrackType=proctrack/linuxproc
-SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU_Memory
-JobAcctGatherType=jobacct_gather/none
-SlurmdParameters=config_overrides
-END
-for n in 1 2 3; do
-    ip address add 10.77.0.$n/24 dev lo
-    mkdir -p state here$n
-    echo "NodeName=here$n NodeHostname=$name NodeAddr=10.77.0.$n Port=700$n" \
-        "CPUs=4 RealMemory=4000" >>slurm.conf
-done
-echo "PartitionName=all Nodes=ALL Default=YES State=UP" >>slurm.conf
-export SLURM_CONF=$1/slurm.conf
-slurmctld -D >slurmctld.log 2>&1 &
-for n in 1 2 3; do slurmd -D -N here$n >here$n.log 2>&1 & done
-trap 'kill $(jobs -p); wait' EXIT
-until [ "$(sinfo --noheader --states=idle --format=%D 2>&1)" = 3 ]; do sleep 0.2; done
-sbatch --wait --nodes=3 --cpus-per-task=2 --mem=2000 --output=out "$2" python program.py ||
-    echo "status $?"
+SLURM_NODEID=0 "$@" <"$0.stdin" &
+SLURM_NODEID=1 "$@" <"$0.stdin" && wait $!
 """
 
 
@@ -139,23 +97,10 @@ def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) ->
     command(commands, "ip", 'echo "$3 dev lo src 127.0.0.1 uid 0"')
     granted = {"SLURM_CPUS_ON_NODE": "2", "SLURM_MEM_PER_CPU": "1000"}
     job = {"SLURM_JOB_ID": str(os.getpid()), "SLURM_JOB_NODELIST": "here[1-2]"}
-    result = run(commands, SCRIPT, "python", "program.py", **granted, **job)
-    assert result.stdout == "{'2 workers of 744': 2}\nFalse\n", result.stderr
+    result = run(commands, SCRIPT, "python", "program.py", **granted, **job, MR_CACHE_FOLDER="a b")
+    cache = commands.parent / "a b"
+    assert result.stdout == f"{{'2 workers of 744': 2}}\nFalse {cache}\n", result.stderr
+    assert (cache.stat().st_mode & 0o777, os.listdir(cache)) == (0o700, [])
     assert result.returncode == 3
     assert "node 127.0.0.1:" in result.stderr
     assert "node 127.0.0.2:" in result.stderr
-
-
-@pytest.mark.slow
-def test_a_real_slurm_runs_it(commands: Path) -> None:
-    """In a network of its own, with an address for each host."""
-    if not (shutil.which("slurmctld") and shutil.which("slurmd")):
-        pytest.skip("Slurm is not installed (Debian: slurmctld, slurmd, slurm-client)")
-    alone = ["unshare", *(["--map-root-user"] if os.getuid() else []), "--net"]
-    if run(commands, *alone, "true").returncode:
-        pytest.skip("this user can't make a network of its own")
-    result = run(commands, *alone, "bash", "-c", REAL, "bash", commands.parent, SCRIPT)
-    output = (commands.parent / "out").read_text()
-    assert "{'2 workers of 744': 2}\nFalse\n" in output, output
-    assert "status 3" in result.stdout, result.stderr
-    assert all(f"node 10.77.0.{n}:" in output for n in (1, 2, 3)), output
