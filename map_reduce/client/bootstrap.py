@@ -47,7 +47,9 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
                 _warn_of_unused_cluster(str(error))
             else:
                 ignored = f"; {found.source} names a cluster, but none of its nodes answers"
-                ignored += f" ({error})" if error.untrusted or error.ssh_problems else ""
+                if error.untrusted or error.ssh_problems:
+                    ignored += f" ({error.ssh_problems or error})"
+                _warn_of_unreached_cluster(found)
         else:
             if session.python == PYTHON:
                 return session, f"using the cluster at {found.addresses[0]} ({found.source})"
@@ -59,7 +61,8 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
             _warn_of_unused_cluster(mismatch)
     session, slots = _start_embedded(slots)
     workers = f"{slots} worker{'s' if slots > 1 else ''}"
-    return session, f"no cluster, so this process runs its own node with {workers}{ignored}"
+    reason = "no cluster, so " if found is None else ""
+    return session, f"{reason}this process runs its own node with {workers}{ignored}"
 
 
 def _describe_other_python(found: ClusterLocation, python: str) -> str:
@@ -78,6 +81,17 @@ def _warn_of_unused_cluster(reason: str) -> None:
     """Warn at the line that makes the ``ServerInterface``, since ``quiet`` hides notices."""
     text = f"jobs run in this process, not on the cluster: {reason}"
     warnings.warn(text, RuntimeWarning, stacklevel=4)
+
+
+def _warn_of_unreached_cluster(found: ClusterLocation) -> None:
+    from map_reduce.util.user_warnings import raise_warning
+
+    address = found.addresses[0]
+    raise_warning(
+        "the cluster cannot be reached (`map-reduce status` says why), so jobs run on this "
+        "machine, and the cluster's cache is out of reach. To insist on the cluster, write "
+        f'ServerInterface("{address}") or set {ADDRESS_VARIABLE}={address}'
+    )
 
 
 def _start_embedded(slots: int | None) -> tuple[Session, int]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import socket
+import warnings
 from pathlib import Path
 
 import pytest
 
 from map_reduce.cli.entry_point import main
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.errors import MapReduceWarning
 from map_reduce.server.discovery import ClusterFile, SshRoute, write_cluster_file
 from map_reduce.util.user_folders import FILE_VARIABLE
 
@@ -23,7 +26,20 @@ def test_the_notice_says_why_ssh_has_failed(
     content = ClusterFile("up-1", ("127.0.0.1:9000",), 0, "", str(certs / "alice"), "up", route)
     write_cluster_file(content, path)
     monkeypatch.setenv(FILE_VARIABLE, str(path))
-    ServerInterface(slots=1).close()
+    with pytest.warns(MapReduceWarning):
+        ServerInterface(slots=1).close()
     notice = capsys.readouterr().err
     assert "runs its own node" in notice
     assert "a: ssh has failed (Network is unreachable)" in notice
+
+
+def test_a_quiet_script_is_warned_only_if_a_cluster_was_chosen(tmp_path, monkeypatch):
+    monkeypatch.setenv(FILE_VARIABLE, str(tmp_path / "cluster.json"))
+    with socket.socket() as closed, warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        ServerInterface(slots=1, quiet=True).close()
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        write_cluster_file(ClusterFile("gone", (address,), 0), tmp_path / "cluster.json")
+        with pytest.raises(MapReduceWarning, match=f"cache is out of reach.*insist.*{address}"):
+            ServerInterface(slots=1, quiet=True)
