@@ -34,6 +34,9 @@ IPV6_ONLY = "d"
 
 JUMP_HOST = "gate"
 
+PASSWORD, PASSWORD_HASH = "second-factor", "$5$tests$wtciVXUTkJ8Xv9tWvCKUPPE4SMFJ2Tk7HVPlkcMBuf5"
+"""Of all users. Only a host with a second factor asks for it."""
+
 CLIENT_FOLDERS = (Path(__file__).parents[2], sys.prefix, tempfile.gettempdir(), "/tmp", "/dev/shm")
 """Each host has an empty folder of its own in the place of these."""
 
@@ -108,7 +111,9 @@ class Machine:
         self.server: subprocess.Popen[str] | None = None
         self.log_reader: threading.Thread | None = None
 
-    def boot(self, *, python: bool = True, forwarding: bool = True) -> None:
+    def boot(
+        self, *, python: bool = True, forwarding: bool = True, second_factor: bool = False
+    ) -> None:
         variables = "PATH=/usr/bin:/bin" if python else "PATH=/nowhere"
         if python and not Path(f"/usr/bin/python{PYTHON}").exists():
             variables = "PATH=/run/python/bin:/usr/bin:/bin LD_LIBRARY_PATH=/run/python/lib"
@@ -116,7 +121,8 @@ class Machine:
         config.write_text(
             f"ListenAddress {self.address}\nHostKey {FOLDER}/host_key\nPidFile none\n"
             f"AuthorizedKeysFile {FOLDER}/user_key.pub\nStrictModes no\nUsePAM no\n"
-            f"PasswordAuthentication no\nSetEnv {variables}\n"
+            f"AuthenticationMethods publickey{',password' if second_factor else ''}\n"
+            f"SetEnv {variables}\n"
             f"AllowTcpForwarding {'yes' if forwarding else 'no'}\n"
         )
         script = f"{HIDE}; exec {shutil.which('sshd')} -D -e -f {config}"
@@ -217,7 +223,7 @@ def make_users(hosts: Mapping[str, Machine]) -> Path:
     for name, host in hosts.items():
         host.home.mkdir(mode=0o700)
         os.chown(host.home, host.uid, host.uid)
-        users += f"user-{name}:*:{host.uid}:{host.uid}::{host.home}:{shell}\n"
+        users += f"user-{name}:{PASSWORD_HASH}:{host.uid}:{host.uid}::{host.home}:{shell}\n"
     (FOLDER / "passwd").write_text(users)
     (FOLDER / "passwd").chmod(0o644)
     return FOLDER / "passwd"

@@ -1,4 +1,4 @@
-"""Keeps one login of the user's ssh open, and has it forward connections to nodes.
+"""Makes one login with the user's ssh, keeps it open, and has it forward connections to nodes.
 
     client ── Unix socket ──▶ ssh ══ jump hosts ══▶ sshd of a host ── TCP ──▶ any node
 
@@ -32,20 +32,27 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import SshRoute
 from map_reduce.util.ssh import (
     FORBIDDEN,
+    RAISE_TIMEOUT,
     begin_ssh_command,
     explain_refusal,
+    explain_timeout,
     find_cause,
     make_printable,
 )
+from map_reduce.util.ssh_config import HostConfig
 
 OPTIONS = (
-    *("ControlMaster=yes", "ControlPersist=no", "ConnectTimeout=10"),
+    "ControlMaster=yes",
     *("ServerAliveInterval=2", "ServerAliveCountMax=3"),  # a silent host is left after 8 s
-    "LogLevel=INFO",  # at which failed connections are logged
     "Compression=no",  # what TLS has encrypted does not shrink
 )
 
-LOGIN_S_MAX = 30.0
+CONNECT_TIMEOUT_S = 10
+"""For a host that has no ``ConnectTimeout`` in the user's configuration."""
+
+LOGIN_S_MAX = 20.0
+"""How long a login can take beyond its ``ConnectTimeout``."""
+
 LOGIN_POLL_S = 0.01
 FORWARD_S_MAX = 10.0
 CLOSE_S_MAX = 2.0
@@ -75,6 +82,17 @@ class TunnelDeniedError(TunnelError):
     """The host answers, but refuses the login or the forwarding."""
 
 
+class LoginDeniedError(TunnelDeniedError):
+    """The host answers, but refuses the login."""
+
+
+def describe_target(address: Address) -> str:
+    """Return an address as ssh takes it for a forwarding. Raises TunnelError."""
+    if not _PLAIN_HOST.fullmatch(address.host):
+        raise TunnelError(f"ssh cannot forward to a host with the name {address.host!r}")
+    return f"[{address.host}]:{address.port}"
+
+
 class SshMaster:
     """The login at one host, which begins at once. Safe to use from many threads.
 
@@ -82,8 +100,9 @@ class SshMaster:
         OSError: the process or its folder cannot be made.
     """
 
-    def __init__(self, route: SshRoute, name: str) -> None:
-        self.name = name
+    def __init__(self, route: SshRoute, host: HostConfig) -> None:
+        self.name, self._host = host.name, host
+        self._timeout_s = host.connect_timeout_s(CONNECT_TIMEOUT_S)
         self._program = route.ssh
         self._lock = threading.Lock()
         self._sockets: dict[Address, str] = {}
@@ -94,8 +113,9 @@ class SshMaster:
             )
             undo.callback(shutil.rmtree, self._folder)
             self._control, self._log = f"{self._folder}/ssh", f"{self._folder}/log"
-            command = begin_ssh_command(route.ssh, route.ssh_config, OPTIONS)
-            command += ["-S", self._control, "-N", "--", name]
+            options = (*OPTIONS, f"ConnectTimeout={self._timeout_s}")
+            command = begin_ssh_command(route.ssh, route.ssh_config, options)
+            command += ["-S", self._control, "-N", "--", self.name]
             with open(self._log, "ab") as log:
                 self._process = subprocess.Popen(
                     ["/bin/sh", "-c", _GUARD, "sh", self._folder, *command],
@@ -114,10 +134,13 @@ class SshMaster:
 
     def await_login(self, nodes: Sequence[Address]) -> None:
         """Return when the host is ready to forward to such nodes. Raises TunnelError."""
-        until_s = time.monotonic() + LOGIN_S_MAX
+        limit_s = self._timeout_s + LOGIN_S_MAX
+        until_s = time.monotonic() + limit_s
         while not os.path.exists(self._control):
-            if not self.is_running or time.monotonic() > until_s:
+            if not self.is_running:
                 raise self._explain_end()
+            if time.monotonic() > until_s:
+                raise self._explain_delay(f"no login within {limit_s:g} s")
             time.sleep(LOGIN_POLL_S)  # ssh gives no other sign
         self._probe(nodes, PROBE_S_MAX)
         self.check_permitted(self.failures_since(0))
@@ -154,13 +177,12 @@ class SshMaster:
         return sock
 
     def _forward(self, address: Address) -> str:
-        if not _PLAIN_HOST.fullmatch(address.host):
-            raise TunnelError(f"ssh cannot forward to a host with the name {address.host!r}")
+        target = describe_target(address)
         with self._lock:
             if address not in self._sockets:
                 path = f"{self._folder}/{len(self._sockets)}"
                 command = [*self._program, "-F", os.devnull, "-S", self._control, "-O", "forward"]
-                command += ["-L", f"{path}:[{address.host}]:{address.port}", "--", self.name]
+                command += ["-L", f"{path}:{target}", "--", self.name]
                 try:
                     subprocess.run(
                         command,
@@ -209,8 +231,14 @@ class SshMaster:
         status, output = self._process.poll(), self._read_log(0)
         cause = make_printable(find_cause(cause if status is None else output, status))
         if refusal := explain_refusal(self.name, output, cause):
-            return TunnelDeniedError(refusal)
+            return LoginDeniedError(refusal)
+        if timeout := explain_timeout(output, self._timeout_s):
+            return self._explain_delay(timeout)
         return TunnelError(f"ssh has failed ({cause}); check that ssh {self.name} works")
+
+    def _explain_delay(self, cause: str) -> TunnelError:
+        advice = self._host.advise_on_masters()
+        return TunnelError(f"ssh has failed ({cause}); {RAISE_TIMEOUT}{advice}")
 
     def release(self) -> None:
         """Close this process's end of the pipe."""

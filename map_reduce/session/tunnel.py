@@ -1,11 +1,12 @@
 """Reaches the nodes of a cluster directly if it can, and otherwise through ssh.
 
-A tunnel has one *way* at a time: the direct one, or a login at one host (``ssh_master.py``). If it
-has none, a thread *searches*: it tries the nodes' ports, and a moment later one host after another,
+A tunnel has one *way* at a time: the direct one, or a login at one host. That is the user's
+(``user_master.py``) if it reaches a node, and otherwise a new one (``ssh_master.py``). If there is
+no way, a thread *searches*: it tries the nodes' ports, and a moment later one host after another,
 without waiting for those that are slow. The first success is the new way.
 
-A login is lost when its ssh ends, which it also does if the host is silent. The direct way is lost
-when a connection fails. If only that node was at fault, the search finds the others at once.
+A login is lost when its ssh ends, or its host has been silent for some seconds. The direct way is
+lost when a connection fails. If only that node was at fault, the search finds the others at once.
 
 Requests wait for a way until their deadline, and then fail as if the node were silent. Only a
 refusal that came over a working way counts as one, since it tells that a node has ended.
@@ -25,19 +26,29 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 from map_reduce.errors import NoNodeError, NotTrusted
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import SshRoute
-from map_reduce.session.ssh_master import REFUSED, SshMaster, TunnelDeniedError, TunnelError
+from map_reduce.session.ssh_master import (
+    REFUSED,
+    LoginDeniedError,
+    SshMaster,
+    TunnelDeniedError,
+    TunnelError,
+)
+from map_reduce.session.user_master import UserMaster
 from map_reduce.transport.channel import ConnectionLost
 from map_reduce.transport.connection_pool import DirectDialer, NotConnected
 from map_reduce.util.ssh import make_printable
+from map_reduce.util.ssh_config import HostConfig
 
 log = logging.getLogger(__name__)
 
-Way: TypeAlias = DirectDialer | SshMaster
+Login: TypeAlias = SshMaster | UserMaster
+Way: TypeAlias = DirectDialer | Login
+L = TypeVar("L", bound=Login)
 
 CONNECT_S_MAX = 3.0
 
@@ -71,13 +82,15 @@ class Tunnel:
         self._owner_pid = os.getpid()
         self._changed = threading.Condition()
         self._way: Way | None = None
-        self._masters: set[SshMaster] = set()  # all that are not closed
-        self._problems: dict[str, str] = {}  # by host
+        self._masters: set[Login] = set()  # all that are not closed
+        self._problems: dict[str, OSError] = {}  # by host
+        self._told: set[str] = set()  # since the way was lost
+        self._searches = 0  # that have ended
         self._denied_until_s: dict[str, float] = {}
         self._found_s = self._failed_s = -math.inf
         self._is_searching = self._is_closed = False
 
-    def open(self) -> SshMaster | None:
+    def open(self) -> Login | None:
         """Find the first way, which can take longer than a request; return it unless it is direct.
 
         Raises:
@@ -87,10 +100,11 @@ class Tunnel:
             self._begin_search()
             self._changed.wait_for(lambda: not self._is_searching)
             if self._way is not None:
-                return self._way if isinstance(self._way, SshMaster) else None
+                return self._way if isinstance(self._way, Login) else None
             nodes, problems = " or ".join(map(str, self._nodes)), self._describe_problems()
             error = NoNodeError(f"no node can be reached at {nodes}; through ssh: {problems}")
-            error.ssh_problems, error.untrusted = problems, bool(self._denied_until_s)
+            error.ssh_problems = problems
+            error.untrusted = any(isinstance(p, TunnelDeniedError) for p in self._problems.values())
             raise error
 
     def _describe_problems(self) -> str:
@@ -98,7 +112,7 @@ class Tunnel:
         names: dict[str, list[str]] = {}
         with self._changed:
             for name, problem in sorted(self._problems.items()):
-                names.setdefault(problem, []).append(name)
+                names.setdefault(str(problem), []).append(name)
         return "; ".join(f"{', '.join(same)}: {problem}" for problem, same in names.items())
 
     @contextlib.contextmanager
@@ -108,7 +122,7 @@ class Tunnel:
         try:
             yield sock
         except (ConnectionLost, NotTrusted) as error:
-            if isinstance(way, SshMaster) and _is_an_end(error):
+            if isinstance(way, Login) and _is_an_end(error):
                 raise self._explain_end(way, mark) from error
             raise
         with self._changed:
@@ -123,6 +137,8 @@ class Tunnel:
             try:
                 if isinstance(way, SshMaster):
                     return way, way.mark_log(), way.connect(address)
+                if isinstance(way, UserMaster):
+                    return way, 0, way.connect(address)
                 return way, 0, way.connect(address, deadline)
             except OSError as error:
                 if way is self._direct and self._found_s > valid_since_s:
@@ -131,8 +147,11 @@ class Tunnel:
                 if time.monotonic() >= deadline:
                     raise NotConnected(str(error)) from error
 
-    def _explain_end(self, master: SshMaster, mark: int) -> OSError:
+    def _explain_end(self, master: Login, mark: int) -> OSError:
         """Return the error for a forwarded connection that has ended before the greeting."""
+        ended = ConnectionLost(f"the connection through {master.name} has ended", midway=False)
+        if isinstance(master, UserMaster):
+            return ended
         failures = master.failures_since(mark)
         try:
             master.check_permitted(failures)
@@ -143,12 +162,12 @@ class Tunnel:
             return ConnectionRefusedError(REFUSED)
         if failures:
             return TunnelError(f"{master.name} does not reach it ({make_printable(failures[-1])})")
-        return ConnectionLost(f"the connection through {master.name} has ended", midway=False)
+        return ended
 
     def _await_way(self, deadline: float) -> Way:
         if os.getpid() != self._owner_pid:
             raise TunnelError("the tunnel belongs to the parent of this process")
-        if isinstance(way := self._way, SshMaster) and not way.is_running:
+        if isinstance(way := self._way, Login) and not way.is_running:
             self._lose(way, TunnelError("ssh has ended"))
         with self._changed:
             while self._way is None:
@@ -165,18 +184,21 @@ class Tunnel:
             if self._way is not way:
                 return
             self._way = None
-            if isinstance(way, SshMaster):
+            if isinstance(way, Login):
                 log.info("the tunnel through %s is lost: %s", way.name, error)
                 self._note_problem(way.name, error)
+                self._pause_if_denied(way.name, error)
             self._begin_search()
 
     def _note_problem(self, name: str, error: OSError) -> None:
         with self._changed:
-            self._problems[name] = str(error)
+            self._problems[name] = error
             self._hosts.remove(name)
             self._hosts.append(name)
-            if isinstance(error, TunnelDeniedError):
-                self._denied_until_s[name] = time.monotonic() + DENIED_PAUSE_S
+
+    def _pause_if_denied(self, name: str, error: OSError) -> None:
+        if isinstance(error, TunnelDeniedError):
+            self._denied_until_s[name] = time.monotonic() + DENIED_PAUSE_S
 
     def _begin_search(self) -> None:
         if not self._is_searching and not self._is_closed:
@@ -191,6 +213,8 @@ class Tunnel:
                 pause_s = self._failed_s + SEARCH_PAUSE_S - time.monotonic()
                 self._changed.wait_for(lambda: self._is_closed, max(0.0, pause_s))
             way = self._race()
+            with self._changed:
+                self._searches += 1
             self._close_masters(but=way)
         except OSError as error:
             log.info("ssh cannot be started: %s", error)
@@ -202,9 +226,18 @@ class Tunnel:
                 else:
                     self._found_s = time.monotonic()
                     self._problems.clear()
+                    self._told.clear()
                 self._changed.notify_all()
-        if isinstance(way, SshMaster):
+        if isinstance(way, Login):
             log.info("the nodes are reached through ssh to %s", way.name)
+        elif way is None and self._found_s > -math.inf and not self._is_closed:
+            self._tell_problems()
+
+    def _tell_problems(self) -> None:
+        """Say why a lost way is not replaced, since the user can often help."""
+        if (problems := self._describe_problems()) and problems not in self._told:
+            self._told.add(problems)
+            log.warning("the cluster cannot be reached through ssh: %s", problems)
 
     def _race(self) -> Way | None:
         """Return the way of the first attempt that succeeds."""
@@ -225,16 +258,15 @@ class Tunnel:
             ).start()
 
         with self._changed:
-            nodes, now_s = [*self._nodes], time.monotonic()
-            hosts = [name for name in self._hosts if self._denied_until_s.get(name, 0) <= now_s]
-        del hosts[HOSTS_TRIED_MAX:]
+            nodes, now_s, search = [*self._nodes], time.monotonic(), self._searches
+            hosts = [*self._hosts][:HOSTS_TRIED_MAX]
         running, next_s = 0, now_s + HEAD_START_S
         for address in () if self._route.is_required else nodes:
             begin(partial(self._try_directly, address))
             running += 1
         while (running or hosts) and not self._is_closed:
             if hosts and (not running or time.monotonic() >= next_s):
-                begin(self._begin_login(hosts.pop(0), nodes[:NODES_PROBED_MAX]))
+                begin(partial(self._try_host, hosts.pop(0), nodes, search))
                 running, next_s = running + 1, time.monotonic() + NEXT_HOST_S
             with contextlib.suppress(queue.Empty):
                 if way := outcomes.get(
@@ -248,26 +280,37 @@ class Tunnel:
         self._direct.connect(address, time.monotonic() + CONNECT_S_MAX).close()
         return self._direct
 
-    def _begin_login(self, name: str, nodes: Sequence[Address]) -> Callable[[], Way]:
-        """Start ssh, and return a function that waits for it."""
-        try:
-            master = SshMaster(self._route, name)
-        except OSError as error:
-            self._note_problem(name, error)
-            raise
-        with self._changed:
-            self._masters.add(master)
-
-        def finish() -> Way:
+    def _try_host(self, name: str, nodes: Sequence[Address], search: int) -> Way:
+        host = HostConfig(self._route.ssh, self._route.ssh_config, name)
+        problem: OSError | None = None
+        if path := host.find_master():
             try:
-                master.await_login(nodes)
+                shared = self._add(partial(UserMaster, self._route.ssh, host, path, nodes), search)
+                shared.await_node()
+                return shared
             except OSError as error:
-                if master in self._masters:  # else it was only slower than another
-                    self._note_problem(name, error)
-                raise
-            return master
+                problem = error
+        if self._denied_until_s.get(name, 0) <= time.monotonic():
+            try:
+                master = self._add(partial(SshMaster, self._route, host), search)
+                master.await_login(nodes[:NODES_PROBED_MAX])
+                return master
+            except OSError as error:
+                self._pause_if_denied(name, error)
+                # A host with a second factor denies every new login, so that is not the cause.
+                problem = problem if problem and isinstance(error, LoginDeniedError) else error
+        problem = problem or self._problems.get(name) or TunnelError("it has denied a login")
+        if search == self._searches:  # else it was only slower than another
+            self._note_problem(name, problem)
+        raise problem.with_traceback(None)
 
-        return finish
+    def _add(self, make: Callable[[], L], search: int) -> L:
+        """Make a login that will be closed if it is needless. Raises OSError."""
+        with self._changed:
+            if search != self._searches or self._is_closed:
+                raise TunnelError("the search has ended")
+            self._masters.add(master := make())
+        return master
 
     def _close_masters(self, but: Way | None) -> None:
         with self._changed:

@@ -24,9 +24,21 @@ from map_reduce.errors import ConfigError
 from map_reduce.ssh_setup import agent
 from map_reduce.ssh_setup.hosts import HostError, SshHost
 from map_reduce.ssh_setup.state import Deployment
-from map_reduce.util.ssh import begin_ssh_command, explain_refusal, find_cause
+from map_reduce.util.ssh import (
+    RAISE_TIMEOUT,
+    begin_ssh_command,
+    explain_refusal,
+    explain_timeout,
+    find_cause,
+)
+from map_reduce.util.ssh_config import HostConfig
 
-FIRST_REPLY_S_MAX = 90.0
+CONNECT_TIMEOUT_S = 20
+"""For a host that has no ``ConnectTimeout`` in the user's configuration."""
+
+FIRST_REPLY_S_MAX = 70.0
+"""How long the first reply can take beyond the ``ConnectTimeout``."""
+
 REPLY_S_MAX = 1800.0
 """Long enough to send large packages. A host that has gone is noticed sooner, by ssh."""
 
@@ -37,16 +49,29 @@ CLOSE_S_MAX = 2.0
 INIT_FAILED_STATUS = 96
 NO_PYTHON_STATUS = 97
 SSH_FAILED_STATUS = 255
-NO_ANSWER = "no answer"
 
-OPTIONS = ("ConnectTimeout=20", "ServerAliveInterval=10", "ServerAliveCountMax=6")
+OPTIONS = (
+    "ControlMaster=no",  # uses a master that runs, and leaves none behind
+    *("ServerAliveInterval=10", "ServerAliveCountMax=6"),
+)
+
+_READ_PROFILE = (
+    "map_reduce_exec() { [ $# = 0 ] || map_reduce_go; }; trap map_reduce_go EXIT; "
+    "shopt -s expand_aliases 2>/dev/null; alias exec=map_reduce_exec; "
+    "[ -r /etc/profile ] && . /etc/profile; "
+    "for map_reduce_file in ${BASH:+.bash_profile .bash_login} .profile; do "
+    '[ -r "$HOME/$map_reduce_file" ] && { . "$HOME/$map_reduce_file"; break; }; done; map_reduce_go'
+)
+"""Reads the files of a login shell, and calls ``map_reduce_go`` where they would end it."""
 
 
 class HostUnreachableError(HostError):
     """A host does not answer ssh, or has stopped answering."""
 
 
-def ssh_command(deployment: Deployment, host: SshHost) -> list[str]:
+def ssh_command(
+    deployment: Deployment, host: SshHost, timeout_s: int = CONNECT_TIMEOUT_S
+) -> list[str]:
     """Return the command that starts the right Python on a host, and runs the source it is sent."""
     version = deployment.python_version
     # uv installs into ~/.local/bin, which is rarely on the PATH of a command that ssh runs.
@@ -63,8 +88,9 @@ def ssh_command(deployment: Deployment, host: SshHost) -> list[str]:
     # The command begins in the home folder, and the quotes would hide "~" from the shell.
     pythons = ["." + path[1:] if path.startswith("~/") else path for path in pythons]
     command = shlex.join(["/bin/sh", "-c", script, "sh", *pythons])
+    options = (*OPTIONS, f"ConnectTimeout={timeout_s}")
     return [
-        *begin_ssh_command(deployment.ssh, deployment.ssh_config, OPTIONS),
+        *begin_ssh_command(deployment.ssh, deployment.ssh_config, options),
         *("-T", "--", host.name),
         _prepend_init(command) if host.init else command,
     ]
@@ -75,13 +101,22 @@ def _prepend_init(command: str) -> str:
 
     Only login shells have functions such as ``module``. Standard input waits in descriptor 9,
     where neither the shell's profile nor the line consumes it.
+
+    A profile that starts another shell never comes to the line. So the first shell signals that it
+    has begun. If it has not, a second one reads the profile only up to its ``exec`` or ``exit``.
     """
+    fail = f"exit {INIT_FAILED_STATUS}"
     steps = (
-        f'trap "exit {INIT_FAILED_STATUS}" EXIT; IFS= read -r map_reduce_init <&9; '
-        f'eval "$map_reduce_init" >&2 9<&- || exit; cd; exec {command} <&9 9<&-'
+        f'trap "{fail}" EXIT; IFS= read -r map_reduce_init <&9; '
+        f'eval "$map_reduce_init" >&2 9<&- || {fail}; cd; exec {command} <&9 9<&-'
     )
-    login = 'exec "$(command -v bash || echo /bin/sh)" -l -c "$1" 9<&0 </dev/null'
-    return shlex.join(["/bin/sh", "-c", login, "sh", steps])
+    login = (
+        "shell=$(command -v bash || echo /bin/sh); exec 9<&0 </dev/null; begun=; "
+        'trap begun=1 USR1; "$shell" -l -c "kill -USR1 $$; $1"; status=$?; '
+        '[ -z "$begun" ] || exit $status; '
+        'exec "$shell" -c "map_reduce_go() { unalias exec; $1; }; $2"'
+    )
+    return shlex.join(["/bin/sh", "-c", login, "sh", steps, _READ_PROFILE])
 
 
 def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str) -> HostError:
@@ -101,7 +136,10 @@ def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str
         )
     cause = find_cause(output, status)
     if status != SSH_FAILED_STATUS:
-        return HostError(f"its command has ended ({cause}); check that ssh {name} true works")
+        cure = f"check that ssh {name} true works"
+        if host.init:
+            cure += ", and that the profile of Bash does not end a login shell without a terminal"
+        return HostError(f"its command has ended ({cause}); {cure}")
     if refusal := explain_refusal(name, output, cause):
         return HostError(refusal)
     cure = f"check that the host is on, and that ssh {name} works"
@@ -109,8 +147,6 @@ def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str
         cure = f"for a file of hosts, write --hosts {name}"
     elif "Could not resolve" in cause:
         cure = "correct the name, or describe the host in ~/.ssh/config"
-    elif host.init and cause == NO_ANSWER:
-        cure += ", and that its --init line ends"
     return HostUnreachableError(f"cannot be reached ({cause}); {cure}")
 
 
@@ -119,10 +155,12 @@ class SshConnection:
 
     def __init__(self, deployment: Deployment, host: SshHost) -> None:
         self._deployment, self._host = deployment, host
+        self._config = HostConfig(deployment.ssh, deployment.ssh_config, host.name)
+        self._timeout_s = self._config.connect_timeout_s(CONNECT_TIMEOUT_S)
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
         try:
             self._process = subprocess.Popen(
-                ssh_command(deployment, host),
+                ssh_command(deployment, host, self._timeout_s),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
@@ -156,7 +194,7 @@ class SshConnection:
 
     def request(self, request: str, files: Sequence[Path] = (), **arguments: Any) -> Any:
         """Call a method of the agent, and return its result. Raises HostError."""
-        limit_s = FIRST_REPLY_S_MAX if self._source else REPLY_S_MAX
+        limit_s = self._timeout_s + FIRST_REPLY_S_MAX if self._source else REPLY_S_MAX
         if files:
             arguments["files"] = {path.name: path.stat().st_size for path in files}
         timer = threading.Timer(limit_s, self._process.kill)  # which also ends a blocked write
@@ -171,7 +209,7 @@ class SshConnection:
         finally:
             timer.cancel()
         if reply is None:
-            raise self._explain_end()
+            raise self._explain_end(limit_s)
         if "error" in reply:
             raise HostError(reply["error"])
         return reply["result"]
@@ -188,13 +226,22 @@ class SshConnection:
                 shutil.copyfileobj(file, self._input)
         self._input.flush()
 
-    def _explain_end(self) -> HostError:
+    def _explain_end(self, limit_s: float) -> HostError:
         self._replies.put(None)  # for later requests
         if (status := self._await_end()) < 0:
-            return explain_exit(self._deployment, self._host, SSH_FAILED_STATUS, NO_ANSWER)
+            cure = ", and that its --init line ends" if self._host.init else ""
+            return self._explain_delay(f"no answer within {limit_s:g} s", cure)
         self._errors.seek(0)
         output = (self._errors.read() or self._last_output).decode(errors="replace")
+        if status == SSH_FAILED_STATUS and (cause := explain_timeout(output, self._timeout_s)):
+            return self._explain_delay(cause, f"; {RAISE_TIMEOUT}")
         return explain_exit(self._deployment, self._host, status, output)
+
+    def _explain_delay(self, cause: str, cure: str) -> HostError:
+        return HostUnreachableError(
+            f"cannot be reached ({cause}); check that the host is on, and that ssh "
+            f"{self._host.name} works{cure}{self._config.advise_on_masters()}"
+        )
 
     def _await_end(self) -> int:
         try:

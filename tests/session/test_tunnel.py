@@ -173,8 +173,10 @@ KILLED_SCRIPT = """
 import os, sys
 from map_reduce.server.discovery import SshRoute
 from map_reduce.session.ssh_master import SshMaster
+from map_reduce.util.ssh_config import HostConfig
 
-master = SshMaster(SshRoute(("frozen",), tuple(sys.argv[1:])), "frozen")
+ssh = tuple(sys.argv[1:])
+master = SshMaster(SshRoute(("frozen",), ssh), HostConfig(ssh, "", "frozen"))
 if os.fork():
     print(master._folder, flush=True)
 sys.stdin.read()

@@ -106,6 +106,23 @@ def test_the_line_runs_in_a_login_shell_before_python_is_looked_for(ssh, init, w
 
 
 @linux_only
+@pytest.mark.parametrize(
+    ("end", "init", "words"),
+    [
+        ("exec 2>&2; exec sh; module() { false; }", "module load python", None),
+        ("sh; exit", "module load python", None),
+        ("exec sh", "module load snake", "no module snake"),
+        ("sh; exit", "module load snake", "--init line has failed"),
+        ("command exec sh", "module load python", "the profile of Bash"),
+    ],
+)
+def test_the_line_runs_if_the_profile_starts_another_shell(ssh, end, init, words):
+    Path(ssh[-1], ".profile").write_text(f"{PROFILE}{end}\n")
+    failures = log_in(Deployment(ssh=ssh), python="site-python", init=init)
+    assert words in failures[0] if words else not failures
+
+
+@linux_only
 def test_the_one_python_of_an_older_file_serves_the_hosts_that_have_it(ssh):
     assert not log_in(
         Deployment(

@@ -72,6 +72,8 @@ def test_a_python_that_uv_has_installed_is_found(tmp_path):
         ("No route to host\r\nConnection closed by UNKNOWN port 65535", "(No route to host)", True),
         ("Permission denied to guests\nConnection timed out", "that the host is on", True),
         ("al@a: Permission denied (publickey).", "ssh-copy-id a", False),
+        ("al@a: Permission denied (keyboard-interactive).", "second factor", False),
+        ("Stdio forwarding request failed: Session open refused by peer", "its jump host", True),
         ("Could not resolve hostname a", "correct the name", True),
     ],
 )

@@ -53,6 +53,8 @@ def listen(path):
 
 
 def main(logins, *words):
+    if "-G" in words:
+        return
     host, control = words[-1], words[words.index("-S") + 1]
     if "-O" in words:
         with socket.socket(socket.AF_UNIX) as master:

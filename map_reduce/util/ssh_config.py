@@ -1,0 +1,77 @@
+"""Asks the user's ssh which settings it has for a host."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shlex
+import subprocess
+from collections.abc import Iterator, Sequence
+
+from map_reduce.util.ssh import name_ssh
+
+READ_S_MAX = 10.0
+JUMPS_MAX = 4
+
+
+class HostConfig:
+    """The settings for one host. If the program does not know ``ssh -G``, there are none.
+
+    Args:
+        config: a file, or "" for the usual ones.
+    """
+
+    def __init__(self, program: Sequence[str], config: str, name: str) -> None:
+        self.name = name
+        self._ssh = name_ssh(program, config)
+        output = self._ask("-G") or b""
+        self._settings = dict(line.partition(" ")[::2] for line in os.fsdecode(output).splitlines())
+
+    def _ask(self, *arguments: str) -> bytes | None:
+        """Return the output of ssh; None if it fails."""
+        try:
+            return subprocess.run(
+                [*self._ssh, *arguments, "--", self.name],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=READ_S_MAX,
+                check=True,
+                start_new_session=True,
+            ).stdout
+        except (OSError, subprocess.SubprocessError):
+            return None
+
+    def connect_timeout_s(self, default_s: int) -> int:
+        """Return the user's ``ConnectTimeout``, if there is one."""
+        text = self._settings.get("connecttimeout", "")
+        return (int(text) if text.isdecimal() else 0) or default_s
+
+    def find_master(self) -> str:
+        """Return the socket of the user's master, if it runs and asks no questions; else ""."""
+        if self._settings.get("controlmaster", "").endswith("ask"):
+            return ""
+        path = self._settings.get("controlpath", "")
+        return path if os.path.exists(path) and self._ask("-O", "check") is not None else ""
+
+    def advise_on_masters(self) -> str:
+        """Return a clause on the masters that can keep a login from being answered, or ""."""
+        commands = [
+            shlex.join([*host._ssh, "-O", "exit", host.name])
+            for host in (self, *itertools.islice(self._list_jumps(), JUMPS_MAX))
+            if host.find_master()
+        ]
+        if not commands:
+            return ""
+        return (
+            "; if this machine has slept or changed its network, your ControlMaster is dead, so "
+            f"end it with {' and '.join(commands)}"
+        )
+
+    def _list_jumps(self) -> Iterator[HostConfig]:
+        """Of the arguments of ssh, only the file of settings also holds for jump hosts."""
+        files = [word for flag, word in itertools.pairwise(self._ssh) if flag == "-F"]
+        for jump in filter(None, self._settings.get("proxyjump", "").split(",")):
+            name = f"ssh://{jump}" if ":" in jump else jump
+            host = HostConfig(self._ssh[:1], files[-1] if files else "", name)
+            yield host
+            yield from host._list_jumps()
