@@ -7,12 +7,12 @@ memory or file.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from map_reduce.messages import BlockRef, EndedJob, Message
+from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.identifiers import (
     Member,
 )
@@ -89,15 +89,6 @@ class NotifyFirstCopy(msgspec.Struct, frozen=True):
     member: Member
 
 
-class AskSeries(NamedTuple):
-    """Send the messages without a pause between them, until ``goes_on`` is false for a reply. The
-    result is the list of replies. Raises as ``Ask``."""
-
-    peer: Member
-    messages: Sequence[Message]
-    goes_on: Callable[[Message], bool]
-
-
 class Throttle(msgspec.Struct, frozen=True):
     """Wait until the rate limit allows ``size_bytes`` more bytes to be moved.
 
@@ -117,7 +108,6 @@ class UseDisk(NamedTuple):
 
 TransferEffect = (
     Ask
-    | AskSeries
     | LoadPiece
     | StorePiece
     | UseLocalCopy

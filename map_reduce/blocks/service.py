@@ -13,13 +13,13 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from map_reduce.blocks.client_transfer import BULK_TIMEOUT_S, OutgoingBlock, Upload, download
 from map_reduce.blocks.effects import (
     AdoptBlock,
-    AskSeries,
     BlockProcedure,
     LoadPiece,
     NotifyFirstCopy,
@@ -33,7 +33,7 @@ from map_reduce.blocks.transfer import read, read_local_copy, store
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unreachable
 from map_reduce.messages import BULK, BlockRef
 from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
-from map_reduce.ring.placement import BlockPlacement
+from map_reduce.ring.placement import BlockPlacement, replica_group
 from map_reduce.system.files import delete_file, discard_file
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
@@ -48,15 +48,9 @@ STORE_S_MAX = 20.0
 
 STORE_RETRY_S = 0.5
 
-BULK_TIMEOUT_S = 10.0
-"""Timeout for one piece of 1 MiB."""
-
-SERIES_PIECES_MAX = 20
-"""Pieces that a client loads and sends as one series: enough for a usual block of an input."""
-
 FirstCopyCallback = Callable[[BlockRef, Member], object]
-"""Called with a block and the first node that keeps it, before others get it. If storing fails and
-is tried again, it can be called again."""
+"""Called with a block and the first node that keeps it, before others get it; by a client only
+for a job's specification. If storing fails and is tried again, it can be called again."""
 
 Locate = Callable[[Identifier], tuple[Member, ...]]
 """Returns the owner of a place on the ring, and its successors."""
@@ -91,7 +85,6 @@ class RingBlocks:
         self._balancer = balancer
         self._alone = alone
         self._store_s_max = store_s_max
-        self._series_pieces_max = SERIES_PIECES_MAX if peers.me is None else 1
         self._closing = threading.Event()
 
     def choose(self, names: Sequence[str], size_bytes: int) -> str:
@@ -112,7 +105,7 @@ class RingBlocks:
         digest: bytes = b"",
     ) -> BlockRef:
         """Store bytes under a name. If they are a job's specification, ``begins`` is the node that
-        should begin it. ``digest``: that of the bytes, if it is known.
+        a client asks to begin it. ``digest``: that of the bytes, if it is known.
 
         Raises:
             ClusterError: for 20 seconds, no majority of the replica group acknowledged them; the
@@ -122,6 +115,10 @@ class RingBlocks:
         me = self._peers.me if self._alone else None
         self._put(ref, _MemoryBuffer(data), me, on_first_copy, begins=begins)
         return ref
+
+    def put_all(self, blocks: Mapping[BlockRef, bytes]) -> None:
+        """As a client, store these blocks in one round trip. Raises as :meth:`put`."""
+        self._upload({ref: _MemoryBuffer(data) for ref, data in blocks.items()})
 
     def put_file(self, ref: BlockRef, path: Path) -> None:
         """Store a finished file as a block, and delete the file. Raises as :meth:`put`."""
@@ -147,26 +144,56 @@ class RingBlocks:
         *,
         begins: Member | None = None,
     ) -> None:
+        if self._peers.me is None:
+            self._upload({ref: buffer}, on_first_copy, begins)
+            return
         give_up_s = time.monotonic() + self._store_s_max
         while True:
             try:
                 line = self._line(ref)
                 silent = [peer for peer in line if self._peers.is_silent(peer.address)]
-                storing = store(
-                    ref,
-                    line,
-                    replicas=self._replicas,
-                    me=me,
-                    silent=silent,
-                    series_pieces_max=self._series_pieces_max,
-                    begins=begins,
-                )
+                storing = store(ref, line, replicas=self._replicas, me=me, silent=silent)
                 self._run_procedure(storing, buffer, on_first_copy)
                 return
             except Unreachable as error:
-                if time.monotonic() >= give_up_s or self._closing.wait(STORE_RETRY_S):
-                    raise
-                log.info("storing or reading a block failed and will be tried again: %s", error)
+                self._pause_or_raise(error, give_up_s)
+
+    def _upload(
+        self,
+        buffers: Mapping[BlockRef, _Buffer],
+        on_first_copy: FirstCopyCallback = lambda ref, member: None,
+        begins: Member | None = None,
+    ) -> None:
+        unstored, give_up_s = [*buffers], None
+        while unstored:
+            try:
+                blocks = [
+                    OutgoingBlock(ref, buffers[ref].load, self._group(ref)) for ref in unstored
+                ]
+                upload = Upload(self._peers, blocks, is_retry=give_up_s is not None)
+                if begins is not None and (first := upload.begin(begins)):
+                    on_first_copy(unstored[0], first)
+                errors = upload.finish()
+                if unstored := [*errors]:
+                    raise errors[unstored[0]]
+            except Unreachable as error:
+                give_up_s = give_up_s or time.monotonic() + self._store_s_max
+                self._pause_or_raise(error, give_up_s)
+
+    def _pause_or_raise(self, error: Unreachable, give_up_s: float) -> None:
+        if time.monotonic() >= give_up_s or self._closing.wait(STORE_RETRY_S):
+            raise error
+        log.info("storing a block failed and will be tried again: %s", error)
+
+    def get_some(self, refs: Sequence[BlockRef]) -> dict[BlockRef, bytes]:
+        """As a client, return those of the blocks that come in one round trip. :meth:`get` asks
+        more nodes for the others, and says what is wrong."""
+        try:
+            lines = [*map(self._line, refs)]
+        except Unreachable:
+            return {}
+        sources = (min(line, key=lambda at: self._peers.is_silent(at.address)) for line in lines)
+        return download(self._peers, dict(zip(refs, sources, strict=True)))
 
     def get(self, ref: BlockRef) -> bytes:
         """The block's bytes.
@@ -200,6 +227,9 @@ class RingBlocks:
     def _line(self, ref: BlockRef) -> tuple[Member, ...]:
         return self._locate(identifier_of(ref.name))
 
+    def _group(self, ref: BlockRef) -> tuple[Member, ...]:
+        return replica_group(self._line(ref), self._replicas)
+
     def _run_procedure(
         self,
         procedure: BlockProcedure[T],
@@ -217,8 +247,6 @@ class RingBlocks:
             case Ask():
                 bulk = isinstance(effect.message, BULK)
                 return self._peers.ask(effect, BULK_TIMEOUT_S if bulk else None)
-            case AskSeries(peer, messages, goes_on):
-                return self._peers.send_series(peer.address, messages, goes_on, BULK_TIMEOUT_S)
             case LoadPiece(_, offset, length_bytes):
                 return buffer.load(offset, length_bytes)
             case StorePiece(_, offset, data):

@@ -1,8 +1,8 @@
 """Moves one block between this process and its peers.
 
 Each piece waits for a ``Throttle`` effect, so the driver limits how many bytes move per second. A
-node has one piece under way at a time. A client can be far away, so it sends a *series* of up to
-``series_pieces_max`` pieces without waiting for each reply.
+node has one piece under way at a time. A client can be far away, so it has many
+(``client_transfer.py``).
 
 **Reading** takes a block from the first member of its *line* that sends the right bytes. The line
 is the owner of the name and all successors that the owner knows. Behind the replica group are
@@ -27,12 +27,11 @@ group.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from map_reduce.blocks.effects import (
     AdoptBlock,
-    AskSeries,
     BlockProcedure,
     LoadPiece,
     NotifyFirstCopy,
@@ -52,7 +51,6 @@ from map_reduce.messages import (
     DamagedBlock,
     Done,
     GetPiece,
-    Message,
     NoBlock,
     Piece,
     PieceStored,
@@ -83,30 +81,12 @@ def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
     raise refusal(ask, reply)
 
 
-def _ask_series(
-    peer: Member, messages: Sequence[Message], goes_on: Callable[[Message], bool]
-) -> BlockProcedure[list[Message]]:
-    if len(messages) == 1:
-        return [(yield Ask(peer, messages[0]))]
-    replies: list[Message] = yield AskSeries(peer, messages, goes_on)
-    return replies
-
-
 class LocalDiskFull(Refused):
     """This node has no room for a piece, whichever peer sent it."""
 
 
-def send(
-    ref: BlockRef,
-    peer: Member,
-    *,
-    piece_bytes: int = PIECE_BYTES,
-    series_pieces_max: int = 1,
-    begins: bool = False,
-) -> BlockProcedure[None]:
+def send(ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES) -> BlockProcedure[None]:
     """Send the peer a block that is here. On return, the peer has checked and stored it.
-
-    ``begins``: see :class:`PutPiece`.
 
     Raises:
         BlockMissingError: the block is no longer here, or cannot be read.
@@ -115,23 +95,14 @@ def send(
     """
     offset, has_more = 0, True
     while has_more:
-        pieces: list[PutPiece] = []
-        while has_more and len(pieces) < series_pieces_max:
-            data: bytes = yield LoadPiece(ref, offset, piece_bytes)
-            yield Throttle(len(data))
-            pieces.append(PutPiece(ref, offset, data, begins))
-            offset += len(data)
-            has_more = bool(data) and offset < ref.size_bytes
-        for reply in (yield from _ask_series(peer, pieces, _wants_more)):
-            if not isinstance(reply, PieceStored):
-                raise refusal(Ask(peer, pieces[0]), reply)
-            if reply.complete:
-                return
+        data: bytes = yield LoadPiece(ref, offset, piece_bytes)
+        yield Throttle(len(data))
+        reply = yield from request(Ask(peer, PutPiece(ref, offset, data)), PieceStored)
+        if reply.complete:
+            return
+        offset += len(data)
+        has_more = bool(data) and offset < ref.size_bytes
     raise Refused(f"{peer} received all of block {ref.name}, but still waits for more")
-
-
-def _wants_more(reply: Message) -> bool:
-    return isinstance(reply, PieceStored) and not reply.complete
 
 
 def receive(
@@ -261,8 +232,6 @@ def store(
     me: Member | None = None,
     silent: Collection[Member] = (),
     piece_bytes: int = PIECE_BYTES,
-    series_pieces_max: int = 1,
-    begins: Member | None = None,
 ) -> BlockProcedure[StoreResult]:
     """Store the bytes that are here under a name.
 
@@ -272,8 +241,6 @@ def store(
             them, and only if that makes a majority; otherwise the bytes stay here.
         silent: members that did not answer lately. The others come first, and if these are enough,
             with ``me``, a silent one gets the bytes only if it answers at once.
-        begins: the bytes are a job's specification, and the first other member that keeps them
-            begins the job: this one, if possible.
 
     Raises:
         Unreachable: too few members of the group stored the block; the text has each answer.
@@ -286,10 +253,7 @@ def store(
     problems = []
     own = [member for member in group if member == me]
 
-    def rank(member: Member) -> tuple[bool, bool, bool]:
-        return member == me, member in silent, member != begins
-
-    for member in sorted(group, key=rank):
+    for member in sorted(group, key=lambda member: (member == me, member in silent)):
         try:
             if member == me:
                 if not is_acknowledged(group, [*holders, me]):
@@ -298,14 +262,7 @@ def store(
             else:
                 if member in silent and is_acknowledged(group, [*holders, *own]):
                     yield from request(Ask(member, Ping()), Pong)
-                begin = begins is not None and not holders
-                yield from send(
-                    ref,
-                    member,
-                    piece_bytes=piece_bytes,
-                    series_pieces_max=series_pieces_max,
-                    begins=begin,
-                )
+                yield from send(ref, member, piece_bytes=piece_bytes)
         except ClusterError as error:
             problems.append(str(error))
         else:
@@ -313,7 +270,7 @@ def store(
             if len(holders) == 1:
                 yield NotifyFirstCopy(ref, member)
     if not is_acknowledged(group, holders):
-        raise _too_few_copies(ref, holders, group, problems)
+        raise too_few_copies(ref, holders, group, problems)
     return StoreResult(group, tuple(holders))
 
 
@@ -341,11 +298,11 @@ def _store_intermediate(
         else:
             holders.append(member)
     if len(holders) < wanted:
-        raise _too_few_copies(ref, holders, group, problems)
+        raise too_few_copies(ref, holders, group, problems)
     return tuple(holders)
 
 
-def _too_few_copies(
+def too_few_copies(
     ref: BlockRef, holders: Sequence[Member], group: Sequence[Member], problems: Sequence[str]
 ) -> Unreachable:
     return Unreachable(

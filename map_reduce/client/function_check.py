@@ -129,6 +129,7 @@ class FunctionCheck:
         workers_died = 0
         position = identifier_of(self._job_id)
         while time.monotonic() < deadline_s:
+            self._session.check_usable()
             for member in self._choose_nodes(position):
                 try:
                     check_id = self._start(member, self._functions, sample=sample)
@@ -169,7 +170,7 @@ class FunctionCheck:
         return Functions(pickled, None, digest_of(pickled), secrets=self._functions.secrets)
 
     def _choose_nodes(self, position: Identifier) -> list[Member]:
-        near = self._session.with_retries(partial(self._session.locate, position))
+        near = self._session.with_retries(partial(self._session.locate_cached, position))
         return [member for member in near if member not in self._avoided] or [
             member for member in self._session.last_members if member not in self._avoided
         ]

@@ -207,7 +207,7 @@ class JobHandle(JobControl, Generic[K, V]):
         destination = destinations.open_destination(folder, storage_options, options, chosen)
         if status is not None and saved_as:
             self._reader.check_files_match(status, format, by_key=by is not None)
-            parts = self._reader.parts(status)
+            parts = self._reader.fetch_parts(status)
             files = save.save_task_files(parts, destination, saved_as, self._session, header)
         else:
             batches = self._batches_by_part(status)

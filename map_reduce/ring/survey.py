@@ -70,11 +70,16 @@ def _select_ahead(first: Member, at: Member, members: Sequence[Member]) -> list[
     return sorted(ahead, key=lambda m: distance(at.identifier, m.identifier))
 
 
-def _ask_successors(peer: Member | Address) -> Procedure[tuple[Member, ...]]:
-    """The peer and its successors. Every member owns its own identifier, so it answers the lookup
-    of that identifier itself, even while it is busy."""
+def successors_request(peer: Member | Address) -> Ask:
+    """Every member owns its own identifier, so it answers the lookup of that identifier itself,
+    even while it is busy."""
     address = peer.address if isinstance(peer, Member) else peer
-    reply = yield Ask(peer, FindSuccessor(identifier_bytes(address.identifier)))
+    return Ask(peer, FindSuccessor(identifier_bytes(address.identifier)))
+
+
+def _ask_successors(peer: Member | Address) -> Procedure[tuple[Member, ...]]:
+    """The peer and its successors."""
+    reply = yield successors_request(peer)
     if isinstance(reply, Route) and reply.owns:
         return reply.members
     if isinstance(reply, Route):

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -27,17 +27,17 @@ from map_reduce.errors import (
     NotTrusted,
     Unreachable,
 )
-from map_reduce.messages import Cluster, Done, GetNode, LoopRoom, NodeStatus, Ping, Pong
+from map_reduce.messages import Cluster, Done, GetNode, LoopRoom, Message, NodeStatus, Ping, Pong
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.system import refuse_on_windows
-from map_reduce.transport import Posted, Transport
+from map_reduce.transport import Ask, Posted, Transport
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import ResponseTimeAllowance
 from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import try_start_thread
+from map_reduce.transport.threads import map_at_once
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.blocks.service import RingBlocks
@@ -70,14 +70,11 @@ FEW_MEMBERS = 3
 PATIENCE_S = 5.0
 """How long a node can take to answer before people are told that it is silent."""
 
-REQUESTS_AT_ONCE = 8
-
 RECENT_S = 10.0
 """A loop begins with a list of members of this age, and renews it a moment later."""
 
 LISTED_MAX = 64
-"""In a ring of up to this many nodes, the place of a block is found in the last list of members, if
-it is not older than ``CAPACITY_VALID_S``."""
+"""In a ring of up to this many nodes, the place of a block is found in the list of members."""
 
 
 class OpenLoop(Protocol):
@@ -222,12 +219,14 @@ class Session:
     def ring_cache(self) -> ManagedStore:
         """The cache of a cluster that is not in this process."""
         from map_reduce.cache.ring_requests import CacheRequests  # late: few jobs have a cache
-        from map_reduce.server.cache import open_ring_cache
+        from map_reduce.server.cache import open_ring_cache, open_shared_cache
 
+        if self.cluster.shared_cache_folder:
+            return open_shared_cache(self.cluster.shared_cache_folder)
         requests = CacheRequests(self.peers, self.recent_members)
         self._closers.callback(requests.close)
         return open_ring_cache(
-            requests, self.peers, self._locate_cached, self.blocks, replicas=self.cluster.replicas
+            requests, self.peers, self.locate_cached, self.blocks, replicas=self.cluster.replicas
         )
 
     def _open_client_stores(self) -> tuple[RingBlocks, Records]:
@@ -249,7 +248,7 @@ class Session:
             ring_members=self.members,
         )
         self._closers.callback(records.close)
-        blocks = RingBlocks(self.peers, self._locate_cached, replicas=self.cluster.replicas)
+        blocks = RingBlocks(self.peers, self.locate_cached, replicas=self.cluster.replicas)
         self._closers.callback(blocks.close)
         return blocks, records
 
@@ -318,20 +317,41 @@ class Session:
         likeliest = sorted(self._entries, key=rank)
         return perform(lookup(target, likeliest), self.peers.ask)
 
-    def _locate_cached(self, place: Identifier) -> tuple[Member, ...]:
+    def locate_cached(self, place: Identifier) -> tuple[Member, ...]:
         """Return the same as :meth:`locate`, often without a request. The list can be slightly
         stale: the ring moves a block to its right nodes later."""
-        members = self.last_members
-        if len(members) > LISTED_MAX or time.monotonic() > self._walked_s + CAPACITY_VALID_S:
+        if len(self.last_members) > LISTED_MAX:
             return self.locate(place)
+        members = self.listed_members()
         return tuple(sorted(members, key=lambda member: distance(place, member.identifier)))
+
+    def listed_members(self) -> tuple[Member, ...]:
+        """Return the members, from a list that can be a second old. Raises Unreachable."""
+        is_valid = time.monotonic() < self._walked_s + CAPACITY_VALID_S
+        return self.last_members if is_valid else self.recent_members()
 
     def members(self) -> tuple[Member, ...]:
         """Return all members, in ring order; later lookups can start at any of them. Raises
         Unreachable."""
-        from map_reduce.ring.survey import survey
+        from map_reduce.ring.survey import successors_request, survey
 
-        members = perform(survey(self._entries), self.peers.ask)
+        def try_asking(peer: Address) -> Message | ClusterError:
+            try:
+                return self.peers.ask(successors_request(peer))
+            except ClusterError as error:
+                return error
+
+        def answer(ask: Ask) -> Message:
+            reply = replies.pop(ask.address, None)
+            if isinstance(reply, ClusterError):
+                raise reply
+            return self.peers.ask(ask) if reply is None else reply
+
+        # The survey of a small ring asks its first and its last member, so ask both at once.
+        entries = self._entries
+        ends = (entries[0], entries[-1]) if 1 < len(entries) <= self.cluster.successors else ()
+        replies = dict(zip(ends, map_at_once(try_asking, ends), strict=True))
+        members = perform(survey(entries), answer)
         self._entries = tuple(member.address for member in members)
         self.last_members = members
         self._walked_s = time.monotonic()
@@ -377,8 +397,24 @@ class Session:
         """Return the number of worker processes of all nodes, and about how many bytes each node
         owns; both can be a second old."""
         if time.monotonic() >= self._capacity_holds_until_s:
-            self.ask_nodes(self.with_retries(self.members))
+            self._renew_capacity()
         return self._capacity
+
+    def _renew_capacity(self) -> None:
+        """The members have seldom changed, so ask the known ones while the list is renewed."""
+        known = self.last_members
+        renew = partial(self.with_retries, self.members)
+        if self.is_embedded or not known:
+            self.ask_nodes(renew())
+            return
+        calls: list[Callable[[], object]] = [renew, partial(self.ask_nodes, known)]
+        try:
+            map_at_once(lambda call: call(), calls)
+        except BaseException:
+            self._capacity_holds_until_s = -math.inf
+            raise
+        if {*self.last_members} != {*known}:
+            self.ask_nodes(self.last_members)
 
     def ask_nodes(self, members: Sequence[Member]) -> None:
         """Ask all members for their capacity and their problems."""
@@ -386,7 +422,7 @@ class Session:
         stored_bytes: dict[Member, float] = {}
         ill: dict[Member, NodeStatus] = {}
         dead: dict[Member, ClusterError] = {}
-        for member, node in zip(members, self._ask_for_statuses(members), strict=True):
+        for member, node in zip(members, map_at_once(self._ask_status, members), strict=True):
             if isinstance(node, ClusterError):
                 log.info("node %s did not report its slots: %s", member, node)
                 if isinstance(node, NotListening | NotTrusted):
@@ -405,25 +441,11 @@ class Session:
         self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
         self.ill_nodes, self.dead_nodes = ill, dead
 
-    def _ask_for_statuses(self, members: Sequence[Member]) -> list[NodeStatus | ClusterError]:
-        """Ask several nodes at a time, since each request can need a new connection."""
-        answers: dict[Member, NodeStatus | ClusterError] = {}
-        unasked = iter(members)
-
-        def ask() -> None:
-            for member in unasked:
-                try:
-                    answers[member] = self.peers.request(member.address, GetNode(), NodeStatus)
-                except ClusterError as error:
-                    answers[member] = error
-
-        others = range(1, min(len(members), REQUESTS_AT_ONCE))
-        threads = [threading.Thread(target=ask, name="map-reduce-ask", daemon=True) for _ in others]
-        started = [*filter(try_start_thread, threads)]
-        ask()
-        for thread in started:
-            thread.join()
-        return [answers[member] for member in members]
+    def _ask_status(self, member: Member) -> NodeStatus | ClusterError:
+        try:
+            return self.peers.request(member.address, GetNode(), NodeStatus)
+        except ClusterError as error:
+            return error
 
     def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
         """Note a request whose answer nobody waits for. If it turns out not to be Done, ``retry``
@@ -575,6 +597,8 @@ def connect_to_location(
     transport = PyroTransport(own_credentials, packing=packing, dialer=tunnel)
     try:
         login = None if tunnel is None else tunnel.open()
+        if login is not None:
+            transport.connect_ahead(location.addresses)
         session = connect(location.addresses, transport, silent_s_max)
     except BaseException as error:  # Ctrl-C, too, must not leave connections and threads behind
         transport.close()

@@ -138,11 +138,12 @@ class Transport(Protocol):
         goes_on: Callable[[Message], bool],
         timeout_s: float,
     ) -> list[Message]:
-        """Send requests of one kind, whose replies are small and not held; return these in order.
+        """Send requests of one kind, whose replies are not held; return these in order.
 
-        A request can be sent before the previous one is answered. After a reply for which
-        ``goes_on`` is false, no more are sent. ``timeout_s`` applies to each request and to each
-        reply, so a slow network is no error. Raises as :meth:`call`.
+        A request can be sent before the previous one is answered, so either the requests or the
+        replies must be small. After a reply for which ``goes_on`` is false, no more are sent.
+        ``timeout_s`` applies to each request and to each reply, so a slow network is no error.
+        Raises as :meth:`call`.
         """
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> Posted | None:

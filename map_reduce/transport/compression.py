@@ -9,6 +9,9 @@ The network can recover, and well-compressed frames are too short to show its sp
 ``UNMEASURED_BYTES_MAX`` bytes of them, the measurements are dropped and some frames are sent
 unchanged.
 
+Through ssh, the kernel knows no rate. But ssh carries at most ``SSH_WINDOW_BYTES`` in each round
+trip, so the network is slow if the round trip is long.
+
 Both ends of a bulk connection accept deflated frames, which Pyro4's header has a flag for, but
 only after they have identified each other. An inflated frame has the same size limit as any
 other. On systems without ``TCP_INFO``, or with an older one, nothing is deflated.
@@ -44,6 +47,8 @@ measurement costs about a hundredth, and a recovered network is noticed in a sec
 
 SLOW_BYTES_PER_S = 20e6
 """Below this rate, compression saves time: deflating reaches 60 MB/s with words and counts."""
+
+SSH_WINDOW_BYTES = 2 << 20
 
 COMPRESSED_BYTES_MIN = 4 * 1024
 
@@ -131,8 +136,11 @@ class LinkSpeeds:
         self._lock = threading.Lock()
         self._link_speeds: OrderedDict[str, LinkSpeed] = OrderedDict()
 
-    def compressor(self, host: str) -> FrameCompressor:
-        """Return a compressor for a new connection. Loopback connections are never compressed."""
+    def compressor(self, host: str, ssh_round_trip_s: float = 0.0) -> FrameCompressor:
+        """Return a compressor for a new connection. Loopback connections are never compressed,
+        unless they go through ssh."""
+        if self.packing and ssh_round_trip_s * SLOW_BYTES_PER_S > SSH_WINDOW_BYTES:
+            return FrameCompressor(None, is_slow=True)
         if not self.packing or Address(host, 0).is_loopback:
             return FrameCompressor(None)
         with self._lock:
@@ -146,21 +154,22 @@ class LinkSpeeds:
 class FrameCompressor:
     """Compresses the frames of one connection. Only the thread that uses the connection calls it.
 
-    ``speed``: None: all frames are sent unchanged.
+    ``speed``: None: nothing is measured, and ``is_slow`` decides for all frames.
     """
 
-    def __init__(self, speed: LinkSpeed | None) -> None:
+    def __init__(self, speed: LinkSpeed | None, *, is_slow: bool = False) -> None:
         self._speed = speed
+        self._is_slow = is_slow
         self._before: TcpCounters | None = None  # just before the last frame was sent
 
     def pack(self, sock: socket.socket, head: bytes, body: bytes | memoryview) -> bytes | None:
         """Return ``head + body`` deflated, or None to send the frame unchanged. Called once for
         each frame that is sent."""
-        if self._speed is None:
-            return None
-        self._measure_last_frame(self._speed, sock)
+        if self._speed is not None:
+            self._measure_last_frame(self._speed, sock)
+            self._is_slow = self._speed.is_slow()
         size_bytes = len(head) + len(body)
-        if size_bytes < COMPRESSED_BYTES_MIN or not self._speed.is_slow():
+        if size_bytes < COMPRESSED_BYTES_MIN or not self._is_slow:
             return None
         probe = head[:PROBE_BYTES] + body[:PROBE_BYTES]
         if len(zlib.compress(probe, LEVEL)) > PROBE_RATIO_MAX * len(probe):
@@ -169,7 +178,8 @@ class FrameCompressor:
         packed = deflating.compress(head) + deflating.compress(body) + deflating.flush()
         if len(packed) >= size_bytes:  # it could exceed the size limit of frames
             return None
-        self._speed.record_compression(size_bytes)
+        if self._speed is not None:
+            self._speed.record_compression(size_bytes)
         return packed
 
     def _measure_last_frame(self, speed: LinkSpeed, sock: socket.socket) -> None:

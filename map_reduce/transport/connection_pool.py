@@ -53,7 +53,10 @@ CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates a
 PATIENT_CONNECT_S_MAX = 1.0
 """The time to connect for a patient greeting. The system of a slow peer accepts at once."""
 
-UNANSWERED_MAX = 2
+SSH_GREETING_TRIPS = 3
+"""The round trips of a greeting through ssh: for its channel, for TLS, and for the welcome."""
+
+UNANSWERED_MAX, UNANSWERED_BYTES_MAX = 128, 2 << 20
 """Requests of a series that are under way. Two pieces of a block fill the window of ssh, and more
 would only delay other requests on a slow network."""
 
@@ -87,15 +90,19 @@ class Connection(Channel):
     ) -> list[Message]:
         """See ``Transport.call_series``. Raises as :meth:`ask`.
 
-        The peer reads a request only after it has sent the previous reply. So the replies must be
-        small, or each end would wait for the other to read.
+        The peer reads a request only after it has sent the previous reply. So either the requests
+        or the replies must be small, or each end would wait for the other to read.
         """
         unsent, replies = deque(requests), []
-        while unsent or self._answered < self._sent:
-            if unsent and self._sent - self._answered < UNANSWERED_MAX:
-                self.post(wire.encode_request(unsent.popleft()), time.monotonic() + timeout_s)
+        sizes: deque[int] = deque()  # of the unanswered requests
+        while unsent or sizes:
+            if unsent and len(sizes) < UNANSWERED_MAX and sum(sizes) < UNANSWERED_BYTES_MAX:
+                data = wire.encode_request(unsent.popleft())
+                self.post(data, time.monotonic() + timeout_s)
+                sizes.append(len(data))
             else:
                 replies.append(wire.decode_reply(self.read_reply(time.monotonic() + timeout_s)))
+                sizes.popleft()
                 if not goes_on(replies[-1]):
                     unsent.clear()
         return replies
@@ -264,7 +271,7 @@ class ConnectionPool:
             greeting.ended.set()
 
     def _greet(self, connection: Connection, plane: str, deadline: float) -> Connection:
-        address = connection.address
+        address, start_s = connection.address, time.monotonic()
         try:
             with self._lock:
                 self._busy.add(connection)
@@ -274,7 +281,9 @@ class ConnectionPool:
                 connection, self._credentials, address, plane, deadline
             )
             if plane != CONTROL:
-                connection.enable_compression(self._link_speeds.compressor(address.host))
+                is_direct = connection.sock.family in (socket.AF_INET, socket.AF_INET6)
+                ssh_s = 0.0 if is_direct else (time.monotonic() - start_s) / SSH_GREETING_TRIPS
+                connection.enable_compression(self._link_speeds.compressor(address.host, ssh_s))
         except BaseException:  # this is the only place that can free the socket
             self.drop(connection)
             raise

@@ -38,6 +38,7 @@ from typing import TypeVar
 
 from map_reduce.errors import (
     ConfigError,
+    MapReduceError,
     NotListening,
     NotTrusted,
     PortTakenError,
@@ -67,6 +68,7 @@ from map_reduce.transport.handshake import (
 from map_reduce.transport.protocol_version import PROTOCOL
 from map_reduce.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
 from map_reduce.transport.resolver import Resolver, is_own_address
+from map_reduce.transport.threads import CALLS_AT_ONCE, try_start_thread
 
 T = TypeVar("T")
 
@@ -77,6 +79,8 @@ POSTED_BYTES_MAX = 32 << 10
 """Requests up to this length fit into the buffers of a quiet connection, so sending never waits."""
 
 LOOKUP_S_MAX = 5.0  # for the own host's name
+
+CONNECT_AHEAD_S_MAX = 3.0
 
 
 class PyroTransport:
@@ -121,6 +125,7 @@ class PyroTransport:
         self._address: Address | None = None
         self._daemons: list[NodeDaemon] = []
         self._loops: list[threading.Thread] = []
+        self._connecting: dict[Address, threading.Thread] = {}
         self._closed = False
         self._process = os.getpid()
 
@@ -191,6 +196,8 @@ class PyroTransport:
         self._pool.close()
         if self._process != os.getpid():
             return  # in a fork, the answering side is the parent's
+        for thread in self._connecting.values():
+            thread.join(CONNECT_AHEAD_S_MAX)
         for daemon in self._daemons:
             daemon.transportServer.shutdown()
         for daemon, loop in zip(self._daemons, self._loops, strict=False):  # empty without serve()
@@ -199,6 +206,20 @@ class PyroTransport:
                 log.error("%s: did not end when the transport was closed", loop.name)
         for daemon in self._daemons:
             daemon.close()
+
+    def connect_ahead(self, peers: Sequence[Address]) -> None:
+        """Begin to connect to both daemons of the first peers, which takes six round trips."""
+        for peer in peers[:CALLS_AT_ONCE]:
+            name = f"map-reduce connection to {peer}"
+            thread = threading.Thread(target=self._connect, args=[peer], name=name, daemon=True)
+            if try_start_thread(thread):
+                self._connecting[peer] = thread
+
+    def _connect(self, peer: Address) -> None:
+        try:
+            self._ask_bulk(peer, lambda opened: None, time.monotonic() + CONNECT_AHEAD_S_MAX)
+        except (OSError, MapReduceError) as error:  # the first request meets it again
+            log.debug("%s cannot be connected to: %s", peer, error)
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
         """Send the request and return the reply."""
@@ -249,6 +270,8 @@ class PyroTransport:
             )
         try:
             if isinstance(request.body, BULK):
+                if peer in self._connecting:
+                    self._connecting[peer].join(timeout_s / 2)
                 return self._ask_bulk(peer, exchange, deadline)
             return self._ask(peer, CONTROL, exchange, deadline)
         except TimeoutError as error:

@@ -12,13 +12,19 @@ import queue
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from map_reduce.errors import MapReduceError
 
 log = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 JITTER = 0.2
+CALLS_AT_ONCE = 16
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 class DaemonThreadPool:
@@ -143,6 +149,42 @@ def run_logging_errors(call: Callable[[], object], name: str) -> None:
         log.warning("%s: %s", name, error)
     except Exception:  # the thread must survive a defect in one call
         log.exception("%s: unexpected error", name)
+
+
+def map_at_once(
+    call: Callable[[T], R], items: Sequence[T], threads_max: int = CALLS_AT_ONCE
+) -> list[R]:
+    """Return the results for all items, in order. This thread and others make the calls.
+
+    After an error no more calls begin, and that of the earliest item is raised.
+    """
+    results: dict[int, R] = {}
+    errors: dict[int, Exception] = {}
+    waiting = deque(enumerate(items))
+
+    def work() -> None:
+        while not errors:
+            try:
+                number, item = waiting.popleft()
+            except IndexError:
+                return
+            try:
+                results[number] = call(item)
+            except Exception as error:  # noqa: BLE001  # it is raised in the calling thread
+                errors[number] = error
+
+    others = range(1, min(len(items), threads_max))
+    threads = [threading.Thread(target=work, name="map-reduce-ask", daemon=True) for _ in others]
+    try:
+        started = [*filter(try_start_thread, threads)]
+        work()
+    finally:
+        waiting.clear()  # for Ctrl-C
+    for thread in started:
+        thread.join()
+    if errors:
+        raise errors[min(errors)]
+    return [results[number] for number in range(len(items))]
 
 
 def try_start_thread(thread: threading.Thread) -> bool:

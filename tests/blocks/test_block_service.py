@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
 from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.service import SERIES_PIECES_MAX, RingBlocks
+from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ClusterError, Unreachable
@@ -93,21 +95,64 @@ def test_blocks_of_every_size_by_bytes_and_by_file(blocks, replicas, tmp_path, s
     assert fetched.read_bytes() == data
 
 
-def test_a_client_sends_a_large_block_in_series_of_limited_length(replicas):
+def some_blocks(count, size=10):
+    contents = [bytes([number]) * size for number in range(count)]
+    return {BlockRef(f"job/{data[0]}", size, digest_of(data)): data for data in contents}
+
+
+def test_a_client_sends_a_large_block_in_series_of_limited_length(replicas, monkeypatch):
+    monkeypatch.setattr("map_reduce.blocks.client_transfer.SERIES_BYTES_MAX", 3 * PIECE_BYTES)
     blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=1)
-    data = bytes((SERIES_PIECES_MAX + 1) * PIECE_BYTES) + b"end"
+    data = bytes(4 * PIECE_BYTES) + b"end"
     assert blocks.get(blocks.put("job/x", data)) == data
-    assert replicas.series == [SERIES_PIECES_MAX, 2]
+    assert replicas.series == [3, 2]
 
 
-def test_a_series_ends_if_a_node_refuses_the_block_or_has_it(blocks, replicas):
-    data = bytes(3 * PIECE_BYTES)
-    blocks.put("job/x", data)
+def test_a_series_ends_if_a_node_refuses_a_block(blocks, replicas):
     replicas.full = {member.address for member in MEMBERS[:3]}
-    replicas.asked.clear()
-    with pytest.raises(ClusterError, match=r"2 of 5.*refused PutPiece: the disk is full"):
-        blocks.put("job/x", data)
-    assert replicas.asked == [(member.address, PutPiece) for member in MEMBERS[:5]]
+    with pytest.raises(ClusterError, match=r"job/0 .*2 of 5.*refused PutPiece: the disk is full"):
+        blocks.put_all(some_blocks(3))
+    assert [replicas.asked.count((at.address, PutPiece)) for at in MEMBERS[:5]] == [1, 1, 1, 3, 3]
+
+
+def test_all_copies_of_many_blocks_are_under_way_at_once(blocks, replicas, monkeypatch):
+    gate, call_series = threading.Barrier(5, timeout=60), replicas.call_series
+    monkeypatch.setattr(replicas, "call_series", lambda *ask: (gate.wait(), call_series(*ask))[1])
+    blocks.put_all(some_blocks(30))
+    assert replicas.series == [30] * 5
+    assert replicas.copies() == [30] * 5 + [0, 0]
+
+
+def test_nodes_that_are_too_slow_together_are_served_one_at_a_time(replicas, monkeypatch):
+    monkeypatch.setattr("map_reduce.blocks.service.STORE_RETRY_S", 0.01)
+    gate, call_series, threads = threading.Barrier(5, timeout=60), replicas.call_series, []
+
+    def fail_at_first(*ask):
+        threads.append(threading.current_thread())
+        if len(threads) <= 5:
+            gate.wait()
+            raise Unreachable("no reply in time")
+        return call_series(*ask)
+
+    monkeypatch.setattr(replicas, "call_series", fail_at_first)
+    blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=5)
+    blocks.put_all(some_blocks(2))
+    assert threads[5:] == [threading.current_thread()] * 5
+    assert replicas.copies() == [2] * 5 + [0, 0]
+
+
+def test_many_blocks_come_in_one_series_without_the_damaged_and_missing_ones(blocks, replicas):
+    stored = some_blocks(4, PIECE_BYTES + 1)
+    blocks.put_all(stored)
+    owner, refs = replicas.stores[MEMBERS[0].address], [*stored]
+    owner._whole["job/1"] = stored[refs[0]]
+    owner.discard("job/2")
+    replicas.series.clear()
+    assert blocks.get_some(refs) == {ref: stored[ref] for ref in (refs[0], refs[3])}
+    assert replicas.series == [8]
+    replicas.dead = {MEMBERS[0].address}
+    assert blocks.get_some(refs) == {}
+    assert blocks.get_some(refs) == stored
 
 
 def test_a_majority_is_enough_and_less_is_not(blocks, replicas):
@@ -138,7 +183,7 @@ def test_the_first_copy_is_reported_before_other_nodes_get_the_block(blocks, rep
     replicas.dead = {MEMBERS[0].address}
     heard = []
     ref = blocks.put(
-        "job/x", b"hello", lambda *reported: heard.append((*reported, replicas.copies()))
+        "job", b"hello", lambda *told: heard.append((*told, replicas.copies())), begins=MEMBERS[0]
     )
     assert heard == [(ref, MEMBERS[1], [0, 1, 0, 0, 0, 0, 0])]
 

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 from map_reduce import ServerInterface
 from map_reduce.client.submission import _Submission
 from map_reduce.job import Job
-from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Address, Member, digest_of
 from map_reduce.messages.records import Replica
 from map_reduce.ring.placement import BlockPlacement
@@ -17,17 +16,13 @@ MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 
 def owners(loads, count):
     """Who owns the blocks that a submission puts."""
-    put = []
-    blocks = SimpleNamespace(
-        put=lambda name, data: put.append(name) or BlockRef(name, 0, b""), digest_of=digest_of
-    )
+    blocks = SimpleNamespace(put_all=lambda blocks: None, digest_of=digest_of)
     record = SimpleNamespace(choose_odd_members=lambda line: (Replica(MEMBERS[0].address, 1),))
     peers = SimpleNamespace(is_silent=lambda address: False)
     where = {"is_private": False, "is_embedded": False, "last_members": MEMBERS}
     access = SimpleNamespace(blocks=blocks, records=record, peers=peers, **where)
     submission = _Submission(access, Job(len, len), 2, loads)
-    for _ in range(count):
-        submission.put_input(b"a" * 100)
+    put = [submission.put_input(b"a" * 100).name for _ in range(count)]
     assert len(set(put)) == count
     return [BlockPlacement(MEMBERS).owner(name) for name in put]
 

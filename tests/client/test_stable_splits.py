@@ -69,7 +69,7 @@ class Cluster:
 
     is_quiet = True
 
-    def members(self):
+    def listed_members(self):
         return (SimpleNamespace(address=""),)
 
     def expect_work(self):

@@ -123,6 +123,16 @@ def test_a_host_is_one_whatever_its_connections() -> None:
     assert len(link_speeds._link_speeds) <= 1024
 
 
+@pytest.mark.parametrize(
+    ("packing", "round_trip_s", "is_packed"),
+    [(True, 0.15, True), (True, 0.05, False), (False, 0.15, False)],
+)
+def test_a_long_round_trip_makes_ssh_slow(packing, round_trip_s, is_packed) -> None:
+    compressor = LinkSpeeds(packing=packing).compressor("far", round_trip_s)
+    with socket.socket() as sock:
+        assert (compressor.pack(sock, b"", bytes(100_000)) is not None) == is_packed
+
+
 @pytest.fixture
 def sockets() -> Iterator[tuple[socket.socket, socket.socket]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:

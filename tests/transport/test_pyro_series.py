@@ -8,15 +8,15 @@ from collections.abc import Callable
 import pytest
 
 from map_reduce.errors import Unreachable
-from map_reduce.messages import BlockRef, Done, Message, No, PutPiece, Request
-from map_reduce.messages.identifiers import DIGEST_BYTES, Address
+from map_reduce.messages import BlockRef, Done, Message, No, Ping, PutPiece, Request
+from map_reduce.messages.identifiers import DIGEST_BYTES, PIECE_BYTES, Address
 from map_reduce.transport import Handler
 from map_reduce.transport.connection_pool import Connection
 from map_reduce.transport.pyro import PyroTransport
 
 PATIENCE_S = 30.0
 REF = BlockRef("a block", 4, bytes(DIGEST_BYTES))
-PIECES = [Request("", None, PutPiece(REF, offset, b"x")) for offset in range(4)]
+PIECES = [Request("", None, PutPiece(REF, offset, bytes(PIECE_BYTES))) for offset in range(4)]
 
 Transports = Callable[..., PyroTransport]
 
@@ -35,8 +35,9 @@ def always(reply: Message) -> bool:
     return True
 
 
-def test_two_requests_are_under_way_and_each_step_has_its_own_deadline(
-    transport: Transports, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("size", "under_way"), [(PIECE_BYTES, 2), (1, 4)])
+def test_two_whole_pieces_are_under_way_and_each_step_has_its_own_deadline(
+    transport: Transports, monkeypatch: pytest.MonkeyPatch, size: int, under_way: int
 ) -> None:
     steps, deadlines = [], []
 
@@ -52,9 +53,14 @@ def test_two_requests_are_under_way_and_each_step_has_its_own_deadline(
 
     note("post")
     note("read_reply")
-    replies = transport().call_series(serve(transport(), tell_offset), PIECES, always, PATIENCE_S)
+    pieces = [Request("", None, PutPiece(REF, offset, bytes(size))) for offset in range(4)]
+    replies = transport().call_series(serve(transport(), tell_offset), pieces, always, PATIENCE_S)
     assert replies == [No("0"), No("1"), No("2"), No("3")]
-    assert steps == ["post", *["post", "read_reply"] * 3, "read_reply"]
+    assert steps == [
+        *["post"] * under_way,
+        *["read_reply", "post"] * (4 - under_way),
+        *["read_reply"] * under_way,
+    ]
     assert deadlines == sorted(set(deadlines))
 
 
@@ -81,6 +87,24 @@ def test_a_series_is_repeated_if_its_kept_connection_is_cut(transport: Transport
     client.call(address, PIECES[3], PATIENCE_S)
     assert client.call_series(address, PIECES[:2], always, PATIENCE_S) == [No("0"), No("1")]
     assert offsets == [3, 0, 0, 1]
+
+
+def test_the_first_requests_use_the_connections_that_were_made_ahead(
+    transport: Transports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, address = transport(), serve(transport(), lambda request: Done())
+    open_connection, openers = client._pool.open, []
+
+    def note_opener(*arguments):
+        openers.append(threading.current_thread())
+        return open_connection(*arguments)
+
+    monkeypatch.setattr(client._pool, "open", note_opener)
+    client.connect_ahead([address])
+    assert client.call(address, PIECES[0], PATIENCE_S) == Done()
+    assert client.call(address, Request("", None, Ping()), PATIENCE_S) == Done()
+    assert len(openers) == 2
+    assert threading.current_thread() not in openers
 
 
 def test_a_series_to_a_frozen_node_fails(transport: Transports) -> None:

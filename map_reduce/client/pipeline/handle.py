@@ -11,7 +11,7 @@ from typing import Any, Generic, Literal, TypeVar
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.client.results.fetch import read_part_lists, saved_format
+from map_reduce.client.results.fetch import fetch_ahead, read_part_lists, saved_format
 from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
 from map_reduce.errors import ConfigError, JobError
@@ -203,20 +203,20 @@ class PipelineHandle(JobControl, Generic[T]):
                 if status.progress.phase in ENDED:
                     break
                 position, ready = take_ready(status, position)
-                yield from order.add(ready)
+                yield from fetch_ahead(order.add(ready), self._session)
         with self._waiting(timeout_s) as start_s:
             status = self._await_items(start_s, timeout_s)
-        yield from order.rest_of(self._reader.parts(status))
+        yield from fetch_ahead(order.rest_of(self._reader.parts(status)), self._session)
 
     def _read_list(self, status: JobStatus) -> list[T]:
         items: list[T] = []
-        for batch in self._read_batches(self._reader.parts(status)):
+        for batch in self._read_batches(self._reader.fetch_parts(status)):
             with gc_paused():
                 items += batch
         return items
 
     def _read_items(self, status: JobStatus) -> Iterator[T]:
-        return chain.from_iterable(self._read_batches(self._reader.parts(status)))
+        return chain.from_iterable(self._read_batches(self._reader.fetch_parts(status)))
 
     def _read_batches(self, parts: Iterable[OutputPart]) -> Iterator[Iterable[Any]]:
         for part in parts:

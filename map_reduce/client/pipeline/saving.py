@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 from map_reduce.client.inputs.finding.listing import encode_storage_options
 from map_reduce.client.results.destinations import locate_folder
-from map_reduce.client.results.fetch import open_parts
+from map_reduce.client.results.fetch import fetch_ahead, open_parts
 from map_reduce.client.results.publishing import Destination
 from map_reduce.client.results.save import NewFiles, finish_file
 from map_reduce.client.results.save_options import SaveOptions
@@ -92,7 +92,7 @@ def save_parts(
     files = NewFiles(destination, format, header, JOB if filled[0].is_as_job else PIPELINE)
     staging_folders: set[str] = set()
     with files.saving():
-        for part in filled:
+        for part in fetch_ahead(filled, session):
             if not (part.is_staged or partitions.partition_names([part])):
                 files.add_fetched(part, session)
                 continue

@@ -1,9 +1,9 @@
 """Fetches the parts of a job's results from its nodes.
 
-Results are read part by part, so that only one part is in memory. A reduce task returns a series
-of pickled ([keys], [values]) pairs (see ``execution/shuffle/segments.py``): inline in the job's
-status if it is small, otherwise in a block. A block is first fetched into a file and, unless it
-is from a node in this process, checked against its digest.
+Results are read part by part, so that only a few parts are in memory. A reduce task returns a
+series of pickled ([keys], [values]) pairs (see ``execution/shuffle/segments.py``): inline in the
+job's status if it is small, otherwise in a block. Neighbouring blocks are fetched together, and a
+large one into a file. Unless it is from a node in this process, it is checked against its digest.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import io
 from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
+
+from msgspec.structs import replace
 
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.outage import despite_outage
@@ -27,6 +29,33 @@ from map_reduce.shipping.items import unpickle_next
 from map_reduce.system.files import DELETABLE, discard_file, remove_tree
 
 ResultPairs = list[tuple[Any, Any]]
+
+TOGETHER_BYTES_MAX = 16 << 20
+
+
+def fetch_ahead(parts: Iterable[OutputPart], session: Session) -> Iterator[OutputPart]:
+    """Yield the parts, with the contents of their blocks inline as far as possible. That takes one
+    round trip for many. It raises no error of a block: the reader of that part meets it."""
+    if session.is_embedded:
+        yield from parts
+        return
+    together: list[OutputPart] = []
+    size_bytes = 0
+    for part in parts:
+        if size_bytes + part.size_bytes > TOGETHER_BYTES_MAX:
+            yield from _fetch_together(together, session)
+            together, size_bytes = [], 0
+        together.append(part)
+        size_bytes += part.size_bytes
+    yield from _fetch_together(together, session)
+
+
+def _fetch_together(parts: list[OutputPart], session: Session) -> Iterator[OutputPart]:
+    refs = [part.ref for part in parts if part.ref and part.size_bytes <= TOGETHER_BYTES_MAX]
+    fetched = session.blocks.get_some(refs)
+    for part in parts:
+        data = fetched.pop(part.ref, None) if part.ref else None
+        yield part if data is None else replace(part, inline=data, ref=None)
 
 
 def read_part_lists(part: OutputPart, session: Session, job_id: str) -> Iterator[Lists]:

@@ -9,7 +9,13 @@ from typing import Any
 
 from map_reduce.client.cluster.outage import despite_outage
 from map_reduce.client.monitor import JobMonitor
-from map_reduce.client.results.fetch import ResultPairs, open_parts, read_part_pairs, saved_format
+from map_reduce.client.results.fetch import (
+    ResultPairs,
+    fetch_ahead,
+    open_parts,
+    read_part_pairs,
+    saved_format,
+)
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import JobStatus, OutputPart
 from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
@@ -39,9 +45,13 @@ class ResultReader:
                 return
             parts = despite_outage(self._session, partial(self._monitor.status, count)).parts
 
+    def fetch_parts(self, status: JobStatus) -> Iterator[OutputPart]:
+        """Yield all parts to a caller that reads them, as by :func:`fetch_ahead`."""
+        return fetch_ahead(self.parts(status), self._session)
+
     def batches_by_part(self, status: JobStatus) -> Iterator[Iterator[ResultPairs]]:
         """Yield, for each part, an iterator over its batches of (key, value) pairs."""
-        for part in self.parts(status):
+        for part in self.fetch_parts(status):
             yield read_part_pairs(part, self._session, self._job_id)
 
     def preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
@@ -55,12 +65,12 @@ class ResultReader:
 
     def read_dict(self, status: JobStatus) -> dict[Any, Any]:
         """Return all results. Raises UserCodeError if they do not unpickle in this process."""
-        with contextlib.closing(open_parts(self.parts(status), self._session)) as files:
+        with contextlib.closing(open_parts(self.fetch_parts(status), self._session)) as files:
             return read_result_dict(files, self._job_id, unpickle_next)
 
     def read_broadcast(self, status: JobStatus) -> Broadcast | BroadcastDict:
         """Return all results as a mapping that is cheap to send to workers."""
-        with contextlib.closing(open_parts(self.parts(status), self._session)) as files:
+        with contextlib.closing(open_parts(self.fetch_parts(status), self._session)) as files:
             parts = [(file.read(), records) for file, records in files]
         if all(are_plain(data) for data, _ in parts):
             return Broadcast(parts, self._job_id)

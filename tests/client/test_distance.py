@@ -1,0 +1,129 @@
+"""A run takes a few round trips, however many splits and parts it has."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.client.inputs import outbox
+from map_reduce.errors import FunctionError
+from map_reduce.messages import CheckFiles, CheckFunctions, GetPiece, PutPiece, names
+from map_reduce.session.local_cluster import LocalCluster
+
+pytestmark = [pytest.mark.long, pytest.mark.posix]
+
+NODES = 3
+PATIENCE_S = 60
+ITEMS = [os.urandom(100) for _ in range(5000)]
+
+
+@pytest.fixture(scope="module")
+def server():
+    with (
+        LocalCluster(NODES, slots=1) as ring,
+        ServerInterface(str(ring.nodes[0].address), quiet=True) as connected,
+    ):
+        yield connected
+
+
+@pytest.fixture
+def watch(server, monkeypatch):
+    """Takes a function, which gets the messages of each round trip before they are sent."""
+    peers = server._session.peers
+    send, send_series = peers.send, peers.send_series
+
+    def begin(note):
+        def send_one(peer, message, *rest):
+            note([message])
+            return send(peer, message, *rest)
+
+        def send_many(peer, messages, *rest):
+            note(messages)
+            return send_series(peer, messages, *rest)
+
+        monkeypatch.setattr(peers, "send", send_one)
+        monkeypatch.setattr(peers, "send_series", send_many)
+
+    return begin
+
+
+def has_input(messages):
+    first = messages[0]
+    is_piece = isinstance(first, PutPiece)
+    return is_piece and first.ref.name != names.specification(names.job_of(first.ref.name))
+
+
+def test_a_list_is_stored_in_one_round_trip_beside_the_check_and_fetched_in_one(server, watch):
+    gate = threading.Barrier(NODES + 1, timeout=PATIENCE_S)
+    stores, fetches = [], []
+
+    def note(messages):
+        if has_input(messages):
+            stores.append(len(messages))
+        if isinstance(messages[0], GetPiece):
+            fetches.append(len(messages))
+        if has_input(messages) or isinstance(messages[0], CheckFunctions):
+            gate.wait()
+
+    watch(note)
+    results = server.read(ITEMS).map(lambda item: item * 10).collect()
+    assert results == [item * 10 for item in ITEMS]
+    assert len(stores) == NODES < min(stores)
+    assert len(fetches) <= NODES < sum(fetches)
+
+
+def test_only_some_of_a_large_input_waits_in_memory(server, watch, monkeypatch):
+    monkeypatch.setattr(outbox, "WAITING_BYTES_MAX", 200_000)
+    sizes = []
+
+    def note(messages):
+        if has_input(messages):
+            sizes.append(sum(len(piece.data) for piece in messages))
+
+    watch(note)
+    assert server.read(ITEMS).count() == len(ITEMS)
+    assert 0 < max(sizes) < 300_000
+
+
+def test_all_nodes_are_asked_for_a_file_at_once(server, watch, tmp_path):
+    (path := tmp_path / "lines.txt").write_text("a\nb\n")
+    gate = threading.Barrier(NODES, timeout=PATIENCE_S)
+    passed = []
+    watch(lambda messages: isinstance(messages[0], CheckFiles) and passed.append(gate.wait()))
+    assert server.read(path).count() == 2
+    assert len(passed) == NODES
+
+
+def test_the_members_and_their_slots_are_renewed_in_one_round_trip(server, watch, monkeypatch):
+    gate = threading.Barrier(2 + NODES, timeout=PATIENCE_S)
+    monkeypatch.setattr(server._session, "_capacity_holds_until_s", 0)
+    watch(lambda messages: gate.wait())
+    assert server._session.capacity()[0] == NODES
+
+
+class LoadsOnlyHere:
+    def __init__(self):
+        self.pid = os.getpid()
+
+    def __setstate__(self, state):
+        if state["pid"] != os.getpid():
+            raise ValueError("not in this process")
+
+    def __call__(self, key, value):
+        return []
+
+
+@pytest.mark.parametrize("ending", ["well", "badly", "never"])
+def test_the_error_of_the_check_comes_first(server, ending):
+    def items():
+        yield from ITEMS
+        while ending == "never":
+            yield from ITEMS
+        if ending == "badly":
+            raise KeyError("the input has failed")
+
+    with pytest.raises(FunctionError, match="not in this process"):
+        server.startup(items(), LoadsOnlyHere(), lambda key, values: 0)
