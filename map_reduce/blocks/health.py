@@ -9,7 +9,8 @@ Blocks are listed and counted one by one only if the members of a replica group 
 ``COUNTED_MAX`` in total. Beyond that, the numbers alone give a minimum of missing copies. So a
 healthy ring costs one request for each member (and each ``ARCS_MAX`` arcs), however much it holds.
 Members also differ while a pipeline has intermediate blocks, which only some of them hold.
-The result can be slightly out of date, since blocks come and go.
+The result can be slightly out of date, since blocks come and go. One count cannot tell a lost copy
+from a block that is being written or deleted, but two can: see :meth:`BlocksHealth.since`.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ class ArcHealth(NamedTuple):
         blocks, size_bytes: the blocks that any member holds, each counted once.
         short: how many of them have too few copies in their replica group.
         exact: whether ``short`` is exact; otherwise it is a minimum.
+        short_names: their names, if ``short`` is exact.
     """
 
     owner: Member
@@ -61,6 +63,7 @@ class ArcHealth(NamedTuple):
     size_bytes: int
     short: int
     exact: bool
+    short_names: frozenset[str] = frozenset()
 
 
 class BlocksHealth(NamedTuple):
@@ -74,6 +77,21 @@ class BlocksHealth(NamedTuple):
     def short(self) -> int:
         """How many blocks have too few copies, at least."""
         return sum(arc.short for arc in self.arcs)
+
+    def since(self, earlier: BlocksHealth) -> BlocksHealth:
+        """Count only the blocks that already had too few copies in an earlier count.
+
+        Nothing is left out if the members have changed, or if the names of the blocks are unknown.
+        """
+        owners = [arc.owner for arc in self.arcs]
+        if self.problems or earlier.problems or owners != [arc.owner for arc in earlier.arcs]:
+            return self
+        arcs = []
+        for arc, before in zip(self.arcs, earlier.arcs, strict=True):
+            lasting = arc.short_names & before.short_names
+            are_named = arc.exact and before.exact
+            arcs.append(arc._replace(short=len(lasting), short_names=lasting) if are_named else arc)
+        return self._replace(arcs=tuple(arcs))
 
 
 def answer_summaries(inventory: Inventory, message: GetArcs) -> Message:
@@ -123,14 +141,17 @@ def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure
         size_bytes = max((summary.size_bytes for summary in summaries.values()), default=0)
         short, exact = _short_at_least(group, summaries), _is_fully_replicated(group, summaries)
         copies = sum(summary.blocks for summary in summaries.values())
+        short_names: frozenset[str] = frozenset()
         if not exact and listed + copies <= COUNTED_MAX:
             listed += copies
             try:
-                blocks, size_bytes, short = yield from _count(arc, group, summaries)
-                exact = True
+                blocks, size_bytes, short_names = yield from _count(arc, group, summaries)
+                short, exact = len(short_names), True
             except ClusterError as error:
                 problems.append(str(error))
-        arc_healths.append(ArcHealth(members[number], blocks, size_bytes, short, exact))
+        arc_healths.append(
+            ArcHealth(members[number], blocks, size_bytes, short, exact, short_names)
+        )
     return BlocksHealth(tuple(arc_healths), tuple(problems))
 
 
@@ -168,8 +189,8 @@ def _short_at_least(group: Sequence[Member], summaries: Mapping[Member, ArcSumma
 
 def _count(
     arc: Arc, group: Sequence[Member], summaries: Mapping[Member, ArcSummary]
-) -> Procedure[tuple[int, int, int]]:
-    """Blocks, bytes, and blocks that lack a copy, counted from lists of all holders."""
+) -> Procedure[tuple[int, int, frozenset[str]]]:
+    """Blocks, bytes, and the names of blocks that lack a copy, from lists of all holders."""
     copies: Counter[str] = Counter()
     sizes: dict[str, int] = {}
     empty = Inventory()
@@ -180,5 +201,5 @@ def _count(
         sizes.update((ref.name, ref.size_bytes) for ref in refs)
         if member in group:
             copies.update(ref.name for ref in refs)
-    short = sum(copies[name] < copies_wanted(name, len(group)) for name in sizes)
+    short = frozenset(name for name in sizes if copies[name] < copies_wanted(name, len(group)))
     return len(sizes), sum(sizes.values()), short

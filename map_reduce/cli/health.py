@@ -13,7 +13,12 @@ import time
 from pathlib import Path
 
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.cluster.findings import Finding, format_findings, worst_first
+from map_reduce.client.cluster.findings import (
+    Finding,
+    format_findings,
+    without_new_blocks,
+    worst_first,
+)
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_formatting import format_ring_report, ring_report_fields
 from map_reduce.client.cluster.ring_report import ring_report
@@ -61,15 +66,15 @@ def ring(
         raise ConfigError(f"--nodes is {nodes}; a cluster has at least 1 node")
     until_s = time.monotonic() + wait_s
     pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-    announced = ""
+    announced, report = "", None
     while True:
         left_s = until_s - time.monotonic()
         try:
-            report = ring_report(address, certs)
+            report = without_new_blocks(ring_report(address, certs), report, nodes)
         except NoNodeError as error:
             if left_s <= 0:
                 raise
-            obstacle = str(error)
+            obstacle, report = str(error), None
         else:
             health = ClusterHealth.of_ring(report, nodes, complete=wait_s > 0)
             if health.healthy or left_s <= 0:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from map_reduce.client.cluster.findings import Finding, diagnose_ring
+from map_reduce.client.cluster.findings import Finding, diagnose_ring, without_new_blocks
 from map_reduce.client.cluster.ring_report import collect_ring_report
 from map_reduce.client.cluster.stop import send_admin_request
 from map_reduce.errors import ClusterError
@@ -51,15 +51,17 @@ def await_health(
     until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
     with contextlib.ExitStack() as stack:
         session = None  # one for all polls, since it can cost a login
+        report = None
         while True:
             try:
                 session = session or stack.enter_context(_open_session(deployment, hosts))
-                report = collect_ring_report(session, addresses)
+                latest = collect_ring_report(session, addresses)
+                report = without_new_blocks(latest, report, len(hosts))
                 if accept and report.records.short and not diagnose_ring(report, len(hosts)):
                     _send_accept(session)
                     accept = False
             except ClusterError as error:
-                findings = [Finding("ring", "", str(error))]
+                findings, report = [Finding("ring", "", str(error))], None
             else:
                 findings = diagnose_ring(report, len(hosts), complete=complete)
             if not findings or time.monotonic() >= until_s:

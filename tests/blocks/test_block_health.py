@@ -86,6 +86,28 @@ def test_the_estimate_includes_intermediate_blocks(monkeypatch, copies, short):
     assert world.perform(count_block_copies(world.ring, replicas=5)).short == short
 
 
+def test_a_second_count_tells_lost_copies_from_blocks_that_come_and_go(monkeypatch):
+    world = World(members(5), 5)
+    lost, written, deleted, new = (block(f"job/input/{number}") for number in range(4))
+
+    def count(ring=world.ring):
+        return world.perform(count_block_copies(ring, replicas=5))
+
+    holder = world.held[world.ring[0]]
+    for ref in lost, written, deleted:
+        holder.add(ref)
+    first = count()
+    for member in world.ring[1:]:
+        world.held[member].add(written)
+    holder.remove(deleted)
+    holder.add(new)
+    assert {name for arc in count().since(first).arcs for name in arc.short_names} == {lost.name}
+    assert count().since(first).short == 1
+    assert count(world.ring[:4]).since(first).short == 2, "the members have changed"
+    monkeypatch.setattr(blocks_health, "COUNTED_MAX", 0)
+    assert count().since(first).short == 2, "the names are unknown"
+
+
 def test_a_silent_member_counts_as_holding_no_blocks():
     world = world_with(6, 3, 0, random.Random(1))
     ref = block("job/input/1")

@@ -23,6 +23,9 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
 from map_reduce.ring.census import Census
 from map_reduce.server import contact
+from map_reduce.ssh_setup import membership
+from map_reduce.ssh_setup.hosts import SshHost
+from map_reduce.ssh_setup.state import Deployment
 
 JOB = "0123456789abcdef"
 A, B = (Member(Address("n", port), 1) for port in (1, 2))
@@ -121,6 +124,39 @@ def test_missing_copies_are_a_problem_only_if_completeness_is_required() -> None
     assert list_findings(lost, complete=True) == [], (
         "it gets no new members, however long one waits"
     )
+
+
+def lacking(*blocks: str, **changes: Any) -> RingReport:
+    arc = ArcHealth(A, 10, 10, len(blocks), True, frozenset(blocks))
+    return replace(WELL, health=BlocksHealth((arc,), ()), **changes)
+
+
+@pytest.mark.parametrize("command", ["ring", "up"])
+@pytest.mark.parametrize(
+    "reports",
+    [
+        [lacking("a"), lacking("b")],
+        [lacking("lost", "a"), lacking("lost", "b"), lacking("lost", "c"), lacking("c")],
+        [lacking("a", flaws=("a list is old",)), lacking("missed"), lacking("b")],
+        [lacking("a"), NoNodeError("no node answers"), lacking("missed"), lacking("b")],
+    ],
+    ids=["busy", "lost copy", "unsettled ring", "outage"],
+)
+def test_a_wait_ends_when_only_new_blocks_lack_copies(command, reports, monkeypatch) -> None:
+    ask = mock.Mock(side_effect=reports)
+    if command == "ring":
+        monkeypatch.setattr(commands, "POLL_S", 0)
+        monkeypatch.setattr(commands, "ring_report", ask)
+        assert ring(None, None, wait_s=60)[1] == 0
+    else:
+        monkeypatch.setattr(membership, "POLL_S", 0)
+        monkeypatch.setattr(membership, "_open_session", mock.MagicMock())
+        monkeypatch.setattr(membership, "collect_ring_report", ask)
+        hosts = [SshHost("host", "n")] * 2
+        assert not membership.await_health(
+            Deployment(), hosts, 60, print, complete=True, accept=False
+        )
+    assert ask.call_count == len(reports)
 
 
 def watching(phase: str, *lost: Member) -> dict[Member, NodeStatus]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
 from typing import Any, NamedTuple
 
@@ -149,6 +150,25 @@ def diagnose_ring(
             Finding("records", "", f"{len(incomplete)} records of jobs have too few copies")
         )
     return worst_first(findings)
+
+
+def without_new_blocks(
+    report: RingReport, earlier: RingReport | None, nodes: int | None
+) -> RingReport:
+    """Return the report by which a wait for complete copies is judged.
+
+    A busy ring always has blocks that are being written or deleted. So once missing copies are the
+    only problem, the wait is only for the blocks that lack copies at that moment. Any other problem
+    starts it again, since writers can have missed a node meanwhile.
+
+    Args:
+        earlier: what this function returned for the previous report of the same wait.
+    """
+    if earlier is None:
+        return report
+    if any(finding.word != "copies" for finding in diagnose_ring(earlier, nodes, complete=True)):
+        return report
+    return replace(report, health=report.health.since(earlier.health))
 
 
 def diagnose_nodes(
