@@ -5,6 +5,7 @@ import msgspec
 from map_reduce.messages.base import ClientRequest, Count, NodeRequest, Response, Seconds
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.jobs import Figures, Progress
+from map_reduce.messages.records import Config
 from map_reduce.messages.splits import LineCount
 from map_reduce.messages.work import CountWork, Failure, Functions, Sampled, SampleWork
 
@@ -91,13 +92,14 @@ class JobLine(msgspec.Struct, frozen=True, array_like=True):
     name: str
     progress: Progress
     counters: tuple[tuple[str, int], ...] = ()  # the first few, by name
-    skipped: int = 0  # records and keys left out
+    skipped: int = 0  # records and keys skipped
     epoch: int = 0  # of its master
     waiting_for: tuple[Address, ...] = ()  # members of its record without which it cannot continue
     note: str = ""  # for people
     figures: Figures = Figures()  # once it has ended
     owner: str = ""
     title: str = ""
+    unwritten_on: Config = ()  # the first members of its records that may not be written yet
 
 
 class MissingNode(msgspec.Struct, frozen=True, array_like=True):

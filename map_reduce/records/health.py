@@ -3,6 +3,9 @@
 Every node is asked which records it holds and who their members are. Of each record, the holder
 with the highest epoch is right, as far as one can know without a majority. A member counts as live
 if the node at its address answers as this replica. The result can be slightly out of date.
+
+No node holds a record that was never written, but its job will need a majority of its first
+members. So the job's master names these, and all such records of a job count as one.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from typing import NamedTuple
 from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages import Message, names
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.records import ListRecords, RecordLine, RecordLines, Replica
+from map_reduce.messages.records import Config, ListRecords, RecordLine, RecordLines, Replica
 from map_reduce.records.paxos import Held
 from map_reduce.ring.placement import majority
 from map_reduce.transport import Ask, Procedure
@@ -55,10 +58,14 @@ def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Mess
     return RecordLines(me, tuple(lines[:LINES_MAX]), len(lines) > LINES_MAX)
 
 
-def records_health(members: Sequence[Member], members_max: int) -> Procedure[RecordsHealth]:
+def records_health(
+    members: Sequence[Member], members_max: int, unwritten: Iterable[tuple[str, Config]] = ()
+) -> Procedure[RecordsHealth]:
     """Ask all ``members``. A member that does not answer counts as gone.
 
-    ``members_max``: how many members a record should have.
+    Args:
+        members_max: how many members a record should have.
+        unwritten: jobs, with the first members of their records that may not be written yet.
     """
     live: set[Replica] = set()
     latest: dict[str, RecordLine] = {}
@@ -83,7 +90,14 @@ def records_health(members: Sequence[Member], members_max: int) -> Procedure[Rec
         if any(count < majority(size) for count, size in zip(live_counts, sizes, strict=True)):
             blocked.append(name)
     jobs = frozenset(map(names.job_of, latest))
-    return RecordsHealth(len(latest), tuple(short), tuple(blocked), tuple(problems), jobs)
+    short_unwritten = {
+        f"{job_id}/unwritten"
+        for job_id, first in unwritten
+        if len(first) < wanted or not live.issuperset(first)
+    }
+    short += sorted(short_unwritten)
+    records = len(latest) + len(short_unwritten)
+    return RecordsHealth(records, tuple(short), tuple(blocked), tuple(problems), jobs)
 
 
 def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:

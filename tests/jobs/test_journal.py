@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import msgspec
 import pytest
 from record_ring import GONE_AFTER_S, Clock, RecordRing
@@ -16,7 +18,7 @@ from map_reduce.jobs.master.journal import (
 )
 from map_reduce.jobs.scheduling.effects import Commit
 from map_reduce.jobs.scheduling.stored import JobEnd, Shard, shard_labels
-from map_reduce.messages import Functions, InlineItems, JobSpec, Progress
+from map_reduce.messages import BlockRef, Functions, InlineItems, JobSpec, Progress
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
 from map_reduce.records.repair_plan import TURN_S
@@ -54,7 +56,8 @@ class Writer:
     def __init__(self, records, birth, me):
         self.clock = Clock()
         self.journal = Journal(self.clock, birth, me, lease_s=lambda: 1.5)
-        self._driver = ThreadDriver(None, records, None, None)
+        self.blocks = mock.Mock()
+        self._driver = ThreadDriver(None, records, self.blocks, None)
 
     def __getattr__(self, name):
         steps = getattr(self.journal, name)
@@ -64,7 +67,7 @@ class Writer:
 def master_of(ring, birth, spec, node, seen_epoch=0):
     writer = Writer(node.records, birth, node.me)
     writer.claim(seen_epoch)
-    writer.journal.expect_tasks(len(spec.splits), spec.partitions)
+    writer.journal.begin_stage(0, len(spec.splits), spec.partitions)
     return writer, writer.clock
 
 
@@ -166,7 +169,7 @@ def test_a_shard_that_cannot_be_written_does_not_keep_the_job_waiting(ring):
     journal = Writer(records, birth, ring.nodes[0].me)
     clock = journal.clock
     journal.claim(0)
-    journal.journal.expect_tasks(len(spec.splits), spec.partitions)
+    journal.journal.begin_stage(0, len(spec.splits), spec.partitions)
     clock.now += CREATE_SHARDS_AFTER_S
     journal.write(of_shards(1, "maps/0"))
     assert written(ring, birth, spec) == ["maps/0"]
@@ -197,6 +200,45 @@ def test_a_job_whose_master_resigns_can_be_taken_over_at_once(ring):
     journal.resign()
     lease = Lease.decode(ring.client.read(birth.record()).value)
     assert (lease.epoch, lease.master, lease.lease_s) == (1, None, 0.0)
+
+
+def test_the_shards_of_a_master_that_leaves_at_once_outlive_their_first_members():
+    with RecordRing(3) as ring:
+        birth, spec = spec_of(ring)
+        master_of(ring, birth, spec, ring.nodes[0])[0].resign()
+        for _ in range(2):
+            ring.nodes[0].care.leave(60)
+            ring.lose(ring.nodes[0])
+            ring.accept()
+            ring.look(GONE_AFTER_S + 6 * TURN_S)
+        last, _ = master_of(ring, birth, spec, ring.nodes[0], seen_epoch=1)
+        assert last.read_ledger(len(spec.splits), spec.partitions).maps == ()
+        last.write(of_shards(1, "finals/0"))
+
+
+def test_the_first_members_are_reported_until_all_shards_are_written(ring):
+    birth, spec = spec_of(ring, splits=20 * 252)
+    journal, clock = master_of(ring, birth, spec, ring.nodes[0])
+    clock.now += CREATE_SHARDS_AFTER_S
+    for _ in range(2):
+        assert journal.journal.unwritten_on == birth.members
+        journal.renew()
+    assert journal.journal.unwritten_on == ()
+
+
+def test_the_next_stage_begins_on_the_members_to_which_the_job_has_just_moved(ring):
+    birth, spec = spec_of(ring)
+    journal, clock = master_of(ring, birth, spec, ring.nodes[0])
+    journal.journal.begin_stage(1, len(spec.splits), spec.partitions)
+    journal.blocks.put.return_value = BlockRef("the end", 0, b"")
+    staying = birth.members[:3]
+    ring.nodes[1].records.reconfigure(birth.record(), staying)
+    journal.write(Commit(1, (), None, None, (), stage_end=mock.Mock()))
+    assert journal.journal.unwritten_on == staying
+    journal.journal.begin_stage(2, len(spec.splits), spec.partitions)
+    clock.now += CREATE_SHARDS_AFTER_S
+    journal.renew()
+    assert ring.client.read(birth.record("stage/2/maps/0")).born == staying
 
 
 def test_one_thread_at_a_time_uses_a_journal(ring):

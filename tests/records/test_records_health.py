@@ -57,8 +57,8 @@ class Nodes:
         me = Replica(address, member.address.port + 100 * (member in self.renewed))
         return answer_list(me, self.held[member], ask.message)
 
-    def health(self):
-        return perform(records_health(MEMBERS, self.members_max), self.ask)
+    def health(self, *unwritten):
+        return perform(records_health(MEMBERS, self.members_max, unwritten), self.ask)
 
 
 def test_a_healthy_ring_has_no_short_or_blocked_records():
@@ -95,6 +95,15 @@ def test_a_record_with_fewer_members_than_there_could_be_is_short():
     assert nodes.health()[:4] == (1, ("a",), (), ())
     nodes.dead = {*MEMBERS[3:]}  # four could be no more use than three
     assert nodes.health()[:3] == (1, (), ())
+
+
+def test_unwritten_records_are_short_if_their_first_members_are_too_few():
+    nodes, unwritten = Nodes(), ("job", tuple(REPLICAS[:3]))
+    assert nodes.health(unwritten)[:3] == (0, (), ())
+    nodes.members_max = 5
+    assert nodes.health(unwritten)[:3] == (1, ("job/unwritten",), ())
+    nodes.members_max, nodes.dead = 3, {MEMBERS[0]}
+    assert nodes.health(unwritten)[:3] == (1, ("job/unwritten",), ())
 
 
 def test_the_member_list_with_the_highest_epoch_is_believed():

@@ -24,8 +24,6 @@ def test_a_job_goes_on_while_three_nodes_become_one(tmp_path, monkeypatch):
         monkeypatch.setattr(membership, "_open_session", lambda deployment, hosts: ring.access())
         job = server.startup([1, 2, 3], lambda _, number: [("sum", number)], sum_when_open)
         eventually((tmp_path / "held").exists)
-        # The records of the job's map and reduce tasks come a moment after its own.
-        eventually(lambda: ring.await_copies().records.records == 3)
         *leaving, last = ring.nodes
         for node in leaving:
             ring.stop(node)

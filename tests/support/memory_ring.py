@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 from waiting import eventually
@@ -21,14 +22,16 @@ class MemoryRing:
     Args:
         folder: of the nodes' data folders; None: they keep nothing.
         cluster: QUICK for rings that change; it takes processor time all the while.
+        settings: further fields of each node's NodeConfig.
     """
 
     def __init__(
-        self, size: int, folder: Path | None = None, cluster: ClusterConfig = QUICK
+        self, size: int, folder: Path | None = None, cluster: ClusterConfig = QUICK, **settings: Any
     ) -> None:
         self._network = MemoryNetwork()
         self._folder = folder
         self._cluster = cluster
+        self._settings = settings
         self.nodes: list[Node] = []
         for _ in range(size):
             self.add()
@@ -45,7 +48,9 @@ class MemoryRing:
         """One node more."""
         seeds: list[Address] = [node.address for node in self.nodes[:1]]
         data = None if self._folder is None else self._folder / str(len(self.nodes))
-        config = NodeConfig(host=EMBEDDED.host, port=EMBEDDED.port, slots=1, data_folder=data)
+        config = NodeConfig(
+            host=EMBEDDED.host, port=EMBEDDED.port, slots=1, data_folder=data, **self._settings
+        )
         node = Node(
             MemoryTransport(self._network), cluster=self._cluster, config=config, join=seeds
         )

@@ -114,13 +114,19 @@ def collect_ring_report(session: Session, start: Sequence[Address]) -> RingRepor
     not_ideal += [] if ring else ["no node is a member of the ring" if nodes else "no node answers"]
     not_ideal += compare_with_ideal(ring, session.cluster.successors) + problems
     serving = [member for member in ring if member not in ring_census.cut_off()]
+    unwritten = [
+        (line.job_id, line.unwritten_on)
+        for node in nodes.values()
+        for line in node.jobs
+        if line.unwritten_on
+    ]
     return RingReport(
         session.cluster_id,
         session.cluster.replicas,
         ring_census,
         nodes,
         perform(count_block_copies(serving, replicas=session.cluster.replicas), peers.ask),
-        perform(records_health(serving, session.cluster.replicas), peers.ask),
+        perform(records_health(serving, session.cluster.replicas, unwritten), peers.ask),
         tuple(wrong),
         tuple(not_ideal),
     )

@@ -5,14 +5,17 @@ another master has taken over, the records refuse them, and the old master gets 
 call that raises Unreachable or Undecided can be repeated as it is: each write replaces the whole
 payload of a record, so writing it twice does no harm.
 
-A record that was never written stays with the members that it was created for, and is lost with a
-majority of them: members only look after records that exist. So if a job's tasks take longer than a
-moment, all its shards are written once at its start, a few at a time, long before they contain
-anything. From then on they move away from lost nodes.
+A record that was never written stays with its first members, and is lost with a majority of them:
+members only look after records that exist. It cannot begin on other members instead, because two
+masters could then write it on different ones. So if a stage takes longer than a moment, or its
+master leaves, its shards are written once, a few at a time, long before they contain anything. From
+then on they move away from lost nodes. Until then, the master reports their first members, so that
+no further node is removed while one of these is missing.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
@@ -40,6 +43,7 @@ from map_reduce.jobs.scheduling.stored import (
 )
 from map_reduce.messages import AttemptsBegun, BlockRef, names
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Config
 from map_reduce.records.effects import ChangeRecord, FindSilentMembers
 from map_reduce.records.lease import (
     Lease,
@@ -67,7 +71,7 @@ RESIGN_WITHIN_S = 0.5
 """A master that leaves is in a hurry, and perhaps all other nodes leave too."""
 
 CREATE_SHARDS_AFTER_S = 0.5
-"""If a job ends this soon after its first task has started, its empty shards are never written."""
+"""If a stage ends this soon after it has begun, its empty shards are never written."""
 
 CREATE_SHARDS_RETRY_S = 5.0
 """The pause after a shard could not be written."""
@@ -129,7 +133,7 @@ class Journal:
         self._me = me
         self._lease_now_s = lease_s
         self.lock = threading.Lock()
-        self.expects_work = False
+        self._is_in_stage = False  # otherwise the next shards are not known yet
         self._create_at_s = 0.0
         self._uncreated: list[str] = []  # labels of shards that may not be written yet
 
@@ -142,6 +146,16 @@ class Journal:
         """The epoch in the names of attempts and of stages' ends, which a restart must not reuse.
         No other master can have that epoch: only a node that is alone restarts jobs."""
         return self.epoch + self.restarts
+
+    @property
+    def unwritten_on(self) -> Config:
+        """The first members of the shards that may not be written yet; empty if there are none."""
+        has_unwritten = self._uncreated or (self.epoch and not self._is_in_stage)
+        return self._shard_members if has_unwritten else ()
+
+    @property
+    def _shard_members(self) -> Config:
+        return self.state.shard_members or self._birth.members
 
     @with_journal_lock
     def claim(self, seen_epoch: int) -> Steps[JobState]:
@@ -166,15 +180,12 @@ class Journal:
             ends.append((StageEnd.decode((yield FetchBlock(ref))), ref))
         return ends
 
-    def begin_stage(self, stage: int) -> None:
-        """Use the shards of this stage from now on."""
-        self.stage, self.expects_work, self._uncreated = stage, False, []
-
-    def expect_tasks(self, splits: int, partitions: int) -> None:
-        """Note that the job's tasks start. All shards that it can need will be created soon."""
-        self.expects_work = True
+    def begin_stage(self, stage: int, splits: int, partitions: int) -> None:
+        """Use the shards of this stage from now on. All that it can need will be created soon."""
+        self.stage = stage
         self._create_at_s = self._clock.now_s() + CREATE_SHARDS_AFTER_S
         self._uncreated = list(reversed([*shard_labels(splits, partitions, partitions)]))
+        self._is_in_stage = True
 
     @with_journal_lock
     def read_ledger(self, splits: int, partitions: int) -> Steps[LedgerContents]:
@@ -229,15 +240,18 @@ class Journal:
 
     @with_journal_lock
     def resign(self) -> Steps[None]:
-        """Let another node take over at once."""
+        """Let another node take over at once, and create the shards without further delay."""
         yield from self._change("", resign_lease(self.epoch, self._me), RESIGN_WITHIN_S)
+        self._create_at_s = self._clock.now_s()
+        with contextlib.suppress(Fenced):  # the next master creates the rest
+            yield from self._create_shards(RESIGN_WITHIN_S)
 
     def find_silent_members(self) -> Steps[tuple[Address, ...]]:
         """Return the members of the job's record that do not answer now."""
         addresses: tuple[Address, ...] = yield FindSilentMembers(self._birth.record())
         return addresses
 
-    def _create_shards(self) -> Steps[None]:
+    def _create_shards(self, within_s: float = WITHIN_S) -> Steps[None]:
         """Write some of the shards that were never written, if that is due.
 
         If one cannot be written, the job goes on: it may never be needed.
@@ -247,7 +261,7 @@ class Journal:
         uncreated = self._uncreated  # the next stage can begin meanwhile
         for label in uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
             try:
-                lease = yield from self._change(label, seal_record(self.epoch, self._me))
+                lease = yield from self._change(label, seal_record(self.epoch, self._me), within_s)
             except ClusterError as error:
                 log.info(
                     "job %s: its record %s could not be written yet: %s", self.job_id, label, error
@@ -260,9 +274,12 @@ class Journal:
     def _write_stage_end(self, end: StageEnd) -> Steps[None]:
         name = names.stage_end(self.job_id, self.naming_epoch, self.stage)
         ref: BlockRef = yield StoreBlock(name, end.encode())
-        self._uncreated = []
+        self._is_in_stage, self._uncreated = False, []
         stages = (*self.state.stages[: self.stage - 1], ref)
-        yield from self._write_state(JobState(stages=stages, shard_members=self._members))
+        members: Config = ()
+        while members != self._members:  # a write can show that the job's record has moved
+            members = self._members
+            yield from self._write_state(JobState(stages=stages, shard_members=members))
 
     def _write_state(self, state: JobState) -> Steps[None]:
         def payload(stored: bytes) -> bytes:
@@ -301,7 +318,7 @@ class Journal:
         if not (label and self.stage):
             return self._birth.record(label)
         record = self._birth.record(f"stage/{self.stage}/{label}")
-        return record._replace(members=self.state.shard_members or record.members)
+        return record._replace(members=self._shard_members)
 
     def _check(self, lease: Lease) -> None:
         if lease.epoch != self.epoch:

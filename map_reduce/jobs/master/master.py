@@ -61,7 +61,6 @@ from map_reduce.jobs.scheduling.effects import (
     Withdraw,
 )
 from map_reduce.jobs.scheduling.events import (
-    AttemptTaken,
     Cancel,
     Committed,
     Event,
@@ -350,15 +349,14 @@ class JobMaster:
             for end, ref in ends:
                 stages.advance(end, ref)
             spec, stage = stages.begin()
-        journal.begin_stage(stage.number)
         try:
             check_partition_count(len(spec.splits), spec.partitions)
         except ProtocolError as error:
             yield from self._fail(str(error))  # otherwise one node after another would try
             return False
+        journal.begin_stage(stage.number, len(spec.splits), spec.partitions)
         first: Event = NodesKnown(context.nodes())
         if journal.epoch > 1:
-            journal.expect_tasks(len(spec.splits), spec.partitions)
             log.info("job %s: taken over with epoch %d", self.job_id, journal.epoch)
             written = yield from self._with_retries(
                 partial(journal.read_ledger, len(spec.splits), spec.partitions)
@@ -447,7 +445,7 @@ class JobMaster:
     def _replace_scheduler(self, stages: StageSequence, journal: Journal, elapsed_s: float) -> None:
         """Create the scheduler of the current stage. The caller holds the lock."""
         spec, stage = stages.begin()
-        journal.begin_stage(stage.number)
+        journal.begin_stage(stage.number, len(spec.splits), spec.partitions)
         self.state.scheduler = self._create_scheduler(spec, stage, elapsed_s)
 
     def _fail(self, problem: str) -> Steps[None]:
@@ -575,12 +573,9 @@ class JobMaster:
 
     def _handle(self, event: Event) -> None:
         with self._lock:
-            scheduler, journal = self.state.scheduler, self.state.journal
+            scheduler = self.state.scheduler
             assert scheduler is not None
             assert self._ender is not None
-            assert journal is not None
-            if isinstance(event, AttemptTaken) and not journal.expects_work:
-                journal.expect_tasks(len(scheduler.spec.splits), scheduler.spec.partitions)
             ready = scheduler.parts_ready
             effects = scheduler.handle(event, self._context.clock.now_s())
             for effect in effects:  # under one lock, so status never shows half an end

@@ -110,6 +110,7 @@ class MasterState:
         """Summarize the job for the node's list of jobs."""
         with self.lock:
             tally = self._tally()
+            journal = self.journal if self.ending is None else None
             return JobLine(
                 self._job_id,
                 self.name,
@@ -121,6 +122,7 @@ class MasterState:
                 figures=Figures() if self.ending is None else self.ending.figures,
                 owner=self.owner,
                 title=self.title,
+                unwritten_on=() if journal is None else journal.unwritten_on,
             )
 
     def _tally(self) -> Tally:
