@@ -46,7 +46,7 @@ from map_reduce.client.inputs.kinds import (
     RingInput,
     collect_converters,
 )
-from map_reduce.client.inputs.outbox import Outbox
+from map_reduce.client.inputs.pending_blocks import PendingBlocks
 from map_reduce.client.inputs.splitter import (
     SPEC_INLINE_BYTES_MAX,
     InputSplitter,
@@ -201,7 +201,7 @@ def submit(
             session,
             slots,
             submission.put_input,
-            partial(submission.outbox.begin_check, check.run),
+            partial(submission.pending.begin_check, check.run),
             numbered=numbered,
             stable=is_cached,
             counter=check,
@@ -209,7 +209,7 @@ def submit(
         keep_sample = job.sort and not is_cached
         sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
         split_input = splitter.split(sources)
-        submission.outbox.flush()
+        submission.pending.flush()
         check.avoid(submission.check_readers(split_input))
 
         if stages is not None:
@@ -248,7 +248,7 @@ def submit(
 
             count = partial(splitter.count_lines, split_input.readers)
             sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources, count))
-            submission.outbox.flush()
+            submission.pending.flush()
             ranges = check.find_key_ranges(sample, partitions)
             partitions, bounds = ranges.bounds + 1, ranges.pickled
 
@@ -297,7 +297,7 @@ class _Submission:
     Attributes:
         job_id: changes if the job has to be submitted again.
         pickled: the job's functions.
-        outbox: the blocks of its input that are not stored yet.
+        pending: the blocks of its input that are not stored yet.
         dataset_splits: the splits of the dataset that the job owns, if any.
     """
 
@@ -328,7 +328,7 @@ class _Submission:
         self.job_id = self._certificate.name
         self._block_numbers = itertools.count()
         self._placement = BlockPlacement(loads, loads)
-        self.outbox = Outbox(session)
+        self.pending = PendingBlocks(session)
         self._has_stored = False
         self._owner: Member | None = None  # the node that has taken the job
         self.dataset_splits: tuple[Split, ...] | None = None
@@ -431,7 +431,7 @@ class _Submission:
                     f"bytes; the limit is {SPEC_BYTES_MAX}. Pass fewer, longer files, or run "
                     "several jobs"
                 )
-            self.outbox.flush()
+            self.pending.flush()
             self._has_stored, self._owner = True, None
             name = names.specification(self.job_id)
             self._session.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
@@ -514,7 +514,7 @@ class _Submission:
         self._has_stored = True
         number = next(self._block_numbers)
         choices = [block_name(self.job_id, number, choice) for choice in range(CHOICES)]
-        return self.outbox.put(self._placement.choose(choices, len(data)), data)
+        return self.pending.put(self._placement.choose(choices, len(data)), data)
 
     def _notify_owner(self, ref: BlockRef, owner: Member) -> None:
         """Note which node begins the job, while others get the specification. A node in this
@@ -535,10 +535,12 @@ class _Submission:
         try:
             yield
         except BaseException as error:  # also for Ctrl-C and errors of the user's iterator
-            if self._has_stored:
-                self._release(self.job_id)
-            if isinstance(error, Exception):
-                self.outbox.await_check()
+            try:
+                if isinstance(error, Exception):
+                    self.pending.await_check()
+            finally:
+                if self._has_stored:
+                    self._release(self.job_id)
             raise
 
     def _release(self, job_id: str) -> None:

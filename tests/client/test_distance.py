@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.client.inputs import outbox
+from map_reduce.client.inputs import pending_blocks
 from map_reduce.errors import FunctionError
 from map_reduce.messages import CheckFiles, CheckFunctions, GetPiece, PutPiece, names
 from map_reduce.session.local_cluster import LocalCluster
@@ -76,7 +76,7 @@ def test_a_list_is_stored_in_one_round_trip_beside_the_check_and_fetched_in_one(
 
 
 def test_only_some_of_a_large_input_waits_in_memory(server, watch, monkeypatch):
-    monkeypatch.setattr(outbox, "WAITING_BYTES_MAX", 200_000)
+    monkeypatch.setattr(pending_blocks, "WAITING_BYTES_MAX", 200_000)
     sizes = []
 
     def note(messages):

@@ -60,7 +60,7 @@ PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
 
 PURE = ("messages", "ring", "blocks", "records", "jobs", "loops")
 DRIVERS = (
-    *("blocks/repair.py", "blocks/service.py", "blocks/store"),
+    *("blocks/client_transfer.py", "blocks/repair.py", "blocks/service.py", "blocks/store"),
     *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
     *("loops/board.py", "loops/lender.py"),

@@ -16,7 +16,7 @@ UNCHECKED_BYTES_MAX = 1 << 20
 """So much of the input is read and stored while a node still checks the job's functions."""
 
 
-class Outbox:
+class PendingBlocks:
     """Blocks that are stored by :meth:`flush` at the latest. A node in this process is no round
     trip away, so nothing waits for it."""
 
