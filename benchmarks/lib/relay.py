@@ -21,10 +21,10 @@ class Relay:
         sent_bytes: how much the clients have sent.
     """
 
-    def __init__(self, round_trip_s: float) -> None:
+    def __init__(self, round_trip_s: float, target: str) -> None:
         self.ports: dict[int, int] = {}
         self.sent_bytes = 0
-        self._round_trip_s = round_trip_s
+        self._round_trip_s, self._target = round_trip_s, target
 
     async def listen(self, port: int) -> asyncio.Server:
         server = await asyncio.start_server(partial(self._serve, port), HOST, 0)
@@ -36,7 +36,7 @@ class Relay:
     ) -> None:
         with contextlib.closing(to_client), contextlib.suppress(OSError, asyncio.CancelledError):
             await asyncio.sleep(self._round_trip_s)
-            from_server, to_server = await asyncio.open_connection(HOST, port)
+            from_server, to_server = await asyncio.open_connection(self._target, port)
             with contextlib.closing(to_server):
                 await asyncio.gather(
                     self._forward(from_client, to_server, is_counted=True),
@@ -70,9 +70,9 @@ class Relay:
 
 
 @contextlib.contextmanager
-def running_relay(ports: Sequence[int], round_trip_s: float) -> Iterator[Relay]:
-    """Run a relay to these ports of loopback, in a thread."""
-    relay, ready, ended = Relay(round_trip_s), threading.Event(), threading.Event()
+def running_relay(ports: Sequence[int], round_trip_s: float, target: str = HOST) -> Iterator[Relay]:
+    """Run a relay to these ports of ``target``, in a thread."""
+    relay, ready, ended = Relay(round_trip_s, target), threading.Event(), threading.Event()
 
     async def serve() -> None:
         try:
