@@ -17,6 +17,7 @@ from map_reduce import Options, ServerInterface
 
 ITEMS = [str(number) for number in range(60)]
 ANSWERS_BEFORE_STALL = 25
+CONCURRENCY = 8
 TOTAL = sum(int(item) ** 2 for item in ITEMS)
 
 
@@ -30,7 +31,7 @@ def take_ticket(folder):
 
 def square(folder, item):
     if os.path.exists(f"{folder}/stall") and not take_ticket(folder):
-        Path(folder, "waits").touch()
+        Path(folder, f"waits-{item}").touch()
         hang()
     with open(f"{folder}/answers", "a") as file:
         file.write(f"{item}\n")
@@ -47,20 +48,24 @@ def list_answers(folder):
 
 
 def has_stalled(folder):
-    return len(list_answers(folder)) == ANSWERS_BEFORE_STALL and Path(folder, "waits").exists()
+    """Whether all calls in flight wait, so that none is between its answer and its return."""
+    return len([*Path(folder).glob("waits-*")]) >= CONCURRENCY
 
 
 def run(server, kind, folder):
     call, cached = partial(square, folder), Options(cache=True)
     if kind == "map":
-        return sum(server.map(call, ITEMS, concurrency=8, options=cached))
+        return sum(server.map(call, ITEMS, concurrency=CONCURRENCY, options=cached))
     if kind == "startup":
-        pairs, options = partial(square_to_pairs, folder), Options(cache=True, concurrency=8)
+        pairs, options = (
+            partial(square_to_pairs, folder),
+            Options(cache=True, concurrency=CONCURRENCY),
+        )
         job = server.startup(ITEMS, pairs, lambda _, squares: sum(squares), options=options)
         return job.result()["total"]
     path = Path(folder, "items.txt")
     path.write_text("\n".join(ITEMS))
-    limits = {"pipeline": {"concurrency": 8}, "no limits": {}}[kind]
+    limits = {"pipeline": {"concurrency": CONCURRENCY}, "no limits": {}}[kind]
     return sum(server.read(path, options=cached).map(call, **limits).collect())
 
 
