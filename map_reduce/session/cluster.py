@@ -70,6 +70,9 @@ FEW_MEMBERS = 3
 PATIENCE_S = 5.0
 """How long a node can take to answer before people are told that it is silent."""
 
+LATE_READ_S = 0.05
+"""The time to read an answer that has come while nobody waited for it."""
+
 RECENT_S = 10.0
 """A loop begins with a list of members of this age, and renews it a moment later."""
 
@@ -407,6 +410,7 @@ class Session:
         if self.is_embedded or not known:
             self.ask_nodes(renew())
             return
+        self._read_posted()  # it frees their connections
         calls: list[Callable[[], object]] = [renew, partial(self.ask_nodes, known)]
         try:
             map_at_once(lambda call: call(), calls)
@@ -470,6 +474,7 @@ class Session:
         with self._lock:
             unread, self._unread = self._unread, []
         for posted, retry in unread:
+            posted.deadline = max(posted.deadline, time.monotonic() + LATE_READ_S)
             with suppress(ClusterError):
                 try:
                     done = isinstance(self.peers.read(posted), Done)

@@ -78,12 +78,11 @@ class Clock(Protocol):
 class Posted(Protocol):
     """A request that was sent, and whose reply was not read. One thread at a time uses it."""
 
-    @property
-    def peer(self) -> Address: ...
+    deadline: float
+    """The monotonic time by which the reply must be there."""
 
     @property
-    def deadline(self) -> float:
-        """The monotonic time by which the reply must be there."""
+    def peer(self) -> Address: ...
 
     def fileno(self) -> int:
         """A descriptor that is readable when the reply has come, or will not."""

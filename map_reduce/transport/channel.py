@@ -151,8 +151,8 @@ class Channel:
 
     def send(
         self, kind: int, sequence: int, head: bytes, body: bytes | memoryview, deadline: float
-    ) -> None:
-        """Send one frame, whose body is ``head + body``.
+    ) -> int:
+        """Send one frame, whose body is ``head + body``; return its size after compression.
 
         Raises:
             TimeoutError: the peer did not take it all before the deadline.
@@ -181,6 +181,7 @@ class Channel:
             raise
         except OSError as error:
             raise ConnectionLost(f"sending: {error}", midway=False) from error
+        return int(frame.data_size)
 
     def receive(
         self,

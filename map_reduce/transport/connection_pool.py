@@ -98,8 +98,7 @@ class Connection(Channel):
         while unsent or sizes:
             if unsent and len(sizes) < UNANSWERED_MAX and sum(sizes) < UNANSWERED_BYTES_MAX:
                 data = wire.encode_request(unsent.popleft())
-                self.post(data, time.monotonic() + timeout_s)
-                sizes.append(len(data))
+                sizes.append(self.post(data, time.monotonic() + timeout_s))
             else:
                 replies.append(wire.decode_reply(self.read_reply(time.monotonic() + timeout_s)))
                 sizes.popleft()
@@ -107,10 +106,11 @@ class Connection(Channel):
                     unsent.clear()
         return replies
 
-    def post(self, data: bytes, deadline: float) -> None:
-        """Send an encoded request; :meth:`read_reply` must follow. Raises as :meth:`ask`."""
+    def post(self, data: bytes, deadline: float) -> int:
+        """Send an encoded request, and return its size on the network; :meth:`read_reply` must
+        follow. Raises as :meth:`ask`."""
         self._sent += 1
-        self.send(message.MSG_INVOKE, self._sent & 0xFFFF, _CALL_HEAD, data, deadline)
+        return self.send(message.MSG_INVOKE, self._sent & 0xFFFF, _CALL_HEAD, data, deadline)
 
     def read_reply(
         self, deadline: float, hold_s: float = 0.0, silence_s_max: float = 0.0

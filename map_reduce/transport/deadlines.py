@@ -92,8 +92,9 @@ class ResponseTimeAllowance:
     Safe to use from many threads.
     """
 
-    AVERAGE_MULTIPLE = 4
-    """A client waits this many times as long as answers usually take."""
+    AVERAGE_MULTIPLE = 8
+    """A client waits this many times as long as answers usually take. A request that needs a new
+    connection takes four or five round trips."""
 
     WEIGHT = 0.25
     """The weight of the latest answer in the average."""

@@ -68,7 +68,7 @@ from map_reduce.transport.handshake import (
 from map_reduce.transport.protocol_version import PROTOCOL
 from map_reduce.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
 from map_reduce.transport.resolver import Resolver, is_own_address
-from map_reduce.transport.threads import CALLS_AT_ONCE, try_start_thread
+from map_reduce.transport.threads import CALLS_AT_ONCE, map_at_once, try_start_thread
 
 T = TypeVar("T")
 
@@ -208,7 +208,8 @@ class PyroTransport:
             daemon.close()
 
     def connect_ahead(self, peers: Sequence[Address]) -> None:
-        """Begin to connect to both daemons of the first peers, which takes six round trips."""
+        """Begin to connect to the first peers, which takes six round trips: to the bulk daemon, and
+        twice to the control daemon, for two requests at a time."""
         for peer in peers[:CALLS_AT_ONCE]:
             name = f"map-reduce connection to {peer}"
             thread = threading.Thread(target=self._connect, args=[peer], name=name, daemon=True)
@@ -216,8 +217,13 @@ class PyroTransport:
                 self._connecting[peer] = thread
 
     def _connect(self, peer: Address) -> None:
+        deadline = time.monotonic() + CONNECT_AHEAD_S_MAX
+        calls: list[Callable[[], None]] = [
+            lambda: self._ask_bulk(peer, lambda opened: None, deadline),
+            lambda: self._pool.give(self._open(peer, CONTROL, deadline)),
+        ]
         try:
-            self._ask_bulk(peer, lambda opened: None, time.monotonic() + CONNECT_AHEAD_S_MAX)
+            map_at_once(lambda call: call(), calls)
         except (OSError, MapReduceError) as error:  # the first request meets it again
             log.debug("%s cannot be connected to: %s", peer, error)
 

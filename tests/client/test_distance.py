@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import threading
 
 import pytest
@@ -102,6 +103,16 @@ def test_the_members_and_their_slots_are_renewed_in_one_round_trip(server, watch
     monkeypatch.setattr(server._session, "_capacity_holds_until_s", 0)
     watch(lambda messages: gate.wait())
     assert server._session.capacity()[0] == NODES
+
+
+def test_a_release_whose_answer_is_read_late_is_not_repeated(server, watch):
+    assert server.read([1]).collect() == [1]
+    ((posted, _),) = server._session._unread
+    assert select.select([posted], [], [], PATIENCE_S)[0]
+    posted.deadline, sent = 0, []
+    watch(sent.extend)
+    server._session.settle()
+    assert not sent
 
 
 class LoadsOnlyHere:
