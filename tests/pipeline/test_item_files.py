@@ -68,7 +68,7 @@ def save(tmp_path):
         ]
         blocks = {path: path.read_bytes() for path in tmp_path.glob("task-*")}
         access = SimpleNamespace(
-            blocks=SimpleNamespace(fetch=link), peers=SimpleNamespace(silences=0)
+            blocks=SimpleNamespace(fetch=link), peers=SimpleNamespace(silences=0), is_embedded=True
         )
         paths = save_parts(iter(parts), open_destination(tmp_path / "out"), format, access)
         assert sorted((tmp_path / "out").iterdir()) == paths
