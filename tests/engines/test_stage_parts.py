@@ -191,8 +191,24 @@ def test_a_single_worker_keeps_the_parts_too(copying):
     assert engine.passed_bytes < 0.1 * ITEMS * ITEM_BYTES
 
 
-def test_the_loss_of_both_copies_repeats_the_stages_after_the_calls(copying, tmp_path, caplog):
+def lose_running_calls(engine, monkeypatch):
+    """Let calls fail if the workers change while they run."""
+    run = engine.run
+
+    def run_or_fail(call):
+        workers, returned = engine.workers, run(call)
+        if engine.workers != workers:
+            raise ConnectionError("the workers are gone")
+        return returned
+
+    monkeypatch.setattr(engine, "run", run_or_fail)
+
+
+def test_the_loss_of_both_copies_repeats_the_stages_after_the_calls(
+    copying, monkeypatch, tmp_path, caplog
+):
     engine, server = copying
+    lose_running_calls(engine, monkeypatch)  # they can have read all parts already
     handle = start_stopping(server, tmp_path)
     engine.workers = {"c", "d"}
     assert finish(handle, tmp_path) == 2
@@ -202,20 +218,13 @@ def test_the_loss_of_both_copies_repeats_the_stages_after_the_calls(copying, tmp
 @pytest.mark.parametrize("has_handle", [False, True])
 def test_no_job_restarts_after_a_loop_has_items(copying, monkeypatch, tmp_path, has_handle):
     engine, server = copying
-    run = engine.run
 
     def take_number(pair):
         if pair[0] == ITEMS - 1:
             eventually((tmp_path / "lost").exists)
         return pair[0]
 
-    def lose_running_calls(call):
-        workers, returned = engine.workers, run(call)
-        if engine.workers != workers:
-            raise ConnectionError("the workers are gone")
-        return returned
-
-    monkeypatch.setattr(engine, "run", lose_running_calls)
+    lose_running_calls(engine, monkeypatch)
     numbers = server.read(range(ITEMS)).map(pad).sort().rebalance().map(take_number)
     items = (numbers.start() if has_handle else numbers).stream(ordered=False)
     got = [next(items)]

@@ -119,7 +119,7 @@ def test_without_a_key_there_is_one_row_for_no_input(read):
 
 @pytest.mark.parametrize("reducer", [reducers.sum, reducers.median])
 def test_text_fails_with_the_types_to_write(read, table, reducer):
-    with pytest.raises(ReduceError, match=r"""figure 'x'.*types=\{"amount": float\}"""):
+    with pytest.raises(ReduceError, match=r"""aggregate 'x'.*types=\{"amount": float\}"""):
         read(table).aggregate(x=("amount", reducer)).collect()
 
 

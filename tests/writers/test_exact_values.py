@@ -353,7 +353,7 @@ class NoPandas:
 if sys.argv[2] == "without":
     sys.meta_path.insert(0, NoPandas())
 [split] = file_plan(read_input(Parquet(sys.argv[1])), 1).splits
-print([batch.values for batch in batches_of(split, None, keep_bad=True)])
+print([[*batch.values] for batch in batches_of(split, None, keep_bad=True)])
 """
 
 
