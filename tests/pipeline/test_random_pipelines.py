@@ -24,10 +24,13 @@ SIMULATED = ("seed",)
 """The simulator has no cache, and gives its tasks no rules."""
 
 
-def seeds(everyday, long):
-    """A few seeds for each run of the suite, and others for the long one."""
-    more = pytest.param(range(everyday, everyday + long), marks=pytest.mark.long, id="more")
-    return pytest.mark.parametrize("seeds", [pytest.param(range(everyday), id="few"), more])
+def seeds(everyday, others):
+    """A few seeds for each run of the suite. Half of the others are long, and half are slow."""
+    middle, end = everyday + others // 2, everyday + others
+    few = pytest.param(range(everyday), id="few")
+    more = pytest.param(range(everyday, middle), marks=pytest.mark.long, id="more")
+    most = pytest.param(range(middle, end), marks=pytest.mark.slow, id="most")
+    return pytest.mark.parametrize("seeds", [few, more, most])
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +102,7 @@ def test_on_a_ring(seeds):
             check(draw_case(server, 1000 + seed), 1000 + seed)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_with_spilling(server):
     spilled_bytes = 0
     for seed in range(6):

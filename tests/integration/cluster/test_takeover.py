@@ -213,6 +213,7 @@ def test_two_of_five_nodes_at_once(gate):
             assert attached.result(WAIT_S) == TOTALS
 
 
+@pytest.mark.slow
 def test_a_job_waits_for_the_majority_of_its_record_says_so_and_goes_on(gate, monkeypatch):
     """Its master says so, and so does another node if the master is among the missing."""
     monkeypatch.setenv("MR_DEAD_AFTER", "600")  # or the last node is soon cut off, and says that

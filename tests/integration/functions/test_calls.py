@@ -235,6 +235,7 @@ def test_with_the_cache_only_failed_and_new_records_are_called(server, service):
 
 
 @pytest.mark.real_time("after a standstill, other nodes repeat the calls of a node that lives")
+@pytest.mark.slow
 def test_on_a_ring_whose_master_is_killed_limits_hold_and_few_calls_are_repeated(service):
     service.answer = lambda number, count: service.take_time(0.05)
     with ChaosCluster(3) as cluster, cluster.server() as server:
