@@ -23,7 +23,7 @@ QUERIES = {
     "words": WORDS,
     "pairs": """select a, b, count(*) from (select unnest(w[:-2]) a, unnest(w[2:]) b
         from (select split(line, ' ') w from input)) group by 1, 2""",
-    "index": """select word, list_sort(list(document)) from (select key::int document,
+    "index": """select word, list_sort(list(document)) from (select key::int as document,
         unnest(list_distinct(split(value, ' '))) word from input) group by 1""",
     "values": "select key, list_sort(list(value))[count(*) // 2 + 1] from input group by 1",
     "search": SEARCH,
@@ -75,7 +75,7 @@ def source(name: str, path: Path) -> str:
 
 def page_rank(database: Any) -> dict[str, int]:
     database.execute(f"""
-        create table links as select w[1] page, len(w) - 1 degree, unnest(w[2:]) target
+        create table links as select w[1] as page, len(w) - 1 degree, unnest(w[2:]) as target
             from (select split(line, ' ') w from input);
         create table ranks as select distinct page, {FIRST_RANK}::bigint rank from links""")
     for _ in range(RANK_STEPS):

@@ -163,8 +163,8 @@ WORKLOADS = {
         ready_made=lambda maps, reducers: (maps.fields("city", number="price"), reducers.sum),
         is_exact=False,
     ),
-    "aggregate-csv": aggregating("CSV with types: aggregate, three figures", "sales.csv"),
+    "aggregate-csv": aggregating("CSV with types: aggregate, three columns", "sales.csv"),
     "aggregate-parquet": aggregating(
-        "Parquet: aggregate, three figures", "sales.parquet", ["city", "quantity", "price"]
+        "Parquet: aggregate, three columns", "sales.parquet", ["city", "quantity", "price"]
     ),
 }
