@@ -5,6 +5,7 @@ import io
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -123,5 +124,6 @@ def test_a_last_line_is_completed_if_its_writer_cannot_be_seen(tmp_path, monkeyp
     monkeypatch.setattr(growing, "CAN_SEE_WRITERS", False)
     monkeypatch.setattr(growing, "QUIET_S", 600)
     with open(path, "ab", buffering=0) as log, open_file(str(path)) as file:
-        monkeypatch.setattr(time, "sleep", lambda seconds: log.write(b"o\nthr"))
+        clock = SimpleNamespace(time=time.time, sleep=lambda seconds: log.write(b"o\nthr"))
+        monkeypatch.setattr(growing, "time", clock)  # the threads of the shared server sleep too
         assert growing.snapshot_file(str(path), file, TextFormat())[0].end == len(b"one\ntwo\n")
