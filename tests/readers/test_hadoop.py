@@ -27,7 +27,7 @@ from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
-from map_reduce.readers.storage import file_systems, time_limits
+from map_reduce.readers.storage import file_systems, time_limits, uploads
 
 pytestmark = [
     pytest.mark.slow,
@@ -69,14 +69,17 @@ def root(server: Hadoop, request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(scope="module")
-def files(server: Hadoop) -> Any:
+def files(server: Hadoop, tmp_path_factory: pytest.TempPathFactory) -> Any:
     """The file system, to put files there."""
     options = file_systems.file_system_class("hdfs")._get_kwargs_from_urls(server.address)
     files = file_systems.open_file_system("hdfs", options, (20, 20))
+    large = tmp_path_factory.mktemp("words") / "large.txt"
+    large.write_bytes(WORDS.encode())
+    # A busy NameNode can refuse any block after the second, and pipe_file does not handle that.
+    uploads.upload(files, large, "/words/large.txt", bool).commit()
     table = io.BytesIO()
     parquet.write_table(pyarrow.table({"city": ["Rome", "Oslo"], "amount": [3, 4]}), table)
     for path, data in {
-        "words/large.txt": WORDS.encode(),
         "words/old.log": gzip.compress(b"odd 0\n"),
         "names/a1.txt": b"one\n",
         "names/a#2.txt": b"two\n",

@@ -17,6 +17,7 @@ pytest.importorskip("pyarrow", reason="of the extra parquet")
 
 import pyarrow.fs as pyarrow_fs
 from fsspec.implementations.arrow import HadoopFileSystem
+from fsspec.implementations.local import LocalFileSystem
 from loopback_only import loopback_only, refusing
 from reader_helpers import records_of
 from store_servers import HdfsServer, nothing_kept, web_server
@@ -38,7 +39,7 @@ from map_reduce.execution.pipeline.staging import UPLOAD_BYTES_MIN, StagingWrite
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.files import Csv
 from map_reduce.messages import Split
-from map_reduce.readers.storage import connections, range_reader, time_limits
+from map_reduce.readers.storage import connections, range_reader, time_limits, uploads
 from map_reduce.readers.storage import hdfs as storage_hdfs
 
 LINES = [f"line {number} of a book" for number in range(2000)]
@@ -133,6 +134,38 @@ def test_a_server_that_is_not_there(hdfs: HdfsServer) -> None:
         pytest.importorskip("hdfs_native", reason="of the extra hdfs")
         with pytest.raises(InputUnreadableError, match=r"a\.txt', after .* Connection refused"):
             describe_input(f"hdfs://{nobody}/a.txt")
+
+
+class FailingFiles(storage_hdfs.LibhdfsCorrections, LocalFileSystem):
+    """Local files that fail as those of hdfs-native do, one for each exception in ``failures``."""
+
+    cachable = False
+    failures: list[str]
+
+    def _open(self, path: str, mode: str, autocommit: bool, **options: Any) -> Any:
+        if not autocommit or not self.failures:
+            return super()._open(path, mode, autocommit, **options)
+        Path(path).write_bytes(b"the first blocks")
+        kind = f"org.apache.hadoop.hdfs.server.namenode.{self.failures.pop(0)}"
+        return Mock(
+            write=Mock(side_effect=RuntimeError(f'RPCError("{kind}", "{path}")')),
+            close=Mock(side_effect=RuntimeError("Failed to complete file in time")),
+        )
+
+
+def test_an_upload_starts_again_if_a_block_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
+    files, source, target = FailingFiles(), tmp_path / "source", tmp_path / "target"
+    source.write_bytes(TEXT)
+    for failures in (["NotReplicatedYetException"] * 3, ["SafeModeException"]):
+        files.failures = [*failures]
+        with pytest.raises(RuntimeError, match=failures[0]):
+            uploads.upload(files, source, target.as_posix(), bool)
+    files.failures = ["NotReplicatedYetException"] * 2
+    uploads.upload(files, source, target.as_posix(), bool).commit()
+    assert (sorted(tmp_path.iterdir()), target.read_bytes()) == ([source, target], TEXT)
 
 
 class LocalHadoop:

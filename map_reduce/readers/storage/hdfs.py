@@ -8,6 +8,7 @@ complete. ``file_systems.py`` puts a class of this module before each of them.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import secrets
 from typing import Any, Protocol
@@ -158,7 +159,8 @@ class _UncommittedFile:
 
     def discard(self) -> None:
         try:
-            self.close()
+            with contextlib.suppress(Exception):  # it would hide the error of a failed write
+                self.close()
         finally:
             self._files.rm_file(self._hidden)
 
@@ -168,6 +170,12 @@ def as_builtin_error(error: BaseException) -> BaseException:
     if "AccessControlException" in str(error):
         return PermissionError(plain_message(error))
     return error
+
+
+def is_block_refused(error: BaseException) -> bool:
+    """Whether the NameNode has refused a new block, because no DataNode has reported an earlier one
+    yet. Hadoop's own client then asks again, but hdfs-native cannot continue the file."""
+    return "NotReplicatedYetException" in str(error)
 
 
 def plain_message(error: BaseException) -> str:

@@ -5,11 +5,12 @@ All functions raise what the library of the store raises.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from map_reduce.readers.storage import hdfs
+from map_reduce.readers.storage import hdfs, time_limits
 from map_reduce.readers.storage.s3 import S3Corrections
 from map_reduce.readers.storage.store import RemoteStore
 
@@ -33,7 +34,23 @@ class PendingFile(Protocol):
 def upload(
     files: Any, path: Path, key: str, on_piece: Callable[[], object], **options: Any
 ) -> PendingFile:
-    """Upload an entire file. ``on_piece`` is called before each piece, and can raise an error."""
+    """Upload an entire file, and start again if HDFS refuses one of its blocks.
+
+    ``on_piece`` is called before each piece, and can raise an error.
+    """
+    for pause_s in time_limits.PAUSES_S:
+        try:
+            return _upload_once(files, path, key, on_piece, **options)
+        except Exception as error:
+            if not hdfs.is_block_refused(error):
+                raise
+        time.sleep(pause_s)
+    return _upload_once(files, path, key, on_piece, **options)
+
+
+def _upload_once(
+    files: Any, path: Path, key: str, on_piece: Callable[[], object], **options: Any
+) -> PendingFile:
     size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
     file = files.open(key, "wb", block_size=size, autocommit=False, **options)
     files.transaction.files.remove(file)  # the caller commits it
