@@ -417,7 +417,8 @@ class Session:
         except BaseException:
             self._capacity_holds_until_s = -math.inf
             raise
-        if {*self.last_members} != {*known}:
+        _, answered = self._capacity  # none in an outage, which only the renewal has waited out
+        if not answered or {*self.last_members} != {*known}:
             self.ask_nodes(self.last_members)
 
     def ask_nodes(self, members: Sequence[Member]) -> None:

@@ -10,8 +10,8 @@ import pytest
 
 from map_reduce import ServerInterface
 from map_reduce.client.inputs import pending_blocks
-from map_reduce.errors import FunctionError
-from map_reduce.messages import CheckFiles, CheckFunctions, GetPiece, PutPiece, names
+from map_reduce.errors import FunctionError, Unreachable
+from map_reduce.messages import CheckFiles, CheckFunctions, GetNode, GetPiece, PutPiece, names
 from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
@@ -100,12 +100,27 @@ def test_all_nodes_are_asked_for_a_file_at_once(server, watch, tmp_path):
 
 def test_the_members_and_their_slots_are_renewed_in_one_round_trip(server, watch, monkeypatch):
     gate = threading.Barrier(2 + NODES, timeout=PATIENCE_S)
+    server._session.settle()  # a repeated release would wait at the gate
     monkeypatch.setattr(server._session, "_capacity_holds_until_s", 0)
     watch(lambda messages: gate.wait())
     assert server._session.capacity()[0] == NODES
 
 
-def test_a_release_whose_answer_is_read_late_is_not_repeated(server, watch):
+def test_the_slots_are_counted_again_after_an_outage(server, watch, monkeypatch):
+    unasked = [*server._session.members()]
+
+    def fail_at_first(messages):
+        if isinstance(messages[0], GetNode) and unasked:
+            raise Unreachable(f"{unasked.pop()}: no reply")
+
+    monkeypatch.setattr(server._session, "_capacity_holds_until_s", 0)
+    watch(fail_at_first)
+    assert server._session.capacity()[0] == NODES
+    assert not unasked
+
+
+def test_a_release_whose_answer_is_read_late_is_not_repeated(server, watch, monkeypatch):
+    monkeypatch.setattr("map_reduce.session.cluster.LATE_READ_S", PATIENCE_S)
     assert server.read([1]).collect() == [1]
     ((posted, _),) = server._session._unread
     assert select.select([posted], [], [], PATIENCE_S)[0]
@@ -128,7 +143,9 @@ class LoadsOnlyHere:
 
 
 @pytest.mark.parametrize("ending", ["well", "badly", "never"])
-def test_the_error_of_the_check_comes_first(server, ending):
+def test_the_error_of_the_check_comes_first(server, ending, monkeypatch):
+    monkeypatch.setattr("map_reduce.client.function_check.CHECK_S_MAX", PATIENCE_S)
+
     def items():
         yield from ITEMS
         while ending == "never":
