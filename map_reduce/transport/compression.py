@@ -14,7 +14,7 @@ trip, so the network is slow if the round trip is long.
 
 Both ends of a bulk connection accept deflated frames, which Pyro4's header has a flag for, but
 only after they have identified each other. An inflated frame has the same size limit as any
-other. On systems without ``TCP_INFO``, or with an older one, nothing is deflated.
+other. On systems without ``TCP_INFO``, or with an older one, only frames through ssh are deflated.
 """
 
 from __future__ import annotations
