@@ -53,6 +53,12 @@ def test_a_filtered_side_is_stored_first_unless_that_changes_a_seen_order(read, 
     assert (text.index("a list of 200") < text.index("a list of 100")) == (side == "left")
 
 
+def test_a_filtered_side_from_far_more_input_is_not_stored(read):
+    lefts, rights = (read([{"n": n} for n in range(count)]) for count in (350, 100))
+    text = lefts.filter(bool).join(rights, "n", merge=True).count_by("n").explain()
+    assert text.index("a list of 100") < text.index("a list of 350")
+
+
 @pytest.mark.parametrize(
     "add_view",
     [

@@ -12,8 +12,9 @@ from map_reduce.execution.pipeline.rows import NewColumns
 ITEM_BYTES = 100
 REDUCED_SHARE = 0.1
 
-FILTERED_SHARE = 0.25
-"""What a filter is taken to keep. If it keeps more, a join can store its larger side."""
+FILTERED_SHARE = 1 / 3
+"""What a filter is taken to keep. If it keeps more, a join can store its larger side for nothing,
+which can double its time."""
 
 _SHUFFLING = (
     steps.CountStep,
