@@ -4,11 +4,15 @@ import msgspec
 import pytest
 from waiting import take_time
 
-from map_reduce import Options, Parquet, reducers
+from map_reduce import Csv, Options, Parquet, reducers
+from map_reduce.client.pipeline import actions
+from map_reduce.execution.pipeline.step_meter import StepMap
 from map_reduce.jobs.history.entries import PAST_BYTES_MAX, decode_entry, encode_entry
 from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import PastJob, Progress, Tally
 from map_reduce.messages.tally import STEPS_MAX, StepFigures
+
+pytestmark = pytest.mark.long
 
 ROWS = [{"k": number % 10, "v": number} for number in range(200)]
 
@@ -90,6 +94,20 @@ def test_the_parts_of_a_step_add_up(read, build, expected):
     explanation = run(build(read))
     assert counts(explanation) == expected
     assert "skipped" not in str(explanation)
+
+
+def test_dropping_unused_columns_is_not_called_seeding(read, tmp_path, monkeypatch):
+    compile_plan, plans = actions.compile_plan, []
+    monkeypatch.setattr(
+        actions, "compile_plan", lambda *a, **k: plans.append(compile_plan(*a, **k)) or plans[-1]
+    )
+    path = tmp_path / "rows.csv"
+    path.write_text("k,v,note\n1,2,a\n")
+    noted = read(Csv(path)).filter(lambda row: row["note"])
+    assert noted.join(noted, "k", "outer").map(lambda pair: pair[1]["v"]).collect() == ["2"]
+    names = {step.name for step in StepMap(plans[0].plan).steps.values()}
+    assert "drop unused columns" in names
+    assert "prepare random numbers" not in names
 
 
 def test_rows_are_counted_if_they_stay_in_columns(read, tmp_path):

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from map_reduce.errors import shortened
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.fusion import StepCount
+from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.step_marks import ROWS_READ, find_running_label
-from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import StepFigures
 from map_reduce.messages.work import Counts
 from map_reduce.util.redaction import redact_links
@@ -31,6 +31,7 @@ from map_reduce.util.redaction import redact_links
 NAME_CHARACTERS_MAX = 100
 
 BETWEEN_STAGES = StepFigures("other", 0, "pass items between stages")
+PRUNING = StepFigures("other", 0, "drop unused columns")
 SEEDING = StepFigures("other", 0, "prepare random numbers")
 
 _Part = plan.ItemOperation | plan.StageOutput
@@ -51,7 +52,7 @@ class StepMap:
         self.exits: defaultdict[int, set[StepFigures]] = defaultdict(set)
         self._continued: set[int] = set()  # the parts that a part of the same step follows
         self._continuing: set[int] = set()
-        self._name_steps(part.label for s in stages for part in _with(s.operations, s.output))
+        self._name_steps(part for s in stages for part in _with(s.operations, s.output))
         ends: list[set[int]] = [set()]  # the last parts of each stage
         for stage in stages:
             last = set[int]().union(
@@ -62,13 +63,16 @@ class StepMap:
         for stage in stages:
             self._connect(stage)
 
-    def _name_steps(self, labels: Iterable[StepLabel]) -> None:
+    def _name_steps(self, parts: Iterable[_Part]) -> None:
         numbered: dict[str, StepFigures] = {}
-        for label in labels:
+        for part in parts:
+            label = part.label
             number, _, name = label.text.partition(", ")
             if label.number in self.steps:
                 continue
-            if not number.startswith("step "):
+            if issubclass(type(getattr(part, "function", None)), DropColumns):
+                step = PRUNING
+            elif not number.startswith("step "):
                 is_seeding = label.text.startswith("seeding at ")
                 step = SEEDING if is_seeding else StepFigures("write", 0, _shown(label.text))
             elif (step := numbered.get(number, SEEDING)) is SEEDING:
