@@ -47,15 +47,17 @@ def list_answers(folder):
     return sorted(path.read_text().split(), key=int) if path.exists() else []
 
 
-def has_stalled(folder):
+def has_stalled(folder, in_flight=CONCURRENCY):
     """Whether all calls in flight wait, so that none is between its answer and its return."""
-    return len([*Path(folder).glob("waits-*")]) >= CONCURRENCY
+    return len([*Path(folder).glob("waits-*")]) >= in_flight
 
 
 def run(server, kind, folder):
     call, cached = partial(square, folder), Options(cache=True)
     if kind == "map":
         return sum(server.map(call, ITEMS, concurrency=CONCURRENCY, options=cached))
+    if kind == "retry":
+        return sum(server.map(call, ITEMS, retry=2, options=cached))
     if kind == "startup":
         pairs, options = (
             partial(square_to_pairs, folder),

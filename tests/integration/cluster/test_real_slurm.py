@@ -123,6 +123,7 @@ def cancel(job):
     ("kind", "first_hosts", "end", "next_hosts"),
     [
         ("map", "1-2", reach_time_limit, "3"),
+        ("retry", "1", cancel, "2-3"),
         ("pipeline", "1", cancel, "2-3"),
         ("startup", "1-3", cancel, "2-3"),
     ],
@@ -131,7 +132,8 @@ def test_the_next_job_pays_for_no_answer_twice(tmp_path, kind, first_hosts, end,
     program = paid_calls.__file__, kind, tmp_path
     (tmp_path / "stall").touch()
     job = submit(first_hosts, *program)
-    eventually(lambda: paid_calls.has_stalled(tmp_path))
+    in_flight = 2 if kind == "retry" else paid_calls.CONCURRENCY  # a host has two workers
+    eventually(lambda: paid_calls.has_stalled(tmp_path, in_flight))
     end(job)
     ended = await_end(job)
     assert "total" not in ended
