@@ -13,6 +13,8 @@ from map_reduce import Csv, maps, reducers
 from map_reduce.messages import OutputPart
 from map_reduce.writers.formats import FORMATS, TASK_FORMATS
 
+pytestmark = pytest.mark.long
+
 SUMS = "sales.csv --map \"fields('city', number='amount')\" --sort"
 
 
@@ -92,7 +94,6 @@ def test_messages_and_the_manual_know_every_format():
 PAIRS = [("=a", "x;y"), ("b", 'ü "c"')]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("format", "of_job", "of_pipeline"),
     [

@@ -8,6 +8,8 @@ import pytest
 
 from map_reduce.cli.query_steps import NumeralsInOrder
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def _files(working_folder):

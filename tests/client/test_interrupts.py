@@ -79,6 +79,7 @@ WAYS: dict[str, Callable[[ServerInterface, JobHandle, Path], object]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_the_next_job_has_all_workers(
     server: ServerInterface, tmp_path: Path, capsys: pytest.CaptureFixture[str], way: str

@@ -44,6 +44,7 @@ def test_the_record_at_which_map_failed() -> None:
             job.replay(2)
 
 
+@pytest.mark.long
 def test_the_command_replays_with_stored_functions(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(
         "def numbers(number, line):\n    return [('sum', int(line))]\n"

@@ -77,6 +77,7 @@ def test_a_file_that_does_not_exist_is_one_line(name, tmp_path):
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_a_simulation_that_is_interrupted_and_resumed_prints_the_same_table(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     with subprocess.Popen(

@@ -84,6 +84,7 @@ def test_results_are_the_same_in_the_same_order(
 WORDS = ["a", "é", "漢字", "\udc80", "a word of more than sixteen bytes", "\0"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("with_tables", ["map", "reduce"])
 def test_nodes_with_the_compiled_part_and_without_it_read_each_other(monkeypatch, with_tables):
     functions = dumps((lambda number, pairs: pairs, adds := lambda key, values: sum(values), adds))

@@ -83,6 +83,7 @@ def test_a_shared_array_is_fetched_once(server, backend):
     assert len({result[1:] for result in results}) == 1
 
 
+@pytest.mark.slow
 def test_a_grid_search_on_three_nodes_survives_the_death_of_its_master(monkeypatch):
     selection = pytest.importorskip("sklearn.model_selection")
     from sklearn.linear_model import Ridge

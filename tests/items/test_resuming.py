@@ -12,6 +12,8 @@ from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import BadRecordsError, MapError
 
+pytestmark = pytest.mark.long
+
 CACHE = Options(cache=True)
 WAYS = {"limits": {"concurrency": 4, "options": CACHE}, "plain": {"options": CACHE}}
 each_way = pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)

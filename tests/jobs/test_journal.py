@@ -116,6 +116,7 @@ def test_how_the_reduce_tasks_are_cut_outlives_masters(ring):
     assert second.read_ledger(len(spec.splits), spec.partitions).cuts == (PARTITIONS,)
 
 
+@pytest.mark.long
 def test_a_job_outlives_all_members_that_its_records_were_created_on(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])

@@ -254,6 +254,7 @@ def test_so_they_do_on_several_nodes(nodes):
         assert cluster.run() <= 1.1 * by_pool(records, 4)
 
 
+@pytest.mark.long
 def test_many_heavy_records_share_tasks():
     cluster = Cluster(cut([0.05] * 10_000, 4), 4)
     assert cluster.run() <= 1.05 * 0.05 * 10_000 / 4

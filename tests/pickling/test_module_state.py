@@ -173,6 +173,7 @@ def random_script(seed, folder):
     return "\n".join(lines)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 250), marks=pytest.mark.slow)])
 def test_map_sees_what_the_script_sees(seeds, tmp_path, monkeypatch):

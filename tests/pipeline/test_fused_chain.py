@@ -81,6 +81,7 @@ def test_a_worker_keeps_no_item_of_a_finished_task(read):
     assert read(range(4)).map(count_old).collect() == [0] * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["inner", "left", "semi", "anti"])
 @pytest.mark.parametrize("on", ["a", ["a", "b"]], ids=["one column", "two columns"])
 def test_usual_and_unusual_keys_join_alike(read, how, on):

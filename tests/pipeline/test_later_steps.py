@@ -12,6 +12,8 @@ from map_reduce import errors, reducers
 from map_reduce.client.pipeline import later_steps
 from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
 
+pytestmark = pytest.mark.long
+
 SHUFFLES = {
     "distinct": lambda numbers: numbers.distinct(),
     "sort": lambda numbers: numbers.sort(),

@@ -12,6 +12,8 @@ from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.util.native import compiled
 
+pytestmark = pytest.mark.long
+
 pa = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
 

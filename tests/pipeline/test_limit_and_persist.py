@@ -16,6 +16,8 @@ from map_reduce.errors import ConfigError
 from map_reduce.job import TTL_S_MAX
 from map_reduce.testing import ChaosCluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["taken", "planned"])
 def either_way(request, monkeypatch):

@@ -11,6 +11,8 @@ from map_reduce.cli.input_flags import files_from_flags
 from map_reduce.errors import ConfigError, InputUnreadableError, MapError, MapReduceWarning
 from map_reduce.testing.input_records import read_records
 
+pytestmark = pytest.mark.long
+
 FOLDERS = ("paid=true/day=2026-01-02", "paid=false/day=__HIVE_DEFAULT_PARTITION__")
 TYPES = {"paid": bool, "day": date}
 ROWS = [{"n": "1", "paid": False, "day": None}, {"n": "1", "paid": True, "day": date(2026, 1, 2)}]

@@ -75,6 +75,7 @@ def test_tables(read):
     assert read([]).to_pandas().empty
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [0, len(ROWS)])
 @pytest.mark.parametrize("format", [*READERS, "jsonl.gz", "csv.zst", "lines.gz"])
 def test_saved_items_can_be_read_again(read, tmp_path, format, count):

@@ -190,6 +190,7 @@ os.kill(os.getpid(), 9)
         assert server.attach(ran.stdout.strip()).result(WAIT_S) == [(n, 100) for n in range(7)]
 
 
+@pytest.mark.slow
 def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
     gate = Gate(tmp_path)
     pipeline = server.read(range(3))

@@ -25,8 +25,8 @@ SIMULATED = ("seed",)
 
 
 def seeds(everyday, others):
-    """A few seeds for each run of the suite. Half of the others are long, and half are slow."""
-    middle, end = everyday + others // 2, everyday + others
+    """A few seeds for each run of the suite. A third of the others are long, the rest slow."""
+    middle, end = everyday + others // 3, everyday + others
     few = pytest.param(range(everyday), id="few")
     more = pytest.param(range(everyday, middle), marks=pytest.mark.long, id="more")
     most = pytest.param(range(middle, end), marks=pytest.mark.slow, id="most")
@@ -69,6 +69,7 @@ def steps_in_small_reduce_tasks(monkeypatch):
     monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
     monkeypatch.setattr(later_steps, "with_later_steps", lambda plan: plan)
@@ -76,6 +77,7 @@ def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
         check(draw_case(server, 3000 + 2 * seed + broadcasts), 3000 + 2 * seed + broadcasts)
 
 
+@pytest.mark.long
 @seeds(4, 30)
 def test_with_tiny_thresholds(server, seeds, monkeypatch):
     """Only some sides are broadcast, all rows are packed, and large sides are narrowed."""
@@ -95,6 +97,7 @@ def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
     assert status.progress.stages[0].is_broadcast == (broadcasts and how != "outer")
 
 
+@pytest.mark.long
 @seeds(2, 16)
 def test_on_a_ring(seeds):
     with ChaosCluster(3) as cluster, cluster.server() as server:

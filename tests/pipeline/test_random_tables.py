@@ -111,13 +111,13 @@ def check_tables(server, seed, folder, format):
     assert [*map(with_floats, totals.collect())] == expected, f"seed {seed}: {query}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("format", ["csv", "parquet"])
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(4), id="few"),
-        pytest.param(range(4, 12), marks=pytest.mark.long, id="more"),
-        pytest.param(range(12, 24), marks=pytest.mark.slow, id="many"),
+        pytest.param(range(8), id="few"),
+        pytest.param(range(8, 24), marks=pytest.mark.slow, id="many"),
     ],
 )
 def test_joins_and_aggregates_are_those_of_sql(server, tmp_path, monkeypatch, format, seeds):

@@ -88,6 +88,7 @@ def uploads_in(s3: S3Server) -> list[Any]:
     return s3.files.call_s3("list_multipart_uploads", Bucket="books").get("Uploads", [])
 
 
+@pytest.mark.slow
 def test_the_script_uploads_only_the_staged_files_that_it_changes(s3, server, monkeypatch):
     address, uploaded, upload = "s3://books/staged.parquet", [], uploads.upload
     stale = f"staged.parquet/.staging-1-{'0' * 24}"

@@ -114,6 +114,7 @@ def test_pipelines_draw_the_same_everywhere_and_nothing_twice(servers, tmp_path,
     assert len(set(numbers)) == len(numbers) > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retry", [None, 2])
 def test_jobs_draw_the_same_everywhere_and_nothing_twice(servers, tmp_path, retry):
     def run(server, files, options):

@@ -15,6 +15,8 @@ from map_reduce.fingerprints import fingerprint
 from map_reduce.shipping import script
 from map_reduce.shipping.unpicklable import advice_for_function
 
+pytestmark = pytest.mark.long
+
 CACHE = Options(cache=True)
 
 ASK = "def ask(text): return PROMPT + text"

@@ -6,8 +6,9 @@ pytest.importorskip("duckdb")
 
 from tpch import data, with_duckdb, with_loops, with_pipelines
 
+pytestmark = pytest.mark.long
+
 SCALE = 0.02
-EVERY_DAY = {1, 3, 13, 16, 22}
 
 
 @pytest.fixture(scope="module")
@@ -17,10 +18,7 @@ def tables(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize(
-    "number",
-    [pytest.param(n, marks=() if n in EVERY_DAY else pytest.mark.long) for n in data.NUMBERS],
-)
+@pytest.mark.parametrize("number", data.NUMBERS)
 def test_a_pipeline_and_a_loop_give_the_answer_of_duckdb(server, tables, number):
     expected = with_duckdb.run(number, tables)
     assert expected, "the scale is too small for this query"

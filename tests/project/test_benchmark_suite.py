@@ -25,6 +25,7 @@ def benchmark(folder, *flags):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "names",
     [

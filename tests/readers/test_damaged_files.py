@@ -104,6 +104,7 @@ def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
     return pairs if bad <= bad_max else None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", FORMS)
 @given(
     numbers=st.sampled_from([*NUMBERS]),

@@ -64,6 +64,7 @@ def test_a_node_waits_for_the_start_of_the_one_that_it_joins(
         assert second.result(timeout=30).peers.cluster_id == first.peers.cluster_id
 
 
+@pytest.mark.long
 def test_a_node_begins_a_ring_if_the_one_that_it_was_to_join_is_in_none(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,10 +10,12 @@ TAKEN_OVER = 4
 """A seed under which a master is lost."""
 
 
+@pytest.mark.long
 def test_jobs_are_right_on_whole_nodes(capsys):
     assert main(["--seed", "0", "--seeds", "6"]) == 0, capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_a_seed_decides_everything_and_the_judge_sees_a_rule_missing():
     first, again = (run_plan(draw_plan(TAKEN_OVER)) for _ in range(2))
     assert first.violation is None

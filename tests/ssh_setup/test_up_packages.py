@@ -174,6 +174,7 @@ def test_the_scope_chooses_nothing_the_complete_extras_or_all(laptop):
     assert laptop.send("all")[0] == {"openpyxl", "xml", "unused", "fsspec"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", ["extras", "all"])
 def test_a_package_gives_way_to_requirements_that_break_it(laptop, tmp_path, scope):
     laptop.install("s3fs", "shared==1")

@@ -390,6 +390,7 @@ def test_files_in_the_middle_of_a_change_do_no_harm(
     assert client.call(address, PIECE_REQUEST, PATIENCE_S) == Done()
 
 
+@pytest.mark.long
 def test_an_authority_is_rolled_over_without_an_interruption(
     serve: Serve, transport: Transports, tmp_path: Path
 ) -> None:

@@ -153,6 +153,7 @@ def test_a_third_job_that_has_used_little_gives_a_new_one_no_claim_for_the_past(
     assert node.slot_s["long"] == pytest.approx(node.slot_s["new"], rel=0.3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("slots", "gpus"), [(1, 0), (2, 0), (2, 1)])
 @pytest.mark.parametrize(("priority", "share_min"), [(1, 0.15), (100, 0.6)])
 def test_a_stream_of_small_jobs_does_not_starve_a_long_one(priority, share_min, slots, gpus):
@@ -271,6 +272,7 @@ def test_gpus_that_were_kept_for_a_job_are_used_again_when_it_is_gone():
     assert node.run(0.5) == {"stays": 1, "short": 1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("task_s", "tasks"), [(0.25, 2), (math.inf, 2), (math.inf, 1)])
 def test_a_gpu_changes_hands_rarely(task_s, tasks):
     node = busy_node(gpus=1, task_s=task_s, tasks=tasks, gpus_per_worker=1)
@@ -281,6 +283,7 @@ def test_a_gpu_changes_hands_rarely(task_s, tasks):
     assert node.slot_s["new"] == pytest.approx(node.slot_s["long"], abs=1.1 * GPU_TURN_S)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("task_s", [0.25, math.inf])
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("priorities", [(1, 1, 1, 1, 1), (1, 2, 4), (1, 20)])

@@ -196,6 +196,7 @@ def test_joiners_get_what_they_own_and_reads_go_on_meanwhile(ring_with):
     assert read_all(ring, refs)
 
 
+@pytest.mark.slow
 def test_all_original_members_may_leave_one_by_one(ring_with):
     ring = ring_with(5)
     refs = ring.put(30)

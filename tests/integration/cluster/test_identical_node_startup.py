@@ -94,6 +94,7 @@ def alike(tmp_path: Path) -> Iterator[Alike]:
     nodes.kill_all()
 
 
+@pytest.mark.slow
 def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_all_have_died(
     alike: Alike,
 ) -> None:

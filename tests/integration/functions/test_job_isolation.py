@@ -83,6 +83,7 @@ def check(server, rounds, gate):
         assert results_at_once(server, jobs, gate) == [expected_of(job) for job in jobs]
 
 
+@pytest.mark.slow
 @given(rounds=rounds)
 @examples(15)
 def test_each_job_equals_its_run_in_a_fresh_process(server, tmp_path, rounds):

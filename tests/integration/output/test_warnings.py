@@ -57,6 +57,7 @@ JOB_ACTIONS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("action", PIPELINE_ACTIONS)
 def test_each_action_of_a_pipeline_tells_what_was_left_out(server, tmp_path, action):
     items = server.read(PRICES, options=SKIP).map(int)
