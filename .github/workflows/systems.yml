@@ -23,7 +23,9 @@ jobs:
       matrix:
         include:
           - system: ubuntu-24.04
+            marks: not long and
           - system: macos-15
+            marks: not long and
           - system: windows-2025
             tests: "@tests/support/windows.txt"
     runs-on: ${{ matrix.system }}
@@ -44,7 +46,7 @@ jobs:
       - run: python -c "import map_reduce._kernel" # an installation goes on without it
       - run: >-
           python -m pytest -q -rfE -n logical --disable-warnings
-          -m 'not long and not slow and not containers and not engines' ${{ matrix.tests }}
+          -m '${{ matrix.marks }} not slow and not containers and not engines' ${{ matrix.tests }}
 
   wheels: # pyproject.toml has the settings
     strategy:
