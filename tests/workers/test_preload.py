@@ -204,7 +204,7 @@ def test_a_job_whose_modules_hide_others_causes_no_preloading(
     assert arrival.imported_packages(known)[0] == ()
 
 
-def test_a_package_that_starts_a_thread_stays_with_the_jobs(
+def test_a_package_that_starts_a_thread_stays_with_the_jobs_and_others_do_not(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "lively.py").write_text(
@@ -216,20 +216,20 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs(
     lively = importlib.import_module("lively")
 
     def name(index: int, item: Any) -> Any:
-        yield lively.__name__, os.getppid()
+        with open(f"/proc/{os.getppid()}/maps") as maps:
+            yield lively.__name__, "_multiarray_umath" in maps.read()
 
     with process_pool(scratch, in_script=True) as pool:
         jobs = iter(range(1000))
 
-        def is_refused() -> bool:
+        def is_numpy_ahead() -> bool:
             job = f"job {next(jobs)}"
-            assert [*run(pool, name, [0], job_id=job)] == ["lively"]
+            (is_ahead,) = run(pool, name, [0], job_id=job)["lively"]
             pool.stop(job)
-            ahead = pool._spawner._preloads.get(b"")
-            return ahead is not None and not ahead.is_possible
+            return is_ahead
 
-        eventually(is_refused)
-        assert [*run(pool, name, [0], job_id="the last")] == ["lively"]
+        eventually(is_numpy_ahead)
+        assert pool._spawner._preloads[b""].threaded == {"lively"}
     del sys.modules["lively"]
 
 

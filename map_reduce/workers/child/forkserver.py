@@ -29,6 +29,7 @@ from map_reduce.system.processes.posix import die_with, signal_group
 from map_reduce.util.environment import set_variables, set_worker_share
 from map_reduce.workers.child.preload import (
     end_threads,
+    find_threaded_packages,
     import_optional_parts,
     is_fork_safe,
     preload_modules,
@@ -41,6 +42,7 @@ from map_reduce.workers.forkserver_protocol import (
     ENDED,
     FORK,
     FORKED,
+    HAS_THREADS,
     MESSAGE_BYTES_MAX,
     OOM_KILLED,
     OPTIONS_BYTES_MAX,
@@ -262,7 +264,7 @@ def _is_silent(handle: socket.socket) -> bool:
 
 def _exit_unless_fork_safe() -> None:
     if not is_fork_safe():
-        print("it has started threads", file=sys.stderr)
+        print(HAS_THREADS, *find_threaded_packages(), file=sys.stderr)
         os._exit(EXIT_HAS_THREADS)
 
 

@@ -9,7 +9,8 @@ packages, and set the same environment variables, which packages can read on imp
 
 A fork copies one thread only, and others could hold a lock that is then never released. Numeric
 libraries start threads when they are imported, but end them before each fork. If other threads are
-left after one, the fork server is not used.
+left after one, the fork server is not used, and the next one leaves out the packages that have
+started them.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
 
 _generators: list[Any] = []
 """Random generators that packages have made without a seed."""
+
+_thread_starters: dict[str, str] = {}
+"""For each thread, the package during whose import it has appeared."""
 
 
 def preload_modules(names: Sequence[str]) -> int:
@@ -50,6 +54,9 @@ def preload_modules(names: Sequence[str]) -> int:
                 importlib.import_module(name)
             except (Exception, SystemExit):  # noqa: BLE001, S112  the job will get the same error
                 continue
+            finally:
+                for thread in os.listdir("/proc/self/task"):
+                    _thread_starters.setdefault(thread, name.partition(".")[0])
     finally:
         random.Random.seed = seed  # type: ignore[method-assign]
     return max(0, measure() - before_bytes)
@@ -82,11 +89,17 @@ def import_optional_parts() -> None:
 
 def is_fork_safe() -> bool:
     """Whether this process can fork safely: no thread is left that a fork would miss."""
-    threads = os.listdir("/proc/self/task")
-    if len(threads) == 1:
-        return True
-    main = str(os.getpid())
-    return all(thread == main or _thread_name(thread) in FORK_SAFE_THREADS for thread in threads)
+    return not _list_unsafe_threads()
+
+
+def find_threaded_packages() -> set[str]:
+    """Return the packages whose import has started a thread that a fork would miss."""
+    return {_thread_starters[one] for one in _list_unsafe_threads() if one in _thread_starters}
+
+
+def _list_unsafe_threads() -> list[str]:
+    others = {*os.listdir("/proc/self/task")} - {str(os.getpid())}
+    return [thread for thread in others if _thread_name(thread) not in FORK_SAFE_THREADS]
 
 
 def _thread_name(thread: str) -> str:

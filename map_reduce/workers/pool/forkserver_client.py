@@ -38,6 +38,7 @@ from map_reduce.workers.forkserver_protocol import (
     ENDED,
     FORK,
     FORKED,
+    HAS_THREADS,
     KILL,
     MESSAGE_BYTES_MAX,
     OOM_KILLED,
@@ -151,6 +152,12 @@ class ForkServer:
         start = max(0, os.fstat(errors).st_size - ERROR_BYTES_MAX)
         data = os.pread(errors, ERROR_BYTES_MAX, start)
         return data.decode("utf-8", "replace").strip()
+
+    def find_threaded_packages(self) -> set[str]:
+        """Return those of its packages whose threads have made it end."""
+        _, has_threads, names = self.error_output().rpartition(HAS_THREADS)
+        own = {name.partition(".")[0] for name in self._packages}
+        return own.intersection(names.split()) if has_threads else set()
 
     def end(self) -> None:
         """Kill and reap the fork server. All its workers must have been released."""

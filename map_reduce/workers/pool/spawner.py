@@ -27,7 +27,7 @@ import logging
 import socket
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from map_reduce.system.machine import CgroupMemory, read_process_memory
 from map_reduce.system.processes import HAS_FORK_SERVER, Lifeline
@@ -70,6 +70,19 @@ class _Preload:
         self.is_possible = True
         self.is_guessed = False
         """Whether it has modules that no job has needed yet."""
+        self.threaded: set[str] = set()
+        """Packages that start threads, so that each worker has to import them."""
+
+    def select_forkable(self, names: Iterable[str]) -> list[str]:
+        return [name for name in names if name.partition(".")[0] not in self.threaded]
+
+    def note_failure(self, threaded: set[str]) -> None:
+        """Forget the fork server that was loading. Another one is worth a try without these
+        packages, or without the guessed ones."""
+        self.threaded |= threaded
+        self.is_possible = self.is_guessed or bool(threaded)
+        self.repeated = dict.fromkeys(self.select_forkable(self.repeated) if threaded else ())
+        self.loading, self.is_guessed = None, self.is_guessed and bool(threaded)
 
     def fork_servers(self) -> list[ForkServer]:
         return [entry for entry in (self.fork_server, self.loading) if entry is not None]
@@ -147,7 +160,7 @@ class WorkerSpawner:
 
     def _load_more(self, preload: _Preload, names: Sequence[str]) -> None:
         """Start the script's next fork server with packages. Call with the lock held."""
-        preload.repeated.update(dict.fromkeys(names))
+        preload.repeated.update(dict.fromkeys(preload.select_forkable(names)))
         if preload.loading is not None:
             self._retire(preload.loading)
         with contextlib.suppress(OSError):  # workers import the packages themselves
@@ -221,7 +234,7 @@ class WorkerSpawner:
             preload = self._preloads.setdefault(self._key_for(job.imports), _Preload())
             repeated = [
                 entry
-                for entry in names
+                for entry in preload.select_forkable(names)
                 if preload.importers.setdefault(entry, job.job_id) != job.job_id
             ]
             preload.repeated.update(dict.fromkeys(repeated))
@@ -258,8 +271,7 @@ class WorkerSpawner:
         loading, fork_server = preload.loading, preload.fork_server
         if loading is not None and loading.status is not None:
             log.info("packages are not imported ahead: %s", loading.error_output())
-            preload.loading, preload.is_possible = None, preload.is_guessed
-            preload.repeated, preload.is_guessed = {}, False
+            preload.note_failure(loading.find_threaded_packages())
             loading.end()
         elif loading is not None and loading.is_serving:
             preload.loading, preload.fork_server = None, loading
@@ -272,7 +284,8 @@ class WorkerSpawner:
         ):
             self._retire(fork_server)
         if self._in_script and imports and preload.is_possible and self._possible:
-            return self._choose_for_script(preload, imports.decode().split())
+            packages = preload.select_forkable(imports.decode().split())
+            return self._choose_for_script(preload, packages)
         return preload.fork_server
 
     def _choose_for_script(self, preload: _Preload, packages: Sequence[str]) -> ForkServer | None:
