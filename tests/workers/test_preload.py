@@ -233,6 +233,28 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs_and_others_do_not(
     del sys.modules["lively"]
 
 
+def test_a_job_starts_although_several_of_its_packages_start_threads(
+    scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each fork server names only the first package that imports the one with the thread."""
+    names = [f"uses_lively_{number}" for number in range(4)]
+    (tmp_path / "lively.py").write_text(
+        "import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+    )
+    for name in names:
+        (tmp_path / f"{name}.py").write_text("import lively\n")
+        monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(spawner, "MANY_MODULES", 1)
+
+    def echo(index: int, item: Any) -> Any:
+        yield "item", item
+
+    functions = msgspec.structs.replace(functions_of(echo), imports=" ".join(names).encode())
+    with process_pool(scratch, in_script=True) as pool:
+        assert run(pool, echo, [7], functions=functions) == {"item": [7]}
+
+
 def test_generators_with_a_seed_keep_it(tmp_path: Path) -> None:
     (tmp_path / "dice.py").write_text(
         "import random\nloaded = random.Random(6)\nfair = random.Random()\n"

@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from map_reduce.execution.shuffle.memory import choose_memory_probe
+from map_reduce.system import processes
 from map_reduce.util.environment import known_secrets
 
 FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
@@ -31,7 +32,7 @@ _generators: list[Any] = []
 """Random generators that packages have made without a seed."""
 
 _thread_starters: dict[str, str] = {}
-"""For each thread, the package during whose import it has appeared."""
+"""For each thread, the package during whose import it has appeared, or "" if it is older."""
 
 
 def preload_modules(names: Sequence[str]) -> int:
@@ -49,17 +50,23 @@ def preload_modules(names: Sequence[str]) -> int:
 
     random.Random.seed = recording_seed  # type: ignore[method-assign, assignment]
     try:
+        _note_threads("")
         for name in names:
             try:
                 importlib.import_module(name)
             except (Exception, SystemExit):  # noqa: BLE001, S112  the job will get the same error
                 continue
             finally:
-                for thread in os.listdir("/proc/self/task"):
-                    _thread_starters.setdefault(thread, name.partition(".")[0])
+                _note_threads(name.partition(".")[0])
     finally:
         random.Random.seed = seed  # type: ignore[method-assign]
     return max(0, measure() - before_bytes)
+
+
+def _note_threads(package: str) -> None:
+    if processes.HAS_FORK_SERVER:  # elsewhere, only spare interpreters import packages ahead
+        for thread in os.listdir("/proc/self/task"):
+            _thread_starters.setdefault(thread, package)
 
 
 def end_threads() -> None:

@@ -51,6 +51,9 @@ PRELOAD_MEMORY_SHARE = 4
 MANY_MODULES = 700
 """Importing so many takes seconds, so one process does it even for a script's first job."""
 
+AWAITED_FAILURES_MAX = 2
+"""After so many fork servers have failed, no job waits for another. A slot has one more try."""
+
 IMPORT_SETS_MAX = 32
 """For how many kinds of imports a node remembers what jobs have imported."""
 
@@ -72,6 +75,7 @@ class _Preload:
         """Whether it has modules that no job has needed yet."""
         self.threaded: set[str] = set()
         """Packages that start threads, so that each worker has to import them."""
+        self.failures = 0
 
     def select_forkable(self, names: Iterable[str]) -> list[str]:
         return [name for name in names if name.partition(".")[0] not in self.threaded]
@@ -80,6 +84,7 @@ class _Preload:
         """Forget the fork server that was loading. Another one is worth a try without these
         packages, or without the guessed ones."""
         self.threaded |= threaded
+        self.failures += 1
         self.is_possible = self.is_guessed or bool(threaded)
         self.repeated = dict.fromkeys(self.select_forkable(self.repeated) if threaded else ())
         self.loading, self.is_guessed = None, self.is_guessed and bool(threaded)
@@ -292,6 +297,8 @@ class WorkerSpawner:
         """Return the fork server for a job that names these packages. If it is still importing, it
         forks when it has ended that. Call with the lock held."""
         if preload.fork_server is not None and preload.fork_server.has(packages):
+            return preload.fork_server
+        if preload.failures >= AWAITED_FAILURES_MAX:
             return preload.fork_server
         needed, loading = _loaded_parts(packages), preload.loading
         if loading is not None and not loading.is_fresh():
