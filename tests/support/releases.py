@@ -14,8 +14,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-FIRST, SECOND, THIRD, FOURTH = "0e30224", "c681d26c", "f7770f3d", "de3f29e1"
-"""The commits of 0.1.0, 0.2.0, 0.3.0 and 0.4.0."""
+FIRST, SECOND, THIRD, FOURTH, FIFTH = "0e30224", "c681d26c", "f7770f3d", "de3f29e1", "48b7ed9f"
+"""The commits of 0.1.0, 0.2.0, 0.3.0, 0.4.0 and 0.5.0."""
 
 
 def check_out(commit: str, folder: Path) -> Path:
