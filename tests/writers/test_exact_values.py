@@ -177,12 +177,19 @@ ARROW_COLUMNS = [
 ]
 
 
+def forms_with_marks(number: int, forms: list[str]) -> list[tuple[str, Any]]:
+    """Each case runs every day in one form, which changes from case to case. The rest are long."""
+    return [
+        (form, () if form == forms[number % len(forms)] else pytest.mark.long) for form in forms
+    ]
+
+
 @pytest.mark.parametrize(
     ("column", "expected", "form"),
     [
-        pytest.param(column, expected, form, id=f"{form} {column.type}")
-        for column, expected, forms in ARROW_COLUMNS
-        for form in forms.split()
+        pytest.param(column, expected, form, id=f"{form} {column.type}", marks=marks)
+        for number, (column, expected, forms) in enumerate(ARROW_COLUMNS)
+        for form, marks in forms_with_marks(number, forms.split())
     ],
 )
 def test_arrow_columns_are_read_exactly(
@@ -357,6 +364,7 @@ print([[*batch.values] for batch in batches_of(split, None, keep_bad=True)])
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("pandas", "expected"),
     [("with", "[[{'x': Period('2024-03', 'M')}]]"), ("without", "unreadable value of column 'x'")],
@@ -429,8 +437,16 @@ def written(values: list[Any], form: str, folder: Path) -> list[Any]:
     return pq.read_table(folder / "out")["value"].to_pylist()
 
 
-@pytest.mark.parametrize("form", ["arrow", "pandas", "one batch", "batches", "tasks"])
-@pytest.mark.parametrize(("values", "expected"), RESULTS, ids=range(len(RESULTS)))
+@pytest.mark.parametrize(
+    ("values", "expected", "form"),
+    [
+        pytest.param(values, expected, form, id=f"{number}-{form}", marks=marks)
+        for number, (values, expected) in enumerate(RESULTS)
+        for form, marks in forms_with_marks(
+            number, ["arrow", "pandas", "one batch", "batches", "tasks"]
+        )
+    ],
+)
 def test_results_become_exact_columns(
     tmp_path: Path, values: list[Any], expected: Any, form: str
 ) -> None:
