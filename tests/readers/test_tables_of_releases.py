@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import openpyxl
 import pytest
-from releases import FOURTH, SECOND, THIRD, Versions
+from releases import FIFTH, FOURTH, SECOND, THIRD, Versions
 
 import map_reduce
 from map_reduce import maps, reducers
@@ -226,7 +226,7 @@ def readings(tmp_path_factory) -> list[tuple[Table, dict[str | None, Outcome]]]:
     listed = [(table.path.name, table.is_summed) for table in tables]
     (versions.home / "tables.json").write_text(json.dumps(listed))
     (versions.home / "read.py").write_text(READER)
-    commits = (SECOND, THIRD, FOURTH, None)
+    commits = (SECOND, THIRD, FOURTH, FIFTH, None)
     with ThreadPoolExecutor() as pool:
         printed = pool.map(lambda commit: versions.run(commit, "read.py"), commits)
         outcomes = dict(zip(commits, map(json.loads, printed), strict=True))
@@ -246,7 +246,7 @@ def has_two_readings(table: Table) -> bool:
 
 def test_every_release_reads_plain_tables(readings):
     table, outcomes = readings[0]
-    assert [outcome.answer for outcome in outcomes.values()] == [table.answer] * 4
+    assert [outcome.answer for outcome in outcomes.values()] == [table.answer] * 5
 
 
 def test_what_a_release_has_read_rightly_is_read_rightly(readings):
@@ -254,7 +254,7 @@ def test_what_a_release_has_read_rightly_is_read_rightly(readings):
         table.description
         for table, outcomes in readings
         if not is_right_in(table, outcomes, None)
-        if is_right_in(table, outcomes, FOURTH)
+        if is_right_in(table, outcomes, FOURTH, FIFTH)
         or (is_right_in(table, outcomes, SECOND, THIRD) and not has_two_readings(table))
     ]
     assert lost == []
@@ -264,7 +264,7 @@ def test_no_error_has_become_a_wrong_answer(readings):
     wrong = [
         table.description
         for table, outcomes in readings
-        if outcomes[FOURTH].error and not outcomes[None].error
+        if (outcomes[FOURTH].error or outcomes[FIFTH].error) and not outcomes[None].error
         if not is_right_in(table, outcomes, None)
     ]
     assert wrong == []

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from releases import FOURTH, THIRD, Versions
+from releases import FIFTH, FOURTH, THIRD, Versions
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -36,7 +36,12 @@ print(len(open("calls.log").readlines()), *(warning.message for warning in said)
 
 
 @pytest.mark.parametrize(
-    ("release", "ways"), [(THIRD, ["calls", "plain"]), (FOURTH, ["step", "calls", "plain"])]
+    ("release", "ways"),
+    [
+        (THIRD, ["calls", "plain"]),
+        (FOURTH, ["step", "calls", "plain"]),
+        (FIFTH, ["step", "calls", "plain"]),
+    ],
 )
 def test_answers_are_found_with_their_keys_and_offered_to_a_new_one(tmp_path, release, ways):
     versions = Versions(tmp_path)

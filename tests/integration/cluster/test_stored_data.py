@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import gzip
 import json
+import shutil
 from pathlib import Path
 
 import pytest
-from releases import FOURTH, THIRD, Versions
+from releases import FIFTH, FOURTH, THIRD, Versions
 
-RELEASES = [THIRD, FOURTH]
+RELEASES = [pytest.param(THIRD, marks=pytest.mark.slow), FOURTH, FIFTH]
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -26,6 +27,7 @@ FILES = {
     "trace.csv": "Device,X1,\nPoints,2,\nGain,2,\n,,\nt,a,b\n1,2,3\n2,3,4\n",
     "array.json": '[{"id": 1}, {"id": 2}]',
     "numbers.txt": "1\ntwo\n3\n",
+    "days/day=1/sales.csv": "city,amount\nRome,10\n",
     "helper.py": """
 import dataclasses, json, re, resource, socket, threading
 
@@ -200,6 +202,14 @@ def steps_of_the_fourth_release():
     seeded = server.read(range(3), options=Options(cache=True, seed=1))
     yield "seed", seeded.map(lambda number: called(random.random())).collect()
 
+def steps_of_the_fifth_release():
+    rows = server.read(Csv("sales.csv", types={"*": "infer"}), options=CACHE)
+    yield "renamed", rows.rename({"amount": "sum"}).drop("city").map(called).collect()
+    days = server.read(Csv("days/*/*.csv", partitions={"day": int}), options=CACHE)
+    yield "partitions", days.map(called).collect()
+    yield "async loop, calls", [*server.map(ask_later, ["a", "bc"], options=CACHE, concurrency=2)]
+    yield "two inputs, calls", [*server.map(ask, ["a"], ["?"], options=PAID, rate="100/s")]
+
 def report(kind, cases):
     """Print the result of each case, and the calls and the entries that it has made."""
     entries = os.path.join(os.environ["XDG_CACHE_HOME"], "map-reduce")
@@ -223,6 +233,8 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     report("pipeline with a version", pipelines(PAID))
     if sys.argv[1] != "f7770f3d":
         report("newer", steps_of_the_fourth_release())
+    if sys.argv[1] not in ("f7770f3d", "de3f29e1"):
+        report("newest", steps_of_the_fifth_release())
 report("shell", one_liners())
 '''
 
@@ -277,7 +289,7 @@ jobs = {
 ended = {job.id for job in jobs.values()}
 wait_until(lambda: list_ended() == ended)
 counts = jobs["counts"].broadcast()
-if hasattr(server, "map"):  # 0.4.0 keeps a job for it, which waits for further items
+if sys.argv[2] == "de3f29e1":  # it keeps a job for a loop, which waits for further items
     known = {job.id for job in server.jobs()}
     next(loop := server.map(abs, range(10**9)))
     [jobs["loop"]] = [job for job in server.jobs() if job.id not in known]
@@ -414,6 +426,7 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 def versions(tmp_path: Path) -> Versions:
     versions = Versions(tmp_path)
     for name, text in FILES.items():
+        (versions.home / name).parent.mkdir(parents=True, exist_ok=True)
         (versions.home / name).write_text(text)
     (versions.home / "packed.gz").write_bytes(gzip.compress(b"a\nb\n"))
     return versions
@@ -463,8 +476,9 @@ def test_a_corrected_reading_is_made_again(versions: Versions) -> None:
     assert versions.run(None, *command).split() == ["t,a,b", "1,2,3", "2,3,4"]
 
 
-def test_saved_folders_are_appended_to_and_overwritten(versions: Versions) -> None:
-    assert versions.script(FOURTH, SAVE_FOLDERS, "1", "error") == "[1] [1]"
+@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+def test_saved_folders_are_appended_to_and_overwritten(versions: Versions, release: str) -> None:
+    assert versions.script(release, SAVE_FOLDERS, "1", "error") == "[1] [1]"
     assert versions.script(None, SAVE_FOLDERS, "2", "append", "overwrite").splitlines() == [
         "[1, 2] [1, 2]",
         "[2] [2]",
@@ -493,10 +507,29 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     assert versions.script(None, script % ("paid again", ".filter(bool)")) == "['paid']"
 
 
+def test_a_shared_cache_folder_is_reused(versions: Versions, monkeypatch) -> None:
+    script = """
+import sys
+from map_reduce import Cache, Options, ServerInterface
+def ask(text):
+    return %r
+with ServerInterface(sys.argv[1], quiet=True) as server:
+    paid = Options(cache=Cache(version="1"))
+    print(*server.map(ask, ["cat"], retry=2, options=paid))
+    print(*server.read(["dog"], options=paid).map(ask).collect())
+"""
+    (shared := versions.folder / "shared").mkdir(mode=0o700)
+    monkeypatch.setenv("MR_SHARED_CACHE_FOLDER", str(shared))
+    for commit, answer in (FIFTH, "paid"), (None, "paid again"):
+        with versions.node(commit, "--slots", "1") as address:
+            assert versions.script(commit, script % answer, address).split("\n") == ["paid"] * 2
+        shutil.rmtree(versions.folder / "data")
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str) -> None:
     with versions.node(release, "--slots", "2") as address:
-        jobs = versions.script(release, START_JOBS, address)
+        jobs = versions.script(release, START_JOBS, address, release)
     (versions.home / "calls.log").write_text("")
     (versions.home / "open").touch()
     # Waiting tasks read their files on the node that has this address.
