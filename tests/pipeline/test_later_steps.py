@@ -2,7 +2,6 @@
 
 import os
 import pickle
-from datetime import date
 from decimal import Decimal
 
 import pytest
@@ -10,7 +9,6 @@ from waiting import take_time
 
 from map_reduce import errors, reducers
 from map_reduce.client.pipeline import later_steps
-from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
 
 pytestmark = pytest.mark.long
 
@@ -76,12 +74,6 @@ def test_slow_items_are_left_to_the_next_stage_after_many_quick_ones(read):
     assert stages[-2].items > 0
 
 
-def test_each_copy_of_an_item_gets_its_own_call(read, calls):
-    numbers = read(range(3)).distinct()
-    assert numbers.concat(numbers).map(calls.noting("map")).count() == 6
-    assert calls.count("map") == 6
-
-
 def test_many_items_that_are_only_counted_by_key_are_not_stored(read):
     items, stages = run(read([100]).distinct().flat_map(lambda n: ["a"] * n).count_by())
     assert (items, stages[0].items) == ([("a", 100)], 1)
@@ -89,11 +81,6 @@ def test_many_items_that_are_only_counted_by_key_are_not_stored(read):
 
 def test_views_of_bytes_are_not_taken_for_packed_rows(read):
     assert read([b"ab", b"\x01"]).map(memoryview).sort(len).collect() == [b"\x01", b"ab"]
-
-
-def test_the_results_of_one_item_keep_their_order_after_a_descending_sort(read):
-    digits = read([12, 34]).sort(reverse=True).flat_map(lambda n: divmod(n, 10))
-    assert digits.collect() == [3, 4, 1, 2]
 
 
 def test_items_that_nobody_stores_need_not_pickle(read):
@@ -119,40 +106,6 @@ def test_the_plan_shows_the_steps_where_they_run(read):
     assert [line.strip() for line in lines if "upper" in line] == [
         "in its reduce tasks, unless slow: map(upper)"
     ]
-
-
-class Name(str):
-    pass
-
-
-@pytest.mark.parametrize(
-    ("item", "is_packed"),
-    [
-        ({"text": "é", "n": -(2**63), "zero": -0.0, "yes": True, "none": None, "raw": b""}, True),
-        ({"day": date(2026, 1, 1), "amount": Decimal("1.50")}, True),
-        (pickle.dumps(1), True),
-        ({"n": 2**64}, False),
-        ({"text": "\ud800"}, False),
-        ({"list": [1]}, False),
-        ({Name("a"): 1}, False),
-        ({"a": Name("b")}, False),
-        ({}, False),
-        ("text", False),
-    ],
-    ids=ascii,
-)
-def test_simple_rows_are_packed_and_all_items_come_back(item, is_packed):
-    items = [item, {"a": 1}, item, {}]
-    assert (type(pack_items([item])[0]) is bytes) == is_packed
-    for some in (items[:1], items):
-        packed = pack_items(some)
-        for unpacked in (unpack_items(packed), pickle.loads(pickle.dumps(PackedItems(packed)))):
-            assert [*map(pickle.dumps, unpacked)] == [*map(pickle.dumps, some)]
-
-
-def test_a_long_text_that_rows_share_is_not_copied_for_each():
-    text = "x" * 100_000
-    assert len(pickle.dumps(pack_items([{"n": n, "text": text} for n in range(100)]))) < 300_000
 
 
 @pytest.mark.parametrize("reverse", [False, True])

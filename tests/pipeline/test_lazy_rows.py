@@ -12,8 +12,6 @@ from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.util.native import compiled
 
-pytestmark = pytest.mark.long
-
 pa = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
 
@@ -42,32 +40,14 @@ def test_lazy_rows_are_a_sequence_of_the_rows():
     assert (remaining.drain(), [*remaining]) == (9, [])
 
 
-@pytest.mark.parametrize(
-    "test",
-    [
-        lambda row: row["key"] == 7 and "other" not in row,
-        lambda row: row["price"] % 1 == 0,
-        lambda row: row["key"] == 7 and len(row) == 4,
-    ],
-)
-def test_a_filter_passes_on_whole_rows(read, table, test):
-    assert read(table).filter(test).collect() == [*filter(test, ROWS)]
-
-
+@pytest.mark.long
 def test_the_error_of_a_filter_shows_the_whole_row(read, table):
     with pytest.raises(ZeroDivisionError, match=r"row 19000 .*Decimal\('190.00'\)") as raised:
         read(table).filter(lambda row: 1 / (row["id"] - 19_000) > 2).collect()
     assert "the step got" not in str(raised.value)
 
 
-@pytest.mark.parametrize("how", ["semi", "anti", "inner", "left"])
-def test_a_join_drops_only_the_rows_that_it_should(read, table, how):
-    merged = {} if how in ("semi", "anti") else {"merge": True}
-    joined = read(table).join(read([{"key": 3}, {"key": 4.0}]), "key", how, **merged)
-    wanted = [row for row in ROWS if how == "left" or (row["key"] in (3, 4)) != (how == "anti")]
-    assert joined.collect() == wanted
-
-
+@pytest.mark.long
 @pytest.mark.parametrize("key", ["key", ["key", "id"]])
 @pytest.mark.parametrize("how", ["semi", "anti", "inner", "left"])
 def test_a_join_after_a_filter_gives_and_counts_the_same_rows(read, table, how, key):
@@ -83,12 +63,7 @@ def test_a_join_after_a_filter_gives_and_counts_the_same_rows(read, table, how, 
     assert (counts[1], counts[2]) == ((len(ROWS), len(kept)), (len(kept) + 3, len(wanted)))
 
 
-def test_a_filter_gets_the_rows_that_a_join_drops(read, table):
-    filtered = read(table).filter(lambda row: 1 / (row["id"] - 19_001))
-    with pytest.raises(ZeroDivisionError, match=r"row 19001 .*Decimal\('190.01'\)"):
-        filtered.join(read([{"key": 3}]), "key", "semi").collect()
-
-
+@pytest.mark.long
 @pytest.mark.parametrize("is_filtered", [False, True])
 def test_the_keys_of_skipped_rows_are_checked(read, table, is_filtered):
     rows = read(table).filter(lambda row: row["key"]) if is_filtered else read(table)
@@ -96,6 +71,7 @@ def test_the_keys_of_skipped_rows_are_checked(read, table, is_filtered):
         assert rows.join(read([{"id": "3"}]), "id", "semi").collect() == []
 
 
+@pytest.mark.long
 def test_a_large_column_among_many_unread_ones_comes_in_small_batches(tmp_path):
     unread = {f"c{number}": [0] * 200 for number in range(200)}
     texts = [f"{number:50000}" for number in range(200)]

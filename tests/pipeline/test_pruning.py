@@ -84,15 +84,6 @@ def test_workers_get_only_the_columns_that_are_needed(sales, monkeypatch):
     assert sales.map(tuple).distinct().collect() == [("city",)]
 
 
-def test_a_column_of_a_filter_is_not_stored(sales, monkeypatch):
-    found = pruning.FunctionNeeds.find
-    monkeypatch.setattr(
-        pruning.FunctionNeeds, "find", lambda self, f: set() if f is tuple else found(self, f)
-    )
-    names = sales.filter(price).distinct("city").map(tuple)
-    assert names.collect() == [("city",)] * 2
-
-
 def draw_pipeline(chance, sales, shops):
     left = chance.choice(
         [

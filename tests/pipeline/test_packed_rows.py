@@ -1,0 +1,43 @@
+"""Simple rows are packed into bytes for a shuffle, and every item comes back as it was."""
+
+import pickle
+from datetime import date
+from decimal import Decimal
+
+import pytest
+
+from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
+
+
+class Name(str):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("item", "is_packed"),
+    [
+        ({"text": "é", "n": -(2**63), "zero": -0.0, "yes": True, "none": None, "raw": b""}, True),
+        ({"day": date(2026, 1, 1), "amount": Decimal("1.50")}, True),
+        (pickle.dumps(1), True),
+        ({"n": 2**64}, False),
+        ({"text": "\ud800"}, False),
+        ({"list": [1]}, False),
+        ({Name("a"): 1}, False),
+        ({"a": Name("b")}, False),
+        ({}, False),
+        ("text", False),
+    ],
+    ids=ascii,
+)
+def test_simple_rows_are_packed_and_all_items_come_back(item, is_packed):
+    items = [item, {"a": 1}, item, {}]
+    assert (type(pack_items([item])[0]) is bytes) == is_packed
+    for some in (items[:1], items):
+        packed = pack_items(some)
+        for unpacked in (unpack_items(packed), pickle.loads(pickle.dumps(PackedItems(packed)))):
+            assert [*map(pickle.dumps, unpacked)] == [*map(pickle.dumps, some)]
+
+
+def test_a_long_text_that_rows_share_is_not_copied_for_each():
+    text = "x" * 100_000
+    assert len(pickle.dumps(pack_items([{"n": n, "text": text} for n in range(100)]))) < 300_000

@@ -1,0 +1,24 @@
+"""Pipelines for tests of the planner. They have no server, so they can be planned but not run."""
+
+from typing import Any, NoReturn
+
+from map_reduce.client.pipeline import collection, steps
+from map_reduce.client.pipeline.sources import PipelineSource
+
+ACTION = steps.Step("collect()", "job.py:1", ())
+
+
+class _RunnerWithoutServer:
+    session = None
+
+    def open_source(self, data: Any) -> PipelineSource:
+        return PipelineSource(data, self._store)
+
+    def _store(self, data: Any, for_cache: bool) -> NoReturn:
+        raise AssertionError("Planning must not store the input.")
+
+
+def read(data: Any, options: Any = None) -> Any:
+    """Return the pipeline that ``server.read`` would return."""
+    runner: Any = _RunnerWithoutServer()
+    return collection.read(runner, data, options)
