@@ -8,8 +8,6 @@ from releases import THIRD, Versions
 from map_reduce import Options, counter
 from map_reduce.errors import ConfigError, MapError
 
-pytestmark = pytest.mark.long
-
 TEXTS = [f"review {number}" for number in range(600)]
 EDITED = ["new 1", *TEXTS[:300], "new 2", *TEXTS[300:500], *TEXTS[501:]]
 
@@ -37,6 +35,7 @@ def embed(read, tmp_path):
     return run
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("as_file", [False, True])
 def test_an_edit_costs_a_few_batches(embed, as_file):
     sizes = sorted(map(len, embed(TEXTS, as_file=as_file, concurrency=4)))
@@ -44,22 +43,26 @@ def test_an_edit_costs_a_few_batches(embed, as_file):
     assert 3 <= len(embed(EDITED, as_file=as_file, concurrency=4)) <= 12
 
 
+@pytest.mark.long
 def test_batches_are_full_without_a_cache(embed):
     assert {*map(len, embed(TEXTS, cache=False, per_item=True))} == {10}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [{}, {"concurrency": 4, "seed": 1}], ids=["plain", "seed"])
 def test_only_new_items_are_sent(embed, arguments):
     embed(TEXTS, per_item=True, **arguments)
     assert sorted(embed(EDITED[::-1], per_item=True, **arguments)) == [["new 1"], ["new 2"]]
 
 
+@pytest.mark.long
 def test_stored_batches_serve_single_items(embed):
     embed(TEXTS, concurrency=4)
     assert embed(TEXTS, per_item=True) == []
     assert embed(TEXTS[::-3], per_item=True) == []
 
 
+@pytest.mark.long
 def test_the_rows_of_frames_are_single_results(read, calls):
     pytest.importorskip("pandas")
     double = calls.noting("double", lambda frame: frame.assign(twice=2 * frame["n"]))
@@ -76,6 +79,7 @@ def test_take_calls_one_batch(read, calls):
     assert calls.count("ask") == 1
 
 
+@pytest.mark.long
 def test_a_wrong_number_of_results_is_retried_and_then_an_error(read, calls):
     short = calls.noting("short", lambda batch: batch[1:])
     with pytest.raises(MapError, match=r"got 3 items and returned 2.*\n.*map_batches\(noted\)"):
@@ -102,6 +106,7 @@ print(len(open("sent").read()))
 """
 
 
+@pytest.mark.long
 def test_batches_of_the_last_release_are_not_paid_again(tmp_path):
     versions = Versions(tmp_path)
     assert versions.script(THIRD, COUNT_SENT) == "100"

@@ -13,8 +13,6 @@ from map_reduce.cli import main
 from map_reduce.client.items import windows
 from map_reduce.errors import CallLimitError
 
-pytestmark = pytest.mark.long
-
 SCRIPT = """
 import os, signal, sys, threading
 from map_reduce import Options, ServerInterface
@@ -44,6 +42,7 @@ def test_a_run_uses_the_whole_limit_and_the_next_one_needs_exactly_the_rest(read
     assert calls.count("ask") == 70
 
 
+@pytest.mark.long
 def test_a_cancelled_run_keeps_every_answer(read, calls, tmp_path):
     def answer(n):
         if n == 5 and not (tmp_path / "waiting").exists():
@@ -60,6 +59,7 @@ def test_a_cancelled_run_keeps_every_answer(read, calls, tmp_path):
     assert calls.count("ask") == 9
 
 
+@pytest.mark.long
 def test_the_flag_limits_a_run_and_names_the_function(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "lines.txt").write_text("a\nb\nc\n")
@@ -70,6 +70,7 @@ def test_the_flag_limits_a_run_and_names_the_function(tmp_path, monkeypatch, cap
     assert main(command) == 0
 
 
+@pytest.mark.long
 def test_retries_of_a_job_count(server, calls):
     ask = calls.noting("ask", lambda n: 1 / 0)
     options = Options(retry=Retry(9, backoff_s=0), calls_max=4)
@@ -78,12 +79,14 @@ def test_retries_of_a_job_count(server, calls):
     assert calls.count("ask") == 4
 
 
+@pytest.mark.long
 def test_the_limit_holds_across_the_rounds_of_take(read, calls):
     with pytest.raises(CallLimitError, match="calls_max=5"):
         read(range(50)).filter(calls.noting("ask", lambda n: n > 40), calls_max=5).take(2)
     assert calls.count("ask") == 5
 
 
+@pytest.mark.long
 def test_the_limit_holds_across_windows(server, calls, monkeypatch):
     monkeypatch.setattr(windows, "FIRST_ITEMS", 1)
     monkeypatch.setattr(windows, "ITEMS_MAX", 1)
@@ -95,6 +98,7 @@ def test_the_limit_holds_across_windows(server, calls, monkeypatch):
     assert calls.count("ask") == first
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_keeps_every_answer(tmp_path, monkeypatch, number):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))

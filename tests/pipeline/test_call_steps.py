@@ -8,8 +8,6 @@ import pytest
 from map_reduce import Options, Retry, ServerInterface, maps, origin
 from map_reduce.errors import ConfigError, FunctionError, MapError
 
-pytestmark = pytest.mark.long
-
 
 async def double(number):
     await asyncio.sleep(0)
@@ -35,6 +33,7 @@ def test_each_kind_of_step_gives_what_it_gives_on_a_list(read):
     assert steps.collect() == [(number, 8) for number in (0, 0, 2, 2, 4, 4, 6, 6)]
 
 
+@pytest.mark.long
 def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
     ask = calls.noting("ask")
     steps = read([1]).map(ask, concurrency=5, rate="600/min").map_batches(ask, 4, retry=2)
@@ -49,6 +48,7 @@ def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
     assert calls.count("ask") == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("finish", "expected"),
     [
@@ -66,6 +66,7 @@ def test_each_item_is_called_once(read, calls, finish, expected):
     assert calls.count("ask") == 6
 
 
+@pytest.mark.long
 def test_take_calls_only_the_items_that_it_returns(read, calls):
     first, second = calls.noting("first"), calls.noting("second")
     steps = read(itertools.count()).map(first, concurrency=50).map(str).map(second, retry=2)
@@ -73,18 +74,21 @@ def test_take_calls_only_the_items_that_it_returns(read, calls):
     assert (calls.count("first"), calls.count("second")) == (3, 3)
 
 
+@pytest.mark.long
 def test_take_after_a_sort_calls_only_the_first_items(read, calls):
     steps = read(range(500)).sort(reverse=True).map(calls.noting("ask"), concurrency=50)
     assert steps.take(2) == [499, 498]
     assert calls.count("ask") == 2
 
 
+@pytest.mark.long
 def test_take_calls_more_items_while_a_filter_drops_them(read, calls):
     asked = read(range(5000)).map(calls.noting("ask"), concurrency=50)
     assert asked.filter(lambda number: number % 5 == 4).take(3) == [4, 9, 14]
     assert calls.count("ask") < 30
 
 
+@pytest.mark.long
 def test_take_calls_one_batch(read, calls):
     large = [str(number) * 50_000 for number in range(9)]
     steps = read(large).map_batches(calls.noting("ask"), size=4, concurrency=5)
@@ -92,11 +96,13 @@ def test_take_calls_one_batch(read, calls):
     assert calls.count("ask") == 1
 
 
+@pytest.mark.long
 def test_origins_are_those_of_the_input(read, letters):
     steps = read(letters).filter(lambda line: line != "a").map(lambda _: origin(), concurrency=2)
     assert steps.collect() == steps.take(5) == [(str(letters), 1), (str(letters), 2)]
 
 
+@pytest.mark.long
 def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
     path = tmp_path / "numbers.txt"
     path.write_text("1\ntwo\n")
@@ -113,6 +119,7 @@ def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
         asyncio.run(as_in_a_notebook())
 
 
+@pytest.mark.long
 def test_a_bad_record_before_the_batches_does_not_make_them_smaller(tmp_path):
     (path := tmp_path / "numbers.txt").write_text("1\nx\n2\n3\n")
     with ServerInterface("embedded", slots=1, quiet=True) as server:  # so no task is divided
@@ -120,6 +127,7 @@ def test_a_bad_record_before_the_batches_does_not_make_them_smaller(tmp_path):
         assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
 
 
+@pytest.mark.long
 def test_wrong_limits_are_refused_where_they_are_written(read):
     items = read([1])
     for write, kind, message in [
@@ -133,6 +141,7 @@ def test_wrong_limits_are_refused_where_they_are_written(read):
             write()
 
 
+@pytest.mark.long
 def test_an_exit_in_a_task_of_the_function_does_not_end_the_event_loop(read):
     async def leave():
         raise SystemExit(3)

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from map_reduce import Options, ServerInterface, origin
 from map_reduce.errors import BadRecordsError, ConfigError, UserCodeError
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 WORDS = ["b", "aa", "b", "ccc", "aa", "b", "dddd"]
 
@@ -56,6 +56,7 @@ def calls(tmp_path):
     return Calls(tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [Options(), Options(seed=1, cache=True)], ids=["plain", "seed"])
 @pytest.mark.parametrize(
     ("method", "function", "expected"),
@@ -72,6 +73,7 @@ def test_equal_items_are_called_once(server, calls, method, function, expected, 
     assert sorted(calls.take()) == sorted(map(repr, set(WORDS)))
 
 
+@pytest.mark.long
 def test_each_item_has_its_own_copy_and_origin(server):
     def add_origin(letters):
         letters.append(origin().number)
@@ -86,6 +88,7 @@ def test_items_of_different_types_are_different(server):
     assert [*server.map(repr, items, dedupe=True)] == [*map(repr, items)]
 
 
+@pytest.mark.long
 def test_every_item_of_a_failed_call_is_a_bad_record(server, calls):
     items = ["1", "x", "1", "x", "x"]
     numbers = server.read(items, options=Options(on_bad_record="skip")).map(
@@ -99,6 +102,7 @@ def test_every_item_of_a_failed_call_is_a_bad_record(server, calls):
         server.read(items).map(int, dedupe=True).collect()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run", [methodcaller("collect"), methodcaller("take", 2)], ids=repr)
 def test_equal_bad_records_count_and_the_warning_names_their_cause(server, run):
     def numbers(rule):
@@ -111,6 +115,7 @@ def test_equal_bad_records_count_and_the_warning_names_their_cause(server, run):
         run(numbers("skip:2"))
 
 
+@pytest.mark.long
 def test_a_share_of_bad_records_is_one_of_all_items(server):
     options = Options(on_bad_record="skip:10%")
     assert server.read(["1"] * 19 + ["x"], options=options).map(int, dedupe=True).count() == 19
@@ -118,22 +123,26 @@ def test_a_share_of_bad_records_is_one_of_all_items(server):
         server.read(["1"] * 17 + [*"xyz"], options=options).map(int, dedupe=True).count()
 
 
+@pytest.mark.long
 def test_server_map_needs_one_length_and_limits_the_different_items(server):
     powers = server.map(pow, [2, 3, 2, 3], itertools.repeat(2), dedupe=True, calls_max=2)
     assert [*powers] == [4, 9, 4, 9]
 
 
+@pytest.mark.long
 def test_take_calls_few_items_and_each_once(server, calls):
     numbers = server.read([0] * 5 + [1, 0, 1] + [*range(2, 500)]).map(calls.of(abs), dedupe=True)
     assert numbers.filter(bool).take(3) == [1, 1, 2]
     assert len(made := calls.take()) == len(set(made)) < 20
 
 
+@pytest.mark.long
 def test_take_draws_the_same_numbers_as_collect(server):
     drawn = server.read(WORDS, options=Options(seed=1)).map(lambda _: random.random(), dedupe=True)
     assert drawn.take(4) == drawn.collect()[:4]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [Options(), Options(seed=1, cache=True)], ids=["plain", "seed"])
 def test_batches_have_only_different_items(server, calls, options):
     function = calls.of(partial(map, len))
@@ -146,10 +155,12 @@ def test_batches_have_only_different_items(server, calls, options):
     assert more.estimate()[0][1:5] == ((8, 5, 4, 1) if options.cache else (8, 5, 0, 2))
 
 
+@pytest.mark.long
 def test_the_results_of_batches_can_be_the_items(server):
     assert server.read(WORDS).map_batches(list, 3).map(str, dedupe=True).collect() == WORDS
 
 
+@pytest.mark.long
 def test_wrong_uses_are_refused(server):
     with pytest.raises(ConfigError, match="True or False"):
         server.read(WORDS).map(len, dedupe="yes")
@@ -157,6 +168,7 @@ def test_wrong_uses_are_refused(server):
         server.map(len, iter(WORDS), dedupe=True)
 
 
+@pytest.mark.long
 def test_estimate_prints_what_is_known(server, calls):
     lengths = server.read(WORDS).map(calls.of(len), rate="1/min", dedupe=True)
     other = server.read([1]).map(abs, retry=2)
@@ -182,6 +194,7 @@ EDITS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=max(3, settings().max_examples // 16), deadline=None)
 @given(first=EDITS, edits=st.lists(st.tuples(EDITS, st.integers(0, 3)), min_size=2, max_size=3))
 def test_estimate_equals_the_calls_of_the_next_run(server, tmp_path_factory, first, edits):

@@ -17,7 +17,6 @@ pd = pytest.importorskip("pandas")
 pl = pytest.importorskip("polars")
 duckdb = pytest.importorskip("duckdb")
 
-pytestmark = pytest.mark.long
 
 KINDS = {"arrow": pa.Table, "pandas": pd.DataFrame, "polars": pl.DataFrame}
 ROWS = [
@@ -54,6 +53,7 @@ def typed(rows):
     return [[(name, type(cell), cell) for name, cell in row.items()] for row in rows]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("format", KINDS)
 def test_values_survive_from_rows_and_from_parquet(read, table, tmp_path, format):
     def check(frame):
@@ -66,6 +66,7 @@ def test_values_survive_from_rows_and_from_parquet(read, table, tmp_path, format
     assert typed(saved(steps, tmp_path / "out").to_pylist()) == typed(ROWS * 2)
 
 
+@pytest.mark.long
 def test_no_row_becomes_a_python_object(read, tmp_path):
     """Python has no date for these days, so any row that was made would be an error."""
     days = pa.table({"day": pa.array(range(10**8, 10**8 + 50), pa.date32()), "n": range(50)})
@@ -86,6 +87,7 @@ def test_no_row_becomes_a_python_object(read, tmp_path):
         steps.collect()
 
 
+@pytest.mark.long
 def test_frames_give_the_partitions_that_rows_give(read, table, tmp_path):
     def save(pipeline, name, by=("city", "day")):
         paths = pipeline.save(tmp_path / name, "parquet", partition_by=by)
@@ -99,6 +101,7 @@ def test_frames_give_the_partitions_that_rows_give(read, table, tmp_path):
             save(frames, name, ["city", name])
 
 
+@pytest.mark.long
 def test_pandas_gets_the_columns_of_parquet_with_their_types(read, tmp_path):
     frame = pd.DataFrame({"n": np.arange(3, dtype="int8")}, index=pd.Index([*"abc"], name="key"))
     frame.to_parquet(tmp_path / "in.parquet")
@@ -116,12 +119,14 @@ def test_frames_have_their_size_across_record_batches(read, table):
     assert pairs.map_batches(lambda t: [len(t)], 3, format="arrow").collect() == [3, 3, 2]
 
 
+@pytest.mark.long
 def test_items_that_are_no_rows_get_the_columns_of_saved_items(read):
     assert read([("a", 1)]).map_batches(same, format="pandas").collect() == [
         {"key": "a", "value": 1}
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "make",
     [
@@ -142,6 +147,7 @@ def test_any_step_of_several_items_can_return_a_frame(read, make):
     assert steps.concat(one.flat_map(later)).collect() == [{"k": "a", "v": 3}] * 3
 
 
+@pytest.mark.long
 def test_columns_and_streams_as_results(read):
     def run(function, format):
         return read([{"k": "a", "v": 1}]).map_batches(function, format=format).collect()
@@ -154,6 +160,7 @@ def test_columns_and_streams_as_results(read):
         run(lambda frame: frame.lazy(), "polars")
 
 
+@pytest.mark.long
 def test_frames_and_rows_with_other_columns_share_a_file(read, tmp_path):
     def make(n):
         frames = [pl.DataFrame({"a": [1], "s": ["x"]}), pd.DataFrame({"b": [2], "a": [0.5]})]
@@ -166,16 +173,19 @@ def test_frames_and_rows_with_other_columns_share_a_file(read, tmp_path):
     assert steps.map_batches(same, format="arrow").collect() == expected
 
 
+@pytest.mark.long
 def test_objects_that_arrow_cannot_hold_stay_items(read):
     steps = read([0]).flat_map(lambda _: pd.DataFrame({"a": [1, "x"]}))
     assert (steps.collect(), steps.count()) == ([{"a": 1}, {"a": "x"}], 2)
 
 
+@pytest.mark.long
 def test_a_branch_that_takes_rows_still_gets_rows(read, table):
     rows = read(table)
     assert rows.map_batches(same, format="arrow").concat(rows).collect() == ROWS * 2
 
 
+@pytest.mark.long
 def test_take_and_managed_calls(read, table):
     async def later(frame):
         return frame
@@ -190,11 +200,13 @@ def refuse_seven(frame):
     return frame
 
 
+@pytest.mark.long
 def test_an_error_names_the_step(read, table):
     with pytest.raises(ValueError, match=r"step 1, map_batches\(refuse_seven\) at test_frames.py"):
         read(table).map_batches(refuse_seven, format="pandas").collect()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [None, 1])
 def test_only_the_bad_row_is_left_out(read, table, tmp_path, seed):
     rows = read(table, options=Options(on_bad_record="skip:1", seed=seed))
@@ -203,6 +215,7 @@ def test_only_the_bad_row_is_left_out(read, table, tmp_path, seed):
     assert result.to_pylist() == ROWS[:7] + ROWS[8:]
 
 
+@pytest.mark.long
 def test_a_seed_reaches_the_generator_of_the_function(read, table):
     generator = random.Random()
 
@@ -216,6 +229,7 @@ def test_a_seed_reaches_the_generator_of_the_function(read, table):
     assert [size for size, _ in first] == [4, 4, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["plain", "managed"])
 def test_the_cache_knows_the_function_and_the_format(read, table, tmp_path, calls, limits):
     def run(name, format, column):
@@ -230,6 +244,7 @@ def test_the_cache_knows_the_function_and_the_format(read, table, tmp_path, call
     assert run("4", "arrow", "b")[0] == {"b": ["Table"] * 10}
 
 
+@pytest.mark.long
 def test_counts_are_of_rows(read, table):
     def count(frame):
         counter("rows").add(len(frame))
@@ -240,6 +255,7 @@ def test_counts_are_of_rows(read, table):
     handle.release()
 
 
+@pytest.mark.long
 def test_the_format_and_its_library_are_checked_at_once(read, monkeypatch):
     with pytest.raises(ConfigError, match=r"'panda'.*pandas"):
         read([]).map_batches(same, format="panda")
@@ -248,6 +264,7 @@ def test_the_format_and_its_library_are_checked_at_once(read, monkeypatch):
         read([]).map_batches(same, format="polars")
 
 
+@pytest.mark.long
 def test_arrays_of_any_shape_in_cells(read, tmp_path):
     cube = np.arange(8, dtype="float32").reshape(2, 2, 2)
     row = {"cube": cube, "turned": cube[0].T, "point": np.array(1), "inside": {"a": [cube[0]]}}

@@ -16,8 +16,6 @@ from map_reduce.errors import ConfigError
 from map_reduce.job import TTL_S_MAX
 from map_reduce.testing import ChaosCluster
 
-pytestmark = pytest.mark.long
-
 
 @pytest.fixture(params=["taken", "planned"])
 def either_way(request, monkeypatch):
@@ -25,12 +23,14 @@ def either_way(request, monkeypatch):
         monkeypatch.setattr(earlier_runs, "BEST_ITEMS_MAX", 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [0, 1, 7000, 50_000])
 def test_limit_gives_the_first_items(read, either_way, count):
     odd = read(range(30_000)).filter(lambda n: n % 2).limit(count)
     assert odd.map(str).collect() == [*map(str, range(1, 30_000, 2))][:count]
 
 
+@pytest.mark.long
 def test_calls_after_a_limit(read, either_way, calls):
     paid = read(range(20_000)).limit(9).map(calls.noting("paid"), concurrency=4)
     assert paid.collect() == [*range(9)]
@@ -38,24 +38,28 @@ def test_calls_after_a_limit(read, either_way, calls):
     assert paid.filter(lambda n: n > 7).take(3) == [8]
 
 
+@pytest.mark.long
 def test_limit_reads_and_calls_only_the_beginning(read, calls):
     endless = read(itertools.count()).map(calls.noting("paid"), concurrency=4)
     assert endless.limit(5).count() == 5
     assert calls.count("paid") == 5
 
 
+@pytest.mark.long
 def test_a_branch_before_a_limit_is_called_once(read, calls):
     numbers = read(range(6)).map(calls.noting("map"))
     assert numbers.limit(2).concat(numbers).collect() == [0, 1, *range(6)]
     assert calls.count("map") == 6
 
 
+@pytest.mark.long
 def test_paths_stay_items_and_lines_become_rows(read, tmp_path):
     assert read(["a"]).map(Path).limit(1).collect() == [Path("a")]
     (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\nOslo,3\n")
     assert read(path).limit(2).count_by("city").collect() == [("Rome", 2)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [Options(), Options(seed=1), Options(cache=True)])
 def test_tasks_keep_only_their_best_for_a_limit_after_a_sort(read, options):
     ranked = read(range(9000), options=options).sort(lambda n: n % 10, reverse=True)
@@ -65,6 +69,7 @@ def test_tasks_keep_only_their_best_for_a_limit_after_a_sort(read, options):
         assert max(stage.items for stage in handle._monitor.status().progress.stages) < 900
 
 
+@pytest.mark.long
 def test_a_seed_fixes_which_groups_are_first(read):
     counts = read(range(300), options=Options(seed=1)).count_by(lambda n: n % 50)
     assert counts.limit(5).sort().collect() == sorted(counts.collect()[:5])
@@ -72,6 +77,7 @@ def test_a_seed_fixes_which_groups_are_first(read):
     assert draws.collect() == draws.collect()
 
 
+@pytest.mark.long
 def test_errors_have_the_number_that_the_step_has_in_the_pipeline(read):
     with pytest.raises(ValueError, match=r"step 5, map\(int\) at test_limit_and_persist"):
         read(["a"]).map(str).persist().map(str).limit(1).map(int).collect()
@@ -93,6 +99,7 @@ def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
     assert calls.count("map") == 8
 
 
+@pytest.mark.long
 def test_persisted_lines_become_rows_that_are_kept_too(read, tmp_path):
     (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\n")
     kept = read(path).persist()
@@ -103,6 +110,7 @@ def test_persisted_lines_become_rows_that_are_kept_too(read, tmp_path):
     assert kept.select("n").collect() == [{"n": "3"}]
 
 
+@pytest.mark.long
 def test_persist_runs_again_after_a_failure(read, tmp_path):
     kept = read([1]).map(lambda _: (tmp_path / "late").read_text()).persist()
     with pytest.raises(FileNotFoundError):
@@ -111,11 +119,13 @@ def test_persist_runs_again_after_a_failure(read, tmp_path):
     assert kept.collect() == ["here"]
 
 
+@pytest.mark.long
 def test_only_a_persisted_pipeline_can_be_released(read):
     with pytest.raises(ConfigError, match=r"the pipeline that persist\(\) has returned"):
         read([1]).persist().map(str).release()
 
 
+@pytest.mark.long
 def test_items_that_no_pipeline_can_use_are_released(read, monkeypatch):
     kept, released = read([1]).persist(), threading.Event()
     kept.count()
@@ -126,6 +136,7 @@ def test_items_that_no_pipeline_can_use_are_released(read, monkeypatch):
     assert released.wait(30)
 
 
+@pytest.mark.long
 def test_on_a_ring_the_items_stay_as_long_as_the_script():
     with ChaosCluster(2) as cluster, cluster.server() as server:
         kept = server.read(range(5), options=Options(result_ttl_s=1)).persist()

@@ -14,8 +14,6 @@ from map_reduce import Cache, Options, ServerInterface, counter, origin, reducer
 from map_reduce.errors import BadRecordsError, FunctionError, MapError
 from map_reduce.testing import ChaosCluster
 
-pytestmark = pytest.mark.long
-
 CACHE = Options(cache=True)
 SKIP = Options(cache=True, on_bad_record="skip:5")
 
@@ -61,6 +59,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS)
 def test_only_a_new_file_is_mapped(read, calls, logs, ending):
     def action(options=CACHE):
@@ -71,6 +70,7 @@ def test_only_a_new_file_is_mapped(read, calls, logs, ending):
     assert run(calls, action) == (action(None), {"parse": 2})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["left", "outer"])
 def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, how):
     small = tmp_path / "small"
@@ -91,6 +91,7 @@ def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, ho
     assert run(calls, action) == (action(None), {"right": 1})
 
 
+@pytest.mark.long
 def test_the_smaller_side_of_a_join_can_become_the_larger_one(read, calls, logs, tmp_path):
     def action():
         left = read(logs / "*", options=CACHE).map(calls.noting("left", int))
@@ -122,6 +123,7 @@ def test_a_later_step_changes_and_the_stored_stage_is_reused(read, calls, logs):
     assert run(calls, lambda: action(sum)) == (action(sum, None), {"later": 4})
 
 
+@pytest.mark.long
 def test_another_reduce_and_another_kind_of_group_keep_the_entries(read, calls, logs):
     pairs = read(logs / "*", options=CACHE).map(
         calls.noting("parse", lambda line: (len(line), line))
@@ -131,6 +133,7 @@ def test_another_reduce_and_another_kind_of_group_keep_the_entries(read, calls, 
     assert run(calls, lambda: sorted(last.collect())) == ([(1, "9"), (2, "29")], {})
 
 
+@pytest.mark.long
 def test_steps_on_groups_do_not_run_again(read, calls, logs):
     sizes = (
         read(logs / "*", options=CACHE).group_by(len).map(calls.noting("size", lambda g: len(g[1])))
@@ -139,6 +142,7 @@ def test_steps_on_groups_do_not_run_again(read, calls, logs):
     assert run(calls, lambda: sorted(sizes.collect())) == ([10, 20], {})
 
 
+@pytest.mark.long
 def test_two_equal_branches_are_both_reused(read, calls, logs):
     both = summed(read, calls, logs).concat(summed(read, calls, logs))
     totals = both.map(calls.noting("later", sum))
@@ -147,17 +151,20 @@ def test_two_equal_branches_are_both_reused(read, calls, logs):
     assert run(calls, totals.collect) == (expected, {})
 
 
+@pytest.mark.long
 def test_a_function_that_cannot_be_sent_is_named(read, logs):
     unsendable = (letter for letter in "ab")
     with pytest.raises(FunctionError, match="step 1"):
         read(logs / "*", options=CACHE).map(lambda line: unsendable).collect()
 
 
+@pytest.mark.long
 def test_items_that_do_not_pickle_can_be_counted(read, logs):
     generators = read(logs / "*", options=CACHE).map(lambda line: (letter for letter in line))
     assert generators.count() == generators.count() == 30
 
 
+@pytest.mark.long
 def test_take_stores_nothing_that_a_whole_run_would_mistake_for_all(read, calls, logs):
     numbers = read(logs / "*", options=CACHE).map(calls.noting("parse", int))
     assert numbers.take(2) == [0, 1]
@@ -165,6 +172,7 @@ def test_take_stores_nothing_that_a_whole_run_would_mistake_for_all(read, calls,
     assert numbers.collect() == list(range(30))
 
 
+@pytest.mark.long
 def test_a_version_does_not_mix_up_two_steps_on_one_input(read, logs):
     options = Options(cache=Cache(version=str(logs)))
     both = (
@@ -175,6 +183,7 @@ def test_a_version_does_not_mix_up_two_steps_on_one_input(read, logs):
     assert both.collect() == both.collect() == [1] * 30 + [2] * 30
 
 
+@pytest.mark.long
 def test_a_renamed_file_gives_its_new_name(read, logs):
     names = (
         read(logs / "*", options=CACHE).map(lambda _: Path(origin().file).name).distinct().sort()
@@ -184,6 +193,7 @@ def test_a_renamed_file_gives_its_new_name(read, logs):
     assert names.collect() == ["0.log", "1.log", "3.log"]
 
 
+@pytest.mark.long
 def test_bad_records_of_a_stored_stage_are_listed_and_count_against_the_limit(read, calls, logs):
     write(logs / "bad.log", ["x", 3, "y"])
 
@@ -200,6 +210,7 @@ def test_bad_records_of_a_stored_stage_are_listed_and_count_against_the_limit(re
         action(CACHE)
 
 
+@pytest.mark.long
 def test_a_stage_that_has_lost_a_record_by_chance_is_not_reused(read, logs, tmp_path):
     service = tmp_path / "service"
 
@@ -217,6 +228,7 @@ def test_a_stage_that_has_lost_a_record_by_chance_is_not_reused(read, logs, tmp_
     assert total.collect() == [30]
 
 
+@pytest.mark.long
 def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(tmp_path):
     first, last, once = tmp_path / "first", tmp_path / "last", tmp_path / "once"
     write(first, [0])
@@ -242,6 +254,7 @@ def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(tmp_path):
         assert numbers.collect() == [0, 1]
 
 
+@pytest.mark.long
 def test_a_run_that_has_failed_in_a_later_stage_goes_on_within_it(read, calls, logs, tmp_path):
     repaired = tmp_path / "repaired"
 
@@ -261,6 +274,7 @@ def test_a_run_that_has_failed_in_a_later_stage_goes_on_within_it(read, calls, l
     assert called["later"] <= 20
 
 
+@pytest.mark.long
 def test_an_iterator_is_known_by_its_items_and_explain_leaves_it_alone(read, calls):
     def numbers():
         return read(iter(range(20)), options=CACHE).map(calls.noting("negate", lambda n: -n))
@@ -270,6 +284,7 @@ def test_an_iterator_is_known_by_its_items_and_explain_leaves_it_alone(read, cal
     assert run(calls, numbers().count) == (20, {})
 
 
+@pytest.mark.long
 def test_a_damaged_stage_is_made_again(calls, logs, tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
     with ServerInterface(slots=1, quiet=True) as server:
@@ -280,6 +295,7 @@ def test_a_damaged_stage_is_made_again(calls, logs, tmp_path, monkeypatch):
         assert run(calls, lambda: sorted(sums.map(sum).collect())) == (expected, {"add": 4})
 
 
+@pytest.mark.long
 def test_it_says_what_it_reuses(read, calls, logs):
     texts = summed(read, calls, logs).map(str)
     assert "cache" not in summed(read, calls, logs, None).explain()
@@ -334,6 +350,7 @@ with ServerInterface(slots=int(sys.argv[1]), quiet=True) as server:
 """
 
 
+@pytest.mark.long
 def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, tmp_path):
     def script(*arguments, text=SCRIPT):
         (tmp_path / "job.py").write_text(text)
@@ -349,6 +366,7 @@ def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, t
     assert script("1", text=f"# a comment\n{SCRIPT}") == set()
 
 
+@pytest.mark.long
 def test_a_ring_serves_the_next_client_even_just_after_a_death(calls, logs):
     def action(function):
         with ring.server() as server:

@@ -20,8 +20,6 @@ from map_reduce.errors import (
     WorkerDiedError,
 )
 
-pytestmark = pytest.mark.long
-
 HERE = r"at test_pipeline_errors\.py:\d+"
 
 
@@ -54,6 +52,7 @@ def after_a_branch(lines):
     return shared.concat(shared.map(refuse_b))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("step", "build"),
     [
@@ -76,6 +75,7 @@ def test_an_error_names_step_and_line_and_can_be_replayed(read, letters, step, b
         handle.replay()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "last"), [(2, 1), (1000, 2)])
 def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
     text = error_of(read(letters).map_batches(refuse_b, size=size))
@@ -83,6 +83,7 @@ def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
     assert "the step got ['a', 'b'" in text
 
 
+@pytest.mark.long
 def test_stages_have_the_same_numbers_in_plans_progress_and_errors(read):
     joined = read([(1, 0)] * 9).join(read([(1, 2)]), on=0).count_by(lambda pair: 1 / pair[0][1])
     headings = [line for line in joined.explain().splitlines() if line.startswith("stage")]
@@ -101,12 +102,14 @@ def test_an_error_after_a_shuffle_names_the_key(read, letters):
     assert re.search(rf"in step 1, reduce_by_key\(lambda\) {HERE}, at key 'k'", text)
 
 
+@pytest.mark.long
 def test_an_item_that_cannot_be_saved_is_named_and_leaves_no_files(read, letters, tmp_path):
     with pytest.raises(MapReduceError, match=rf"in save\('jsonl'\) {HERE}, at line 1 of "):
         read(letters).map(lambda _: object()).save(tmp_path / "out")
     assert not list(tmp_path.glob("out/*"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("advice", "build"),
     [
@@ -136,11 +139,13 @@ def test_advice_fits_pipelines(read, advice, build):
     assert "map returned" not in text
 
 
+@pytest.mark.long
 def test_a_misspelt_column(read, tmp_path):
     (tmp_path / "t.csv").write_text("city,n\nLima,1\n")
     assert "did you mean 'city'" in error_of(read(Csv(tmp_path / "t.csv")).count_by("citty"))
 
 
+@pytest.mark.long
 def test_a_function_that_cannot_be_sent_is_named(read):
     other = read([1])
     with socket.socket() as connection:
@@ -151,6 +156,7 @@ def test_a_function_that_cannot_be_sent_is_named(read):
     assert "_runner" not in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("place", "build"),
     [
@@ -167,6 +173,7 @@ def test_a_crash_names_its_step(read, letters, place, build):
     assert re.search(place, error_of(build(read(letters)), WorkerDiedError))
 
 
+@pytest.mark.long
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=2))
@@ -174,6 +181,7 @@ def test_a_timeout_names_its_step(read, letters):
     assert f" of {letters}, in step 2, map(lambda)" in text  # another worker can get a later line
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("build", "result"),
     [
@@ -195,6 +203,7 @@ def test_a_bad_record_is_left_out_and_listed_with_its_step(read, build, result):
     assert re.match(rf"(item 1|key 'b'), in step \d, .* {HERE}$", skipped.where)
 
 
+@pytest.mark.long
 def test_the_limit_of_bad_records_holds_for_all_stages_together(read):
     def twice(options):
         return read([1, 0, 2], options=options).map(invert).sort().map(invert)
@@ -206,12 +215,14 @@ def test_the_limit_of_bad_records_holds_for_all_stages_together(read):
     assert "collect()" not in text
 
 
+@pytest.mark.long
 def test_previews_leave_bad_records_out(read):
     numbers = read([1, 0, 2, 0, 0], options=allowing(1))
     assert numbers.map(invert).take(2) == [1, 0]
     assert read([1, 0, 2], options=allowing(1)).top(2, key=invert) == [1, 2]
 
 
+@pytest.mark.long
 def test_the_command_replays_the_failed_step(read):
     handle = read([1, 0]).sort().map(lambda n: 1 // n).start()
     with pytest.raises(ZeroDivisionError):

@@ -19,7 +19,6 @@ from map_reduce.errors import ConfigError, InputUnreadableError, OutputError
 
 parquet = pytest.importorskip("pyarrow.parquet")
 
-pytestmark = pytest.mark.long
 
 ROWS = [{"id": 1, "city": "Rome"}, {"id": 2, "city": "Oslo"}]
 
@@ -52,6 +51,7 @@ def by_id(rows: Any) -> list[Any]:
     return sorted(rows, key=itemgetter("id"))
 
 
+@pytest.mark.long
 def test_the_ending_decides_unless_a_format_is_named(server, tmp_path):
     rows = server.read(ROWS[:1])
     [path] = rows.save(tmp_path / "a.CSV.gz")
@@ -61,6 +61,7 @@ def test_the_ending_decides_unless_a_format_is_named(server, tmp_path):
     assert rows.save(tmp_path / "v1.2")[0].name == "part-00000.jsonl"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "arguments", "message"),
     [
@@ -89,6 +90,7 @@ def test_a_pipeline_overwrites_the_folder_that_it_reads(server, tmp_path):
     assert [row["city"] for row in server.read(Csv(out))] == ["Rome", "Oslo"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["notes.txt", "city=Rome/mine.csv", "part-00000-a1.parquet"])
 @pytest.mark.parametrize("mode", ["overwrite", "append"])
 def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
@@ -100,6 +102,7 @@ def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
     assert path.exists()
 
 
+@pytest.mark.long
 def test_an_unfinished_file_of_another_program_is_no_sign_of_an_interrupted_save(server, tmp_path):
     (out := tmp_path / "out").mkdir()
     for name in ("part-00000.csv", ".notes.txt.unfinished"):
@@ -115,6 +118,7 @@ def either_mark(request, monkeypatch):
         monkeypatch.delattr(os, "setxattr", raising=False)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 @pytest.mark.parametrize("name", ["city=Rome/part-00000.jsonl", "part-00000.csv"])
 def test_only_saved_parts_are_overwritten(server, tmp_path, name):
@@ -129,6 +133,7 @@ def test_only_saved_parts_are_overwritten(server, tmp_path, name):
     assert contents(out) == before
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 def test_append_neither_replaces_nor_marks_the_files_of_others(server, tmp_path):
     (out := tmp_path / "out.parquet").mkdir()
@@ -143,6 +148,7 @@ def test_append_neither_replaces_nor_marks_the_files_of_others(server, tmp_path)
     assert contents(out) == before
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypatch, is_killed):
@@ -170,6 +176,7 @@ def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypa
     assert server.read([5]).save(out, mode="overwrite") == [*out.iterdir()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["out.csv.gz", "out.parquet"])
 def test_append_aligns_columns_and_refuses_others(server, tmp_path, name):
     out = tmp_path / name
@@ -187,6 +194,7 @@ def test_append_aligns_columns_and_refuses_others(server, tmp_path, name):
     assert [[*row.values()][1] for row in rows] == ["Rome", "Oslo", "Bern"]
 
 
+@pytest.mark.long
 def test_append_widens_the_types_of_earlier_files(server, tmp_path):
     out = tmp_path / "out.parquet"
     rows = [{"k": "1", "price": price} for price in (None, Decimal("1.5"), Decimal("100.25"), 2)]
@@ -198,6 +206,7 @@ def test_append_widens_the_types_of_earlier_files(server, tmp_path):
     assert parquet.read_table(out)["price"].to_pylist() == [row["price"] for row in rows]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "second", "new", "reason"),
     [
@@ -220,6 +229,7 @@ def test_append_does_not_harm_earlier_files(server, tmp_path, first, second, new
     assert {path: path.read_bytes() for path in out.iterdir()} == before
 
 
+@pytest.mark.long
 def test_overwrite_keeps_the_earlier_files_until_the_disk_has_the_new_ones(
     server, tmp_path, monkeypatch
 ):
@@ -234,6 +244,7 @@ def test_overwrite_keeps_the_earlier_files_until_the_disk_has_the_new_ones(
     assert [file.read_bytes() for file in path.parent.iterdir()] == [before]
 
 
+@pytest.mark.long
 def test_partitions_of_parquet_are_read_back(server, tmp_path):
     out = tmp_path / "out.parquet"
     in_two_tasks(server, ODD_ROWS).save(out, partition_by=["day", "text", "is_odd"])
@@ -248,6 +259,7 @@ def test_partitions_of_parquet_are_read_back(server, tmp_path):
         assert read.fetchall() == [(row["id"], row["text"], row["day"]) for row in ODD_ROWS]
 
 
+@pytest.mark.long
 def test_partitions_of_text_keep_their_columns(server, tmp_path):
     rows = [{"id": row["id"], "text": row["text"]} for row in ODD_ROWS]
     in_two_tasks(server, rows).start().save(tmp_path / "a", partition_by="text")
@@ -264,6 +276,7 @@ def test_partitions_of_text_keep_their_columns(server, tmp_path):
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("row", "message"),
     [({"b": 1}, "no column 'a'"), ({"a": 1.5}, "of type float"), ({"a": "x" * 300}, "too long")],
@@ -273,6 +286,7 @@ def test_an_item_without_a_partition_is_an_error(server, tmp_path, row, message)
         server.read([row]).save(tmp_path / "out", partition_by="a")
 
 
+@pytest.mark.long
 def test_a_single_file_has_all_columns_once(server, tmp_path):
     rows = in_two_tasks(server, [{"a\nb": 1}, {"a\nb": 2.5, "c": "x"}])
     out = tmp_path / "out"
@@ -282,6 +296,7 @@ def test_a_single_file_has_all_columns_once(server, tmp_path):
     assert parquet.read_table(path).to_pydict() == {"a\nb": [1, 2.5], "c": [None, "x"]}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 def test_only_a_saved_single_file_is_overwritten(server, tmp_path):
     path = tmp_path / "out" / "a.txt"
@@ -298,6 +313,7 @@ def test_only_a_saved_single_file_is_overwritten(server, tmp_path):
         server.read(["third"]).save(path, single_file=True, mode="overwrite")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save_as", ["", "csv"])
 def test_a_job_has_modes_and_single_files(server, tmp_path, save_as):
     def start(reduce: Any) -> Any:
@@ -312,12 +328,14 @@ def test_a_job_has_modes_and_single_files(server, tmp_path, save_as):
     assert server.read(Csv(tmp_path / "b.csv", header=False)).count() == 4
 
 
+@pytest.mark.long
 def test_a_job_without_input_saves_a_parquet_file(server, tmp_path):
     job = server.startup([], lambda _, key: [(key, 1)], reducers.sum, save_as="parquet")
     [path] = job.save(tmp_path / "out")
     assert parquet.read_table(path).num_rows == 0
 
 
+@pytest.mark.long
 def test_a_folder_behind_a_missing_one_is_checked(read, tmp_path):
     read([1]).save(tmp_path / "mine")
     with pytest.raises(OutputError, match="overwrite"):

@@ -16,8 +16,6 @@ from map_reduce.execution.pipeline import staging
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages import Storage
 
-pytestmark = pytest.mark.long
-
 ROWS = 60
 
 
@@ -63,6 +61,7 @@ def changed(monkeypatch):
     return files.values()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("format", "middle", "options", "expected"),
     [
@@ -93,6 +92,7 @@ def test_staged_files_equal_those_of_the_script(
     assert staged.stat().st_mode == fetched.stat().st_mode
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("format", ["csv", "parquet"])
 def test_staged_files_are_appended_and_overwrite_their_input(server, tmp_path, changed, format):
     if format == "parquet":
@@ -120,6 +120,7 @@ def test_a_save_that_fails_leaves_nothing(server, tmp_path):
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.long
 def test_only_the_staging_folder_of_a_killed_script_is_removed(server, tmp_path):
     with staged_files.open_staging(str(tmp_path), Storage(), "append") as running:
         server.read([1]).save(tmp_path, mode="append")
@@ -128,6 +129,7 @@ def test_only_the_staging_folder_of_a_killed_script_is_removed(server, tmp_path)
     assert [*contents(tmp_path).values()] == [b"1\n", b"2\n"]
 
 
+@pytest.mark.long
 def test_the_cache_does_not_depend_on_the_destination(tmp_path, changed, calls):
     source = tmp_path / "lines.txt"
     source.write_text("a\n")
@@ -140,6 +142,7 @@ def test_the_cache_does_not_depend_on_the_destination(tmp_path, changed, calls):
     assert (calls.count("widen"), len(changed)) == (1, 2)
 
 
+@pytest.mark.long
 def test_the_shell_stages_the_files_of_a_query(tmp_path, changed):
     source, out, text = tmp_path / "rows.csv", tmp_path / "out", "a" * 100_000
     source.write_text(f"name,n\n{text},2\n")
@@ -156,6 +159,7 @@ def finish_task(folder: Path, output: Path, host: str = "elsewhere"):
     return writer.finish()
 
 
+@pytest.mark.long
 def test_a_folder_without_the_token_is_not_used(tmp_path):
     (folder := tmp_path / "same path").mkdir()
     part = finish_task(folder, tmp_path / "output")
@@ -163,6 +167,7 @@ def test_a_folder_without_the_token_is_not_used(tmp_path):
     assert (tmp_path / "output").stat().st_size == 100_000
 
 
+@pytest.mark.long
 @pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give files away")
 @pytest.mark.parametrize("can_give", [True, False])
 def test_files_belong_to_the_user_of_the_script(tmp_path, monkeypatch, can_give):

@@ -16,8 +16,6 @@ from map_reduce.errors import (
 )
 from map_reduce.testing import sequential, simulate
 
-pytestmark = pytest.mark.long
-
 LIMITED = Options(concurrency=4)
 LINES = ["b a", "", "c a b", "a"]
 
@@ -40,6 +38,7 @@ def total(key, values):
     return sum(values)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("map", "functions", "keywords"),
     [
@@ -55,10 +54,12 @@ def test_results_are_those_of_a_sequential_run(server, map, functions, keywords)
     assert sequential(LINES, map, *functions, **keywords) == expected
 
 
+@pytest.mark.long
 def test_the_simulator_takes_an_async_map():
     assert simulate(LINES, async_words, total, seeds=[1]).result == {"a": 5, "b": 2, "c": 2}
 
 
+@pytest.mark.long
 def test_its_user_sees_no_stages_and_each_record_once(server):
     job = server.startup(LINES, async_words, total)
     job.wait()
@@ -66,6 +67,7 @@ def test_its_user_sees_no_stages_and_each_record_once(server):
     assert (job.progress.stages, job.progress.records, job.name) == ((), 4, "async_words")
 
 
+@pytest.mark.long
 def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
 
@@ -79,6 +81,7 @@ def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
     assert "[map 0] a" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_progress_shows_the_calls(server):
     async def wait(key, line):
         await asyncio.Event().wait()
@@ -97,11 +100,13 @@ def test_a_sort_calls_each_record_once(server, calls):
     assert calls.count("map") == 300
 
 
+@pytest.mark.long
 def test_workers_write_the_files(server, tmp_path):
     job = server.startup(LINES, async_words, total, sort=True, save_as="text")
     assert "".join(path.read_text() for path in job.save(tmp_path / "out")) == "a\t5\nb\t2\nc\t2\n"
 
 
+@pytest.mark.long
 def test_map_gets_keys_and_origins(server, letters):
     job = server.startup(letters, lambda n, _: [(n, origin())], reducers.first, options=LIMITED)
     assert job.result() == {n: (str(letters), n) for n in range(3)}
@@ -109,6 +114,7 @@ def test_map_gets_keys_and_origins(server, letters):
     assert server.startup(chained, async_words, reducers.first).result() == {"k": "a"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("result", "kind", "says"),
     [
@@ -126,6 +132,7 @@ def test_errors_name_their_record(server, letters, result, kind, says):
     assert f"in map, at line 2 of {letters}: 'b'\n" in str(raised.value)
 
 
+@pytest.mark.long
 def test_bad_records_are_left_out_and_can_be_replayed(server):
     async def parse(key, text):
         return [(key, int(text))] if text else [([], 0)]
@@ -141,6 +148,7 @@ def test_bad_records_are_left_out_and_can_be_replayed(server):
         job.replay()
 
 
+@pytest.mark.long
 def test_bad_records_have_their_own_keys_and_values(server):
     options = Options(on_bad_record="skip:50%", retry=1)
     job = server.startup(["1", "x"], lambda _, text: [(0, int(text))], total, options=options)
@@ -148,6 +156,7 @@ def test_bad_records_have_their_own_keys_and_values(server):
     assert [(bad.key, bad.record) for bad in job.bad_records()] == [(1, "x")]
 
 
+@pytest.mark.long
 def test_a_failed_reduce_can_be_replayed(server):
     job = server.startup(LINES, async_words, lambda key, values: 1 / 0)
     with pytest.raises(ReduceError, match=r"(?s)in reduce.*on node \S+ reduce task 0"):
@@ -156,6 +165,7 @@ def test_a_failed_reduce_can_be_replayed(server):
         job.replay()
 
 
+@pytest.mark.long
 def test_an_estimate_makes_few_calls(server, calls):
     map = calls.noting("map", words)
     text = str(server.explain(["a"] * 6000, map, total, options=Options(rate="100/s")))
@@ -164,6 +174,7 @@ def test_an_estimate_makes_few_calls(server, calls):
     assert "about 6,000; at its rate they take at least" in text
 
 
+@pytest.mark.long
 def test_only_map_can_be_async(server):
     with pytest.raises(FunctionError, match="reduce is an async function"):
         server.startup(LINES, words, async_words)

@@ -12,8 +12,6 @@ from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import PastJob, Progress, Tally
 from map_reduce.messages.tally import STEPS_MAX, StepFigures
 
-pytestmark = pytest.mark.long
-
 ROWS = [{"k": number % 10, "v": number} for number in range(200)]
 
 
@@ -89,6 +87,7 @@ PIPELINES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("build", "expected"), PIPELINES.values(), ids=PIPELINES)
 def test_the_parts_of_a_step_add_up(read, build, expected):
     explanation = run(build(read))
@@ -96,6 +95,7 @@ def test_the_parts_of_a_step_add_up(read, build, expected):
     assert "skipped" not in str(explanation)
 
 
+@pytest.mark.long
 def test_dropping_unused_columns_is_not_called_seeding(read, tmp_path, monkeypatch):
     compile_plan, plans = actions.compile_plan, []
     monkeypatch.setattr(
@@ -110,6 +110,7 @@ def test_dropping_unused_columns_is_not_called_seeding(read, tmp_path, monkeypat
     assert "prepare random numbers" not in names
 
 
+@pytest.mark.long
 def test_rows_are_counted_if_they_stay_in_columns(read, tmp_path):
     pq = pytest.importorskip("pyarrow.parquet")
     pq.write_table(pytest.importorskip("pyarrow").Table.from_pylist(ROWS), tmp_path / "t.parquet")
@@ -127,6 +128,7 @@ def test_a_bad_record_enters_its_step_once(read):
     assert counts(run(inverses)) == {1: (100, 50), 2: (50, 49), 3: (49, 49)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["fused", "calls"])
 def test_the_step_that_waits_has_the_time(read, limits):
     steps = read(range(8)).map(abs).map(waiting(0.2), **limits).map(str).sort()
@@ -135,6 +137,7 @@ def test_the_step_that_waits_has_the_time(read, limits):
     assert step.share > 0.5
 
 
+@pytest.mark.long
 def test_a_pipeline_shows_its_last_run(read):
     pipeline = read([1, 2, 3, 4]).flat_map(twice)
     assert "last run" not in pipeline.explain()
@@ -147,6 +150,7 @@ def test_a_pipeline_shows_its_last_run(read):
     assert any(line[:1] == ["8"] and "collect()" in line for line in lines)
 
 
+@pytest.mark.long
 def test_work_from_the_cache_is_not_counted(read, calls):
     numbers = read(range(100), options=Options(cache=True)).filter(calls.noting("even", is_even))
     numbers = numbers.sort().map(str)
@@ -160,6 +164,7 @@ def step_tally(*numbers):
     return Tally(steps=tuple(StepFigures("step", n, f"{n:100}", 4, 2, n) for n in numbers))
 
 
+@pytest.mark.long
 def test_a_lost_output_is_taken_back_and_a_new_master_gets_the_names():
     total = JobTally()
     lost = total.add("map", (0, 0), step_tally(1))
@@ -174,6 +179,7 @@ def test_a_lost_output_is_taken_back_and_a_new_master_gets_the_names():
     assert total.shown().steps == (StepFigures("step", 1, f"{1:100}", 8, 4, 2.0),)
 
 
+@pytest.mark.long
 def test_of_thousands_of_steps_the_slowest_are_kept():
     tally = Tally()
     for stage in range(250):
