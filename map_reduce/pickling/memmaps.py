@@ -4,24 +4,39 @@ Such an array travels as a copy, like any other, together with its place in the 
 worker reports results, it writes the elements that have changed to that place, or warns that it
 cannot. Workers do not map the file for the functions: calls that use the array as scratch space
 would disturb each other, and a node that does not see the file could not even read the array.
+
+A call that only reads should not take time in proportion to the array. A large copy is a
+copy-on-write mapping, so only the pages that were written to are compared, where the system tells
+which these are. Nothing tells whether the script has written to the file, so an executor compares
+the whole file with its copy, but only once for all calls that were submitted by then.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import mmap
 import os
 import threading
+import time
 import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy
 
-from map_reduce.pickling import script_files
+from map_reduce.pickling import buffers, script_files
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.script_files import FileIdentity
+from map_reduce.system.pages import find_written_pages
 from map_reduce.util.user_warnings import warn
+
+BLOCK_BYTES = 256 << 10
+"""Arrays are compared in blocks of whole rows, of at least this size. No page is larger."""
+
+REFRESH_SHARE = 0.02
+"""Calls that were submitted before the last refresh can spend this share of their time on further
+ones. So they also notice what the script writes later, such as a flag that tells them to stop."""
 
 
 class ArrayPlace(NamedTuple):
@@ -41,16 +56,105 @@ class _CopyOwner:
         self.__array_interface__ = data.ravel("A").view("u1").__array_interface__
 
 
-class _WatchedCopy(NamedTuple):
-    owner: weakref.ref[_CopyOwner]
-    data: Any
-    unchanged: Any
-    place: ArrayPlace
+class _WatchedCopy:
+    """A worker's copy of an array, and the contents that it had when it last matched the file."""
+
+    def __init__(self, owner: _CopyOwner) -> None:
+        self.owner, self.place, self._data = weakref.ref(owner), owner.place, owner.data
+        original = _map_original(self._data)
+        self._is_mapped = original is not None
+        self._unchanged = self._data.copy("A") if original is None else original
+        rows = self._as_rows(self._data)
+        block_rows = -(-BLOCK_BYTES // rows[:1].nbytes)
+        self._blocks = [slice(row, row + block_rows) for row in range(0, len(rows), block_rows)]
+        self._block_bytes = block_rows * rows[:1].nbytes
+        self._refreshed_s = self._expires_s = -math.inf
+        self._modified_ns: int | None = None
+
+    def write_changes(self) -> None:
+        """Write the elements that have changed to the file, or warn that this is not possible."""
+        data, unchanged = self._as_rows(self._data), self._as_rows(self._unchanged)
+        changed = [at for at in self._list_written() if not _are_equal(data[at], unchanged[at])]
+        if not changed:
+            return
+        stored, name = self._map_place(), self.place.name or "a file without a name"
+        has_conflict = False
+        for block in changed:
+            present = data[block].copy()  # other threads can go on writing
+            if stored is not None:
+                has_conflict |= _write_block(stored[block], unchanged[block], present)
+            unchanged[block] = present
+        if stored is None:
+            warn(
+                f"a function has written to the numpy.memmap of {name}, but these writes do not "
+                f"reach the file, because the workers of node {PROCESS.node} cannot open it. They "
+                "can only on the script's machine, and while the file exists. Return the values "
+                "instead"
+            )
+        elif self.place.file is not None:
+            _touch(self.place.file[0])
+        if has_conflict:
+            warn(
+                "several calls, or a call and the script, have written to the same element "
+                f"of the numpy.memmap of {name}. A call does not see what others write, so "
+                "the file keeps any one of the values. Give each call elements of its own"
+            )
+
+    def is_current(self, submitted_s: float) -> bool:
+        """Whether a call that was submitted at this time needs no refresh."""
+        is_recent = submitted_s < self._refreshed_s <= time.time() < self._expires_s
+        return is_recent and self._read_modified_ns() == self._modified_ns
+
+    def refresh(self) -> None:
+        """Take over what has changed in the file. The copy's own changes must have been written."""
+        start_s, self._modified_ns = time.time(), self._read_modified_ns()
+        if (stored := self._map_place()) is not None:
+            data, unchanged = self._as_rows(self._data), self._as_rows(self._unchanged)
+            for block in self._blocks:
+                if not _are_equal(stored[block], unchanged[block]):
+                    unchanged[block] = stored[block]
+                    data[block] = unchanged[block]
+        self._refreshed_s = start_s
+        self._expires_s = start_s + (time.time() - start_s) / REFRESH_SHARE
+
+    def _list_written(self) -> list[slice]:
+        """Return the blocks that can have been written to."""
+        offsets = find_written_pages(self._data) if self._is_mapped else None
+        if offsets is None:
+            return self._blocks
+        ends = numpy.concatenate((offsets, offsets + mmap.PAGESIZE - 1))
+        numbers = ends.clip(0, self._data.nbytes - 1) // self._block_bytes
+        return [self._blocks[number] for number in numpy.flatnonzero(numpy.bincount(numbers))]
+
+    def _as_rows(self, array: Any) -> Any:
+        """Return a view of an array of the copy's shape, with the axes in the copy's order."""
+        return numpy.atleast_1d((array.T if self._data.flags.fnc else array).squeeze())
+
+    def _read_modified_ns(self) -> int | None:
+        try:
+            return None if self.place.file is None else os.stat(self.place.file[0]).st_mtime_ns
+        except OSError:
+            return None
+
+    def _map_place(self) -> Any:
+        """Return the rows in the file itself; None if this process cannot write to that file."""
+        _, stamp, offset, strides = self.place
+        try:
+            if stamp is None or script_files.stamp_file(stamp[0]) != stamp:
+                return None
+            with open(stamp[0], "r+b") as file:
+                pages = mmap.mmap(file.fileno(), 0)
+            stored: Any = numpy.ndarray(self._data.shape, self._data.dtype, pages, offset, strides)
+        except (OSError, ValueError, TypeError):  # the last two: the file has become too short
+            return None
+        return self._as_rows(stored)
 
 
 _lock = threading.RLock()
 _watched: list[_WatchedCopy] = []
 _running_calls: set[object] = set()
+_originals: weakref.WeakKeyDictionary[Any, mmap.mmap] = weakref.WeakKeyDictionary()
+"""A second mapping of each file in which copies have arrived. Each takes a file descriptor."""
 
 
 def find_root(array: Any) -> Any:
@@ -107,7 +211,7 @@ def load_copy(kind: Any, data: Any, place: tuple[Any, ...]) -> Any:
     owner = _CopyOwner(data, ArrayPlace(*place))
     if PROCESS.is_worker:
         with _lock:
-            _watched.append(_WatchedCopy(weakref.ref(owner), data, data.copy("A"), owner.place))
+            _watched.append(_WatchedCopy(owner))
         PROCESS.write_memmaps, PROCESS.with_current_memmaps = write_changes, current_copies
     return numpy.ndarray(data.shape, data.dtype, numpy.asarray(owner), 0, data.strides).view(kind)
 
@@ -118,44 +222,17 @@ def write_changes() -> None:
         copies = [*_watched]
         _watched[:] = [copy for copy in copies if copy.owner() is not None]
         for copy in copies:
-            if not all(map(numpy.array_equal, _as_bits(copy.data), _as_bits(copy.unchanged))):
-                _write_copy(copy)
-
-
-def _write_copy(copy: _WatchedCopy) -> None:
-    present, name = copy.data.copy("A"), copy.place.name or "a file without a name"
-    target = _map_place(copy)
-    if target is None:
-        warn(
-            f"a function has written to the numpy.memmap of {name}, but these writes do not reach "
-            f"the file, because the workers of node {PROCESS.node} cannot open it. They can only "
-            "on the script's machine, and while the file exists. Return the values instead"
-        )
-    else:
-        for stored, old, new in zip(*map(_as_bits, (target, copy.unchanged, present)), strict=True):
-            changed = old != new
-            if (changed & (stored != old)).any():  # even an equal value: both can have added 1
-                warn(
-                    "several calls, or a call and the script, have written to the same element "
-                    f"of the numpy.memmap of {name}. A call does not see what others write, so "
-                    "the file keeps any one of the values. Give each call elements of its own"
-                )
-            numpy.copyto(stored, new, where=changed)
-    copy.unchanged[...] = present
+            copy.write_changes()
 
 
 @contextlib.contextmanager
-def current_copies() -> Iterator[None]:
-    """Let a call of an executor begin with the present contents of the files, in the copies that
-    outlast calls. The script can have changed a file since it sent the global variables."""
+def current_copies(submitted_s: float) -> Iterator[None]:
+    """Let a call of an executor see what the script wrote to the files before it submitted the
+    call, and what workers have written, in the copies that outlast calls."""
     call = object()
     with _lock:
         if not _running_calls:
-            write_changes()
-            for copy in _watched:
-                if (stored := _map_place(copy)) is not None:
-                    copy.unchanged[...] = stored
-                    copy.data[...] = copy.unchanged
+            _refresh_copies(submitted_s)
         _running_calls.add(call)
     try:
         yield
@@ -163,17 +240,48 @@ def current_copies() -> Iterator[None]:
         _running_calls.remove(call)
 
 
-def _map_place(copy: _WatchedCopy) -> Any:
-    """Return the array in the file itself; None if this process cannot write to that file."""
-    _, stamp, offset, strides = copy.place
-    try:
-        if stamp is None or script_files.stamp_file(stamp[0]) != stamp:
-            return None
-        with open(stamp[0], "r+b") as file:
-            pages = mmap.mmap(file.fileno(), 0)
-        return numpy.ndarray(copy.data.shape, copy.data.dtype, pages, offset, strides)
-    except (OSError, ValueError, TypeError):  # the last two: the file has become too short
+def _refresh_copies(submitted_s: float) -> None:
+    can_overlap = len({copy.place.file for copy in _watched}) < len(_watched)
+    if can_overlap or any(copy.owner() is None for copy in _watched):
+        write_changes()
+    for copy in [*_watched]:
+        if not copy.is_current(submitted_s):
+            copy.write_changes()
+            copy.refresh()
+
+
+def _map_original(data: Any) -> Any:
+    """If an array has arrived in a copy-on-write mapping, return it in a second one; else None."""
+    if (found := buffers.find_mapping(data)) is None:
         return None
+    mapping, path, offset = found
+    if mapping not in _originals:
+        _originals[mapping] = buffers.map_file(path)
+    return numpy.ndarray(data.shape, data.dtype, _originals[mapping], offset, data.strides)
+
+
+def _write_block(target: Any, unchanged: Any, present: Any) -> bool:
+    """Write the changed elements, and return whether someone else has changed any of them."""
+    has_conflict = False
+    for stored, old, new in zip(*map(_as_bits, (target, unchanged, present)), strict=True):
+        changed = old != new
+        has_conflict |= (changed & (stored != old)).any()  # even if equal: both can have added 1
+        numpy.copyto(stored, new, where=changed)
+    return has_conflict
+
+
+def _touch(path: str) -> None:
+    """Tell other workers of a write. Writing through a mapping need not change the file's time."""
+    now_ns = time.time_ns()
+    with contextlib.suppress(OSError):  # then they notice it with their next refresh
+        try:
+            os.utime(path, ns=(now_ns, now_ns))
+        except PermissionError:  # only the owner can set an exact time
+            os.utime(path)
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    return all(map(numpy.array_equal, _as_bits(first), _as_bits(second)))
 
 
 def _as_bits(array: Any) -> Iterator[Any]:

@@ -55,9 +55,10 @@ class ProcessState:
         """Each warns if a function has drawn from a generator that it should not use."""
         self.write_memmaps: Callable[[], None] = lambda: None
         """Writes the changes of memmaps to their files, if any have arrived (``memmaps.py``)."""
-        self.with_current_memmaps: Callable[[], contextlib.AbstractContextManager[None]]
-        self.with_current_memmaps = contextlib.nullcontext
-        """Surrounds each call of an executor, so that it sees what these files hold."""
+        self.with_current_memmaps: Callable[[float], contextlib.AbstractContextManager[None]] | None
+        self.with_current_memmaps = None
+        """Surrounds each call of an executor, so that it sees what these files hold. It takes the
+        time at which the call was submitted."""
         self.seeds_calls = False
         """Whether a call was seeded here, because the job has a seed."""
         self.files: Mapping[str, str | None] = {}

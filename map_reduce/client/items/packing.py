@@ -29,6 +29,7 @@ from map_reduce.execution.loops.submitted_calls import (
     PackedCall,
     PackedFunction,
     find_definition,
+    with_submit_time,
 )
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.ownership import MAIN_NAMES
@@ -106,7 +107,8 @@ class CallPacker:
             source = self._keep_function(head, FUNCTION_BYTES_MAX, shared)
             function: PackedFunction = source, [], False
             arguments = [tail, self._keep_buffers(pickler, shared), True]
-            return (function, arguments), self._find_needs(pickler.definitions, call[0], shared)
+            needs = self._find_needs(pickler.definitions, call[0], shared)
+        return with_submit_time((function, arguments)), needs
 
     def pack_function(self, function: Any) -> SharedFunction:
         """Return a function for many calls. Raises InputTypeError."""
@@ -131,14 +133,15 @@ class CallPacker:
         if PLAIN_TYPES.issuperset(map(type, arguments)):
             with self._lock:
                 needs = self._find_needs(function.definitions, call[0], shared)
-            return (function.packed, arguments), needs
+            return with_submit_time((function.packed, arguments)), needs
         (data,), pickler = _dump_or_explain(call, call[1:])
         if function.parts and not function.parts.keys().isdisjoint(pickler.memo.copy()):
             return self.pack(call)  # the function and its arguments must go on sharing an object
         with self._lock:
             packed = [data, self._keep_buffers(pickler, shared), False]
             definitions = {**function.definitions, **pickler.definitions}
-            return (function.packed, packed), self._find_needs(definitions, call[0], shared)
+            needs = self._find_needs(definitions, call[0], shared)
+        return with_submit_time((function.packed, packed)), needs
 
     def list_bundles(self) -> list[tuple[Definitions, CodeBytes]]:
         """Return the definitions that later calls would use, each with its pickle."""

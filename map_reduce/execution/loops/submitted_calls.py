@@ -8,8 +8,9 @@ plain values, such as numbers and texts, travel as they are.
 from __future__ import annotations
 
 import io
-import mmap
+import math
 import pickle
+import time
 import traceback
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any
@@ -17,14 +18,15 @@ from typing import Any
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError
 from map_reduce.execution.error_text import format_error
+from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
 from map_reduce.util.running_task import running_task
 
 PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))
 
-Buffers = list[bytes | str]
-"""The buffers of a pickle, or the names of their files."""
+Buffers = list[Any]
+"""The buffers of a pickle, or the names of their files. See also :func:`with_submit_time`."""
 
 PackedFunction = tuple[bytes | str, Buffers, bool]
 """A pickle or the name of its file, and whether one copy can serve all calls."""
@@ -46,6 +48,22 @@ def count_call_bytes(call: PackedCall) -> int:
     return sum(len(part) for part in (function, *buffers, *parts) if type(part) in (bytes, str))
 
 
+def with_submit_time(call: PackedCall) -> PackedCall:
+    """Return the call with the present time after its last buffer. Unpickling never gets that far,
+    so nodes that do not expect the time can run the call too."""
+    (source, buffers, is_reusable), arguments = call
+    if type(arguments) is tuple:
+        return (source, [*buffers, time.time()], is_reusable), arguments
+    return call[0], [arguments[0], [*arguments[1], time.time()], arguments[2]]
+
+
+def find_submit_time(call: PackedCall) -> float:
+    """Return when a call was submitted, or infinity if its client does not say."""
+    (_, buffers, _), arguments = call
+    buffers = buffers if type(arguments) is tuple else arguments[1]
+    return buffers[-1] if buffers and type(buffers[-1]) is float else math.inf
+
+
 def find_definition(token: Hashable) -> Any:
     """Stands in pickles for a function, class or module that has come with the job's functions."""
     raise pickle.UnpicklingError("only the worker of an executor can load this call")
@@ -53,7 +71,9 @@ def find_definition(token: Hashable) -> Any:
 
 def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
     """Make one call. Whatever goes wrong is part of the outcome."""
-    with pickling.PROCESS.with_current_memmaps():
+    if (with_current_memmaps := pickling.PROCESS.with_current_memmaps) is None:
+        return _make_call(definitions, call)
+    with with_current_memmaps(find_submit_time(call)):
         return _make_call(definitions, call)
 
 
@@ -115,8 +135,7 @@ def _open_buffer(buffer: bytes | str) -> Any:
     """Return memory that only this call can change: a file is mapped copy-on-write."""
     if isinstance(buffer, bytes):
         return bytearray(buffer)
-    with open(running_task().shared_files[buffer], "rb") as file:
-        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+    return map_file(running_task().shared_files[buffer])
 
 
 def _failed(error: BaseException, problem: str = "") -> CallOutcome:
