@@ -11,10 +11,10 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from concurrent.futures import Future
 from functools import partial
-from itertools import chain, islice, repeat
+from itertools import chain, count, islice, repeat
 from typing import Any, ParamSpec, TypeVar
 
 from msgspec.structs import replace
@@ -42,6 +42,9 @@ T = TypeVar("T")
 
 RANGE_CALLS = 4096
 """The items of a collection are queued so many at a time."""
+
+_ARRAY_PACKAGES = frozenset(("array", "numpy", "pandas", "polars", "pyarrow"))
+"""Their arrays and columns hold all their items, as a list does."""
 
 _REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max", "on_bad_record")
 
@@ -124,13 +127,12 @@ class ClusterExecutor(concurrent.futures.Executor):
             submitted = (self.submit(fn, *row) for row in rows)
             return _yield_buffered(deque(islice(submitted, ahead)), submitted, deadline_s)
         at_a_time = RANGE_CALLS if all(map(keeps_its_items, iterables)) else 1
-        # A generator can change the function's objects between two items.
-        has_iterator = any(isinstance(it, Iterator) and type(it) is not repeat for it in iterables)
+        can_change_function = any(map(_can_run_user_code, iterables))
         function: SharedFunction | None = None
         while some := [*islice(rows, at_a_time)]:
             self._dispatcher.check_open()
             try:
-                if function is None or (has_iterator and function.has_state):
+                if function is None or (can_change_function and function.has_state):
                     function = self._packer.pack_function(fn)
             except MapReduceError as error:
                 results.take(results.count, [error])
@@ -197,6 +199,13 @@ class ClusterExecutor(concurrent.futures.Executor):
             )
         except FunctionError:  # a call that needs this function reports it
             return True
+
+
+def _can_run_user_code(iterable: Iterable[Any]) -> bool:
+    """Whether reading an item could change an object of the script, as a generator can."""
+    kind = type(iterable)
+    is_array = isinstance(iterable, Sized) and kind.__module__.partition(".")[0] in _ARRAY_PACKAGES
+    return not (keeps_its_items(iterable) or is_array or kind in (repeat, count))
 
 
 def _yield_buffered(
