@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from map_reduce.errors import (
     ClusterError,
@@ -20,34 +19,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class MapResults(chain[T]):
-    """A generator that says in a notebook what it is. ``chain`` adds no Python call for an item."""
-
-    def __init__(self, results: Generator[T, None, None]) -> None:
-        self._results = results
-
-    def close(self) -> None:
-        """Cancel the calls that have not ended."""
-        self._results.close()
-
-    def send(self, value: None) -> T:
-        return self._results.send(value)
-
-    def throw(self, *error: Any) -> T:
-        return self._results.throw(*error)
-
-    def __repr__(self) -> str:
-        import inspect
-
-        state = inspect.getgeneratorstate(self._results)
-        if state == inspect.GEN_CREATED:
-            return (
-                "<server.map: nothing has run yet. Write list(server.map(...)), or loop over it, "
-                "to make the calls>"
-            )
-        if state == inspect.GEN_CLOSED:
-            return "<server.map: it has ended, and has no more results>"
-        return "<server.map: it has begun. Loop over it for the remaining results>"
+def name_map_results(results: Generator[T, None, None]) -> Generator[T, None, None]:
+    """Let the generator say in a notebook what it is. A wrapper would not do, because libraries
+    such as NumPy recognise generators by their type."""
+    name = "server.map (the calls run when you loop over it, as in list(server.map(...)))"
+    results.__qualname__ = name  # type: ignore[attr-defined]
+    return results
 
 
 def while_open(session: Session, results: Iterator[T]) -> Generator[T, None, None]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar, cast, overload
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
-from map_reduce.client.iteration import MapResults, while_open
+from map_reduce.client.iteration import name_map_results, while_open
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.util.user_warnings import one_run
 
@@ -358,7 +358,7 @@ class ServerInterface:
             "calls_max": calls_max,
         }
         results = mapping.map_items(self._loops(), function, iterables, ordered, options, limits)
-        return MapResults(while_open(self._session, results))
+        return name_map_results(while_open(self._session, results))
 
     def executor(
         self,

@@ -1,5 +1,6 @@
 """``server.map`` means what the built-in ``map`` means."""
 
+import inspect
 import io
 import itertools
 import math
@@ -263,10 +264,10 @@ def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(ser
     assert list(items) == ["<array>"] * 2
 
 
-def test_the_results_say_whether_anything_has_run(server):
+def test_the_results_are_a_generator_that_says_when_the_calls_run(server):
     results = server.map(abs, [-1, -2])
-    assert "nothing has run yet. Write list(server.map(...))" in repr(results)
+    assert inspect.isgenerator(results)  # or numpy.sum would return it without a word
+    assert "as in list(server.map(...))" in repr(results)
     assert next(results) == 1
-    assert "has begun" in repr(results)
     results.close()
-    assert ("has ended" in repr(results), [*results]) == (True, [])
+    assert [*results] == []
