@@ -12,9 +12,10 @@ from waiting import eventually
 
 from map_reduce import Options, ServerInterface, Skip
 from map_reduce.client.dashboard.sources import JobViewCache
-from map_reduce.client.history.sources import ClusterHistory
+from map_reduce.client.explain import explain_measured
+from map_reduce.client.history.sources import ClusterHistory, find_past_job
 from map_reduce.client.progress import format_share_done
-from map_reduce.errors import JobCancelledError, JobLostError, MapError
+from map_reduce.errors import JobCancelledError, JobLostError, MapError, MapReduceWarning
 
 
 def test_a_job_that_takes_more_items_has_no_share_that_is_done(server):
@@ -37,6 +38,19 @@ def test_a_loop_is_a_job_that_the_dashboard_shows_and_that_can_be_cancelled(serv
     server.attach(job.id).cancel()
     with pytest.raises(JobCancelledError, match="cancelled"):
         next(results)
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["batches", "lanes"])
+def test_the_explanation_of_a_loop_lists_its_steps(server, limits):
+    known = {job.id for job in server.history()}
+    with pytest.warns(MapReduceWarning, match="1 bad record"):
+        list(server.map(float, "12x", options=Options(on_bad_record="skip"), **limits))
+    eventually(lambda: {job.id for job in server.history()} - known)
+    (job,) = (job for job in server.history() if job.id not in known)
+    past = eventually(lambda: find_past_job(ClusterHistory(server._session), job.id))
+    steps = explain_measured(past.figures, past.progress, combines=None, tally=past.tally).steps
+    assert [(step.items_in, step.items_out) for step in steps] == [(None, 3), (3, 2), (2, None)]
+    assert steps[1].name.startswith("map(float) at test_open_loops.py:")
 
 
 def test_the_history_says_how_each_loop_has_ended(server):

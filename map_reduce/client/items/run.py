@@ -21,6 +21,7 @@ from map_reduce.client.items.needs import ItemNeeds, SharedBytes
 from map_reduce.client.items.state import LoopIdentity
 from map_reduce.client.task_terms import check_placement, make_task_rules
 from map_reduce.client.titles import make_title
+from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.job import Job
 from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
@@ -86,7 +87,9 @@ class LoopRun:
         self._scheduler = _create_scheduler(terms, limits)
         self.latest = RunNews(batches_wanted=self._scheduler.batches_wanted)
         owner, title = session.certificate_name or user_name(), make_title(job.name, ())
-        identity = LoopIdentity(self.id, job.name, title, owner, time.time(), length)
+        assert isinstance(job.map, LoopFunction)
+        step = job.map.label.text.removeprefix("step 1, ")
+        identity = LoopIdentity(self.id, job.name, title, owner, time.time(), length, step)
         self._driver = LoopDriver(session, identity, self._scheduler, self._data)
 
     @property

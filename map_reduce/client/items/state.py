@@ -10,17 +10,24 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling.tasks import Attempt
+from map_reduce.loops.ledger import LoopLedger
 from map_reduce.loops.scheduler import LoopScheduler
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.jobs import ENDED, Progress
 from map_reduce.messages.loops import ShowLoop
 from map_reduce.messages.stages import StageProgress
+from map_reduce.messages.tally import StepFigures
 from map_reduce.messages.timeline import SLOW_TASKS_MAX, JobTasks, SlowTask
 from map_reduce.messages.work import Failure
 
 
 class LoopIdentity(NamedTuple):
-    """What does not change about a loop. ``length``: the number of its items, if it is known."""
+    """What does not change about a loop.
+
+    Attributes:
+        length: the number of its items, if it is known.
+        step: names its function in the table of steps, as in "map(parse) at job.py:12".
+    """
 
     job_id: str
     name: str
@@ -28,6 +35,7 @@ class LoopIdentity(NamedTuple):
     owner: str
     submitted_at_s: float
     length: int | None
+    step: str = ""
 
 
 def describe_loop(
@@ -40,7 +48,8 @@ def describe_loop(
     """Return the state of a loop that so many nodes have shown. A failure overrules ``phase``."""
     ledger, timeline, now_s = scheduler.ledger, scheduler.figures.timeline, time.monotonic()
     progress = _describe_progress(identity, scheduler, "failed" if failure else phase, now_s)
-    tally = ledger.tally.shown()
+    figures = scheduler.figures.summarise(len(scheduler.nodes), scheduler.slots)
+    tally = replace(ledger.tally.shown(), steps=_list_steps(identity, ledger, figures.map_s.total))
     if tally.records_skipped and not ledger.results:
         tally = replace(tally, total_loss="records")
     job = PastJob(
@@ -53,7 +62,7 @@ def describe_loop(
         skipped=tally.records_skipped,
         failure=failure,
         tally=tally,
-        figures=scheduler.figures.summarise(len(scheduler.nodes), scheduler.slots),
+        figures=figures,
         owner=identity.owner,
         title=identity.title,
     )
@@ -65,6 +74,21 @@ def describe_loop(
     bars = round(1000 * progress.elapsed_s), timeline.snapshot(running, now_s)
     tasks = JobTasks(identity.job_id, job.epoch, *bars, slow, 0, "", (), 1)
     return ShowLoop(job, tasks)
+
+
+def _list_steps(
+    identity: LoopIdentity, ledger: LoopLedger, work_s: float
+) -> tuple[StepFigures, ...]:
+    """Return the steps of a pipeline that would do the same. The function has all of the time."""
+    source = "read items"
+    if identity.length is not None:
+        source = f"read {identity.length:,} item{'s' * (identity.length != 1)}"
+    _, at, line = identity.step.rpartition(" at ")
+    return (
+        StepFigures("read", 0, source, items_out=ledger.items_done),
+        StepFigures("step", 1, identity.step, ledger.items_done, ledger.results, work_s),
+        StepFigures("write", 0, f"iteration{at}{line if at else ''}", items_in=ledger.results),
+    )
 
 
 def _describe_progress(
