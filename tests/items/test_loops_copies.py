@@ -8,7 +8,8 @@ import pytest
 pytestmark = pytest.mark.long
 
 
-def test_the_calls_of_a_short_list_share_no_object(server):
+@pytest.mark.parametrize("length", [17, 200])
+def test_the_first_calls_share_no_object(server, length):
     kept = []
 
     def append(items):
@@ -16,7 +17,7 @@ def test_the_calls_of_a_short_list_share_no_object(server):
         kept[:] = [len(items)]
         return kept
 
-    results = [*server.map(append, [[]] * 16)]
+    results = [*server.map(append, [[]] * length)][:16]
     assert results == [[1]] * 16
     assert len({*map(id, results)}) == 16
 

@@ -38,13 +38,13 @@ class LoopItems(NamedTuple):
 
     Attributes:
         length: the number of items, if it is known.
-        can_change: whether the iterator may change items that it has yielded (``snapshots.py``).
+        start_singly: whether each of the first ``PROBED_ITEMS`` is a batch.
         go_singly: whether each item is a batch.
     """
 
     items: Iterator[Any]
     length: int | None
-    can_change: bool
+    start_singly: bool
     go_singly: bool
 
 
@@ -157,9 +157,7 @@ class MapLoop:
 
     def _choose_size(self, now_s: float) -> int:
         given, run, pacer = self._given, self._run, self._pacer
-        # The calls of a batch share an object that is in several of its items or results.
-        is_short = given.length is not None and given.length <= PROBED_ITEMS
-        if given.go_singly or is_short or (given.can_change and run.items_added < PROBED_ITEMS):
+        if given.go_singly or (given.start_singly and run.items_added < PROBED_ITEMS):
             return 1
         size = pacer.size(max(choose_batch_s(now_s - self._start_s), run.latest.round_trip_s))
         if given.length is None:

@@ -16,6 +16,7 @@ from typing import Any
 from map_reduce import maps
 from map_reduce.calls import CallPolicy, is_async
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
+from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.context import LoopContext, without_time_limit
 from map_reduce.client.items.map_loop import LoopItems, MapLoop, StartedRun
@@ -24,6 +25,7 @@ from map_reduce.client.items.run import LoopRun
 from map_reduce.client.pipeline import arguments
 from map_reduce.errors import FunctionError, InputTypeError
 from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
 from map_reduce.execution.pipeline import spreading
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options
@@ -70,9 +72,18 @@ def map_items(
     job = Job(loop, loop, None, name, options)
     iterators = [stable_items(iterable, singly=True) for iterable in iterables]
     items = iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
-    given = LoopItems(items, length, not all(map(keeps_its_items, iterables)), policy is not None)
+    given = LoopItems(items, length, _must_start_singly(iterables, length), policy is not None)
     start = partial(_start, context, job, loop, policy, length)
     return MapLoop(context, job, given, start).results(ordered)
+
+
+def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
+    """Whether batches could change the first results. The calls of a batch share an object that is
+    in several of its items or results, and an iterator can change an item that it has yielded."""
+    if length is None or length <= PROBED_ITEMS + 1 or not all(map(keeps_its_items, iterables)):
+        return True
+    first = chain.from_iterable(islice(iterable, PROBED_ITEMS) for iterable in iterables)
+    return not PLAIN_TYPES.issuperset(map(type, first))
 
 
 def _start(
