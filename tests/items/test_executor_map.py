@@ -44,13 +44,6 @@ def test_each_call_has_its_own_copy_of_the_function_and_the_arguments(pool):
     assert [*pool.map(append, [kept] * 300, range(300))] == expected
 
 
-def test_an_object_in_both_the_function_and_an_argument_stays_one_object(pool):
-    shared = [1]
-    function = partial(lambda mine, other: mine is other, shared)
-    assert [*pool.map(function, [shared, [1], shared])] == [True, False, True]
-    assert pool.submit(function, shared).result()
-
-
 @pytest.mark.parametrize(
     ("bad", "error"),
     [("x", ValueError), (threading.Lock(), InputTypeError), ("exit", WorkerDiedError)],

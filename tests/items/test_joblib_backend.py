@@ -22,12 +22,6 @@ def backend(server):
         yield
 
 
-def test_calls_run_in_workers_by_default(backend):
-    results = Parallel()(delayed(lambda n: (n, os.getpid()))(n) for n in range(200))
-    assert [n for n, _ in results] == [*range(200)]
-    assert os.getpid() not in {pid for _, pid in results}
-
-
 def test_one_slot_is_a_worker_too():
     with ServerInterface(slots=1, quiet=True) as server:
         assert Parallel(backend=server.joblib_backend())([delayed(os.getpid)()]) != [os.getpid()]

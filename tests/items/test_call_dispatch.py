@@ -1,0 +1,151 @@
+"""``CallDispatcher`` gives each outcome to its own call. A fake run stands for the workers."""
+
+import pickle
+import queue
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+from waiting import eventually
+
+from map_reduce.client.items import dispatch
+from map_reduce.client.items.context import LoopContext
+from map_reduce.client.items.needs import CodeBytes, ItemNeeds
+from map_reduce.client.items.pool_arguments import PoolArguments
+from map_reduce.client.items.queued_calls import CallRange, FutureRecipient, MapRecipient
+from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedError
+from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.messages.tally import BadRecord
+
+WAIT_S = 30
+NEEDS = ItemNeeds(CodeBytes(b"", b"", ()))
+SKIPPED = {"crashes": WorkerDiedError, "hangs": TaskTimeoutError}
+
+
+class FakeRun:
+    """Answers each call with its argument, unless that names a way to fail. It answers the second
+    half of a batch first."""
+
+    latest = SimpleNamespace(slots=1, round_trip_s=0.0)
+
+    def __init__(self, is_open, batches):
+        self.items_added = 0
+        self._is_open, self._batches = is_open, batches
+        self._news = queue.SimpleQueue()
+
+    def add(self, calls, needs, item_s):
+        assert self._is_open.wait(WAIT_S)
+        items = [argument for _, (argument,) in calls]
+        self._batches.append(items)
+        half = len(items) // 2
+        for start, part in ((half, items[half:]), (0, items[:half])):
+            if "ends the run" in part:
+                self._news.put(JobCancelledError("the job was cancelled"))
+            elif part:
+                self._news.put(answer(self.items_added + start, part))
+        self.items_added += len(items)
+        return len(items)
+
+    def receive(self, timeout_s):
+        with suppress(queue.Empty):
+            if isinstance(news := self._news.get(timeout=timeout_s), Exception):
+                raise news
+            return [news]
+        return []
+
+    def unpickle(self, outcomes):
+        return pickle.loads(outcomes.results)
+
+    def close(self):
+        return None
+
+    finish = close
+
+
+def answer(first, items):
+    skipped = {number: item for number, item in enumerate(items, first) if item in SKIPPED}
+    bad = [BadRecord("", "", item, kind=SKIPPED[item].__name__) for item in skipped.values()]
+    results = [
+        (pickle.dumps(KeyError(item)), "Traceback") if item == "raises" else item
+        for item in items
+        if item not in SKIPPED
+    ]
+    return ItemOutcomes(first, first + len(items), pickle.dumps(results), 0.0, [*skipped], bad)
+
+
+class Pool:
+    """A dispatcher whose run takes no batch before ``open``, so that calls pile up."""
+
+    def __init__(self):
+        self.is_open, self.batches = threading.Event(), []
+        context = LoopContext(SimpleNamespace(check_usable=lambda: None), False, None)
+        job = SimpleNamespace(name="executor")
+        self.dispatcher = dispatch.CallDispatcher(context, job, PoolArguments())
+
+    def add(self, recipient, items):
+        calls = [((b"", [], True), (item,)) for item in items]
+        self.dispatcher.add(CallRange(recipient, 0, calls), NEEDS, "function")
+
+    def submit(self, item):
+        self.add(FutureRecipient(future := Future()), [item])
+        return future
+
+    def open(self):
+        self.is_open.set()
+
+
+@pytest.fixture
+def pool(monkeypatch):
+    pool = Pool()
+    monkeypatch.setattr(dispatch, "LoopRun", lambda *_, **__: FakeRun(pool.is_open, pool.batches))
+    monkeypatch.setattr(dispatch.BatchPacer, "size", lambda *_: 1000)
+    yield pool
+    pool.open()
+    pool.dispatcher.close()
+    pool.dispatcher.wait()
+
+
+def get_outcome(future):
+    error = future.exception(WAIT_S)
+    kinds = (WorkerDiedError, TaskTimeoutError, KeyError, JobCancelledError)
+    return future.result() if error is None else next(k for k in kinds if isinstance(error, k))
+
+
+def test_each_future_gets_the_result_or_the_error_of_its_own_call(pool):
+    items = [*range(40)]
+    items[3], items[5], items[6], items[14] = "crashes", "hangs", "raises", "crashes"
+    eventually(pool.submit("keeps the sender waiting").running)
+    futures = [*map(pool.submit, items)]
+    pool.open()
+    errors = {**SKIPPED, "raises": KeyError}
+    assert [*map(get_outcome, futures)] == [errors.get(item, item) for item in items]
+    assert pool.batches[1] == items[:20]  # so the errors are in the middle of a batch
+
+
+def test_the_results_of_a_map_come_in_order_up_to_a_crash(pool):
+    results, got = MapRecipient(), []
+    results.count = 40
+    pool.add(results, [*range(12), "crashes", *range(13, 40)])
+    pool.open()
+    with pytest.raises(WorkerDiedError, match="crashes"):
+        got += results.results(None)
+    assert got == [*range(12)]
+
+
+def test_a_cancelled_call_is_not_sent_and_shifts_no_result(pool):
+    futures = [*map(pool.submit, range(40))]
+    assert futures[30].cancel()
+    pool.open()
+    others = [number for number in range(40) if number != 30]
+    assert [get_outcome(futures[number]) for number in others] == others
+    assert [item for batch in pool.batches for item in batch] == others
+
+
+def test_a_run_that_ends_fails_only_unanswered_calls_and_another_one_begins(pool):
+    pool.open()
+    answered = pool.submit(1)
+    assert get_outcome(answered) == 1
+    assert get_outcome(pool.submit("ends the run")) is JobCancelledError
+    assert get_outcome(pool.submit(2)) == 2
