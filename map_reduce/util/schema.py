@@ -23,6 +23,8 @@ class Column(msgspec.Struct, frozen=True):
         arrow: the serialized field of its source, if that is Parquet or Arrow.
         has_zone: whether its timestamps are known to have a time zone.
         is_unseen: whether it is text only because the sample for ``"infer"`` had no value of it.
+        saved: the serialized field of the file that it comes from, if a note there gives it another
+            type in frames (``writers/type_notes.py``).
     """
 
     name: Any
@@ -30,6 +32,7 @@ class Column(msgspec.Struct, frozen=True):
     arrow: bytes = b""
     has_zone: bool = False
     is_unseen: bool = False
+    saved: bytes = b""
 
     @property
     def is_typed(self) -> bool:
@@ -37,11 +40,18 @@ class Column(msgspec.Struct, frozen=True):
 
     def arrow_field(self) -> Any:
         """Return the ``pyarrow.Field`` of its source, with its present name; None without one."""
-        if not self.arrow:
+        return self._read_field(self.arrow)
+
+    def saved_field(self) -> Any:
+        """Return the ``pyarrow.Field`` for ``saved``, as :meth:`arrow_field` does."""
+        return self._read_field(self.saved)
+
+    def _read_field(self, serialized: bytes) -> Any:
+        if not serialized:
             return None
         import pyarrow as pa
 
-        field = pa.ipc.read_schema(pa.py_buffer(self.arrow)).field(0)
+        field = pa.ipc.read_schema(pa.py_buffer(serialized)).field(0)
         return field.with_name(str(self.name)).with_nullable(True)
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from map_reduce.errors import shortened
-from map_reduce.writers.arrow_table import require_pyarrow
+from map_reduce.util.schema import Column
+from map_reduce.writers.arrow_table import TableTypes, require_pyarrow
 from map_reduce.writers.columns import (
     PIPELINE,
     ColumnUnion,
     ResultRow,
-    TableUse,
     columns_of_names,
     name_columns,
 )
@@ -62,11 +62,10 @@ def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] |
     return rows
 
 
-def with_all_columns(table: Any, union: ColumnUnion, use: TableUse) -> Any:
+def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
     """Return the table of some rows that were added to ``union``, with all its columns."""
     pa = require_pyarrow()
-    from map_reduce.writers.column_types import with_room
-
+    known = types.schema.by_name
     positions = {column: at for at, column in enumerate(columns_of_names(table.column_names))}
     fields, arrays = [], []
     for column, name in name_columns(union.columns, PIPELINE).items():
@@ -74,8 +73,27 @@ def with_all_columns(table: Any, union: ColumnUnion, use: TableUse) -> Any:
         array = pa.nulls(len(table)) if at is None else table.column(at)
         # The metadata also has the types of extensions that this process has not registered.
         metadata = None if at is None else table.field(at).metadata
-        if metadata == FROM_VALUES:
-            array, metadata = with_room(array) if use == "file" else array, None
+        is_from_values = metadata == FROM_VALUES
+        field = pa.field(name, array.type, metadata=None if is_from_values else metadata)
+        if types.use == "file":
+            field, array = _for_file(field, array, known.get(name), is_from_values=is_from_values)
         arrays.append(array)
-        fields.append(pa.field(name, array.type, metadata=metadata))
+        fields.append(field)
     return pa.table(arrays, schema=pa.schema(fields))
+
+
+def _for_file(
+    field: Any, array: Any, known: Column | None, *, is_from_values: bool
+) -> tuple[Any, Any]:
+    """Return a frame's column as it is saved, and a field that notes its own type."""
+    from map_reduce.writers.column_types import EMPTY_DECIMALS, with_room, with_saved_type
+    from map_reduce.writers.type_notes import restored_type, with_note
+
+    own, saved = array.type, known and known.saved_field()
+    if own == EMPTY_DECIMALS and array.null_count == len(array):
+        own, is_from_values = require_pyarrow().null(), True
+    if is_from_values:
+        array = with_room(array)
+    elif saved is not None and restored_type(saved) == own:
+        array = with_saved_type(array, saved.type)
+    return with_note(field.with_type(array.type), own), array

@@ -92,6 +92,7 @@ def table_of_columns(
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.column_types import with_known_type
+    from map_reduce.writers.type_notes import with_note
 
     known = [*map(types.schema.by_name.get, columns)]
     if names is not None:
@@ -103,16 +104,19 @@ def table_of_columns(
         if len(set(names)) < len(names):
             raise ConfigError(f"the names of columns must differ, but they are {names!r}")
         columns = dict(zip(names, columns.values(), strict=True))
-    arrays = []
+    fields, arrays = [], []
     for (name, cells), column in zip(columns.items(), known, strict=True):
         try:
             array = array_of_cells(cells)
         except CONVERSION_ERRORS as error:
             raise row_error(*_find_unfit_row(name, cells, error)) from error
+        own = array.type
         if types != BY_VALUES:
             array = with_known_type(array, cells, column, types.use)
+        field = pa.field(name, array.type)
+        fields.append(with_note(field, own) if types.use == "file" else field)
         arrays.append(array)
-    return pa.table(arrays, names=list(columns))
+    return pa.table(arrays, schema=pa.schema(fields))
 
 
 def array_of_cells(cells: Sequence[Any]) -> Any:

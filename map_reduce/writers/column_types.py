@@ -27,6 +27,9 @@ DECIMAL_DIGITS = 38
 DECIMAL_PLACES = (9, 18, 28)
 """With 9 places, DuckDB can still multiply two columns. 28 are those of a quotient in Python."""
 
+EMPTY_DECIMALS = pa.decimal128(18, DECIMAL_PLACES[0])
+"""For a frame's column without values. pyarrow cannot add or multiply columns of 38 digits."""
+
 _OF_CLASSES = {
     "int": pa.int64(),
     "float": pa.float64(),
@@ -69,7 +72,10 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
         stored = None
     if types.is_null(array.type):
         kind = of_class if stored is None else stored
-        return array if kind is None else pa.nulls(len(array), _for_gaps(kind, len(array)))
+        if kind is None:
+            return array
+        kind = type_for_no_values(kind) if use == "frame" else kind
+        return pa.nulls(len(array), _for_gaps(kind, len(array)))
     if stored is not None and use == "file":
         with suppress(*CONVERSION_ERRORS):
             return _convert(array, cells, _for_gaps(stored, array.null_count))
@@ -78,6 +84,35 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
         with suppress(*CONVERSION_ERRORS):
             array = array.cast(of_class)
     return with_room(array) if use == "file" else array
+
+
+def with_saved_type(array: Any, kind: Any) -> Any:
+    """Return a frame's column in the type of the file that it was read from, if its values fit."""
+    with suppress(*CONVERSION_ERRORS):
+        cast = array.cast(_for_gaps(_as_written(kind), array.null_count))
+        if cast.cast(array.type).equals(array) or _are_equal_floats(cast, array):
+            return cast
+    return array
+
+
+def _are_equal_floats(one: Any, other: Any) -> bool:
+    """Unlike ``equals``, this takes NaN for equal to itself."""
+    from pyarrow import compute
+
+    if not types.is_floating(other.type):
+        return False
+    same = compute.or_(compute.equal(one.cast(other.type), other), compute.is_nan(other))
+    return bool(compute.all(same).as_py())
+
+
+def type_for_no_values(kind: Any) -> Any:
+    """Return the type in which a column without values leaves room for calculations."""
+    if types.is_integer(kind):
+        return pa.int64()
+    if types.is_floating(kind):
+        return pa.float64()
+    is_too_long = types.is_decimal(kind) and kind.precision > EMPTY_DECIMALS.precision
+    return EMPTY_DECIMALS if is_too_long else kind
 
 
 def with_room(array: Any) -> Any:
@@ -101,9 +136,9 @@ def can_become(own: Any, kind: Any) -> bool:
     """Whether values of the first type keep their meaning in the other one, if they fit it."""
     if own == kind or types.is_null(own):
         return True
-    if _is_list(own):
+    if is_list(own):
         return types.is_map(kind) or (
-            _is_list(kind) and can_become(own.value_type, kind.value_type)
+            is_list(kind) and can_become(own.value_type, kind.value_type)
         )
     if types.is_struct(own) and types.is_struct(kind):
         fields = {field.name: field.type for field in kind}
@@ -131,6 +166,8 @@ def _convert(array: Any, cells: Sequence[Any], kind: Any) -> Any:
 @lru_cache(maxsize=4096)
 def _find_types(known: Column) -> tuple[Any, Any]:
     """Return the type of a column's source, and that for the class of its values; each or None."""
+    if known.is_unseen:  # as text, it would make other programs read the numbers of other files so
+        return None, None
     field = known.arrow_field()
     stored = None if field is None else _as_written(field.type)
     if getattr(stored, "extension_name", "arrow.uuid") != "arrow.uuid":
@@ -152,7 +189,8 @@ def _for_gaps(kind: Any, gaps: int) -> Any:
     return pa.list_(kind.value_type) if gaps and types.is_fixed_size_list(kind) else kind
 
 
-def _is_list(kind: Any) -> bool:
+def is_list(kind: Any) -> bool:
+    """Whether a type is a list of any form, but no map."""
     return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))
 
 
@@ -164,6 +202,6 @@ def _replace_parts(kind: Any, change: Callable[[Any], Any]) -> Any:
         return pa.struct([(field.name, change(field.type)) for field in kind])
     if types.is_large_list(kind):
         return pa.large_list(change(kind.value_type))
-    if _is_list(kind):
+    if is_list(kind):
         return pa.list_(change(kind.value_type), getattr(kind, "list_size", -1))
     return kind

@@ -133,7 +133,7 @@ def to_tables(added: Iterable[Any], union: ColumnUnion, types: TableTypes) -> It
     """Yield tables with all columns of ``union``, and the rows that were added to it, in order."""
     for kind, run in groupby(added, type):
         if kind is ArrowRows:
-            yield from (with_all_columns(rows.table, union, types.use) for rows in run)
+            yield from (with_all_columns(rows.table, union, types) for rows in run)
         else:
             yield rows_to_table([*run], union, None, types)
 

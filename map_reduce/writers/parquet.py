@@ -2,7 +2,8 @@
 
 The type of a column is only known after all results were read. So a file is written with the
 columns of its first results, and written again if later results have other columns. In the end
-all files of a folder get the same columns, as readers expect.
+all files of a folder get the same columns, as readers expect, and the same notes of their own types
+(``type_notes.py``).
 """
 
 from __future__ import annotations
@@ -37,13 +38,27 @@ def write_parquet(
         OutputError: the results have no common columns.
         OSError: the file cannot be written.
     """
-    remaining = iter(tables())
+    require_pyarrow()
+    from map_reduce.writers.type_notes import OwnTypes, are_read_alike
+
+    own_types = OwnTypes()
+
+    def noted_tables() -> Iterator[Any]:
+        for table in tables():
+            if len(table):
+                own_types.add(table.schema)
+            yield table
+
+    remaining = noted_tables()
     first = next(remaining, None)
     if first is None:
         first = build_table([], [])
     if not _write(path, chain((first,), remaining), first.schema, metadata):
-        schema = unify_schemas({table.schema for table in tables()}, tables)
+        schema = unify_schemas({table.schema for table in noted_tables()}, tables)
+        schema = own_types.note_in(schema)
         _write(path, (_cast_table(table, schema) for table in tables()), schema, metadata)
+    elif not are_read_alike(first.schema, schema := own_types.note_in(first.schema)):
+        _rewrite(path, schema, lambda table: table)
 
 
 def align_schemas(
@@ -62,6 +77,8 @@ def align_schemas(
     pa = require_pyarrow()
     from pyarrow import parquet
 
+    from map_reduce.writers.type_notes import OwnTypes, are_read_alike
+
     def renamed(table: Any, path: Path) -> Any:
         if names is None:
             return table
@@ -73,28 +90,33 @@ def align_schemas(
         path: file_schema if names is None else renamed(file_schema.empty_table(), path).schema
         for path, file_schema in written.items()
     }
-    filled = {
+    filled = [
         file_schema for path, file_schema in schemas.items() if parquet.read_metadata(path).num_rows
-    }
+    ] or [*schemas.values()]
 
     def tables() -> Iterator[Any]:
         for path in paths:
             yield from (renamed(table, path) for table in read_tables(path, fetch))
 
-    schema = unify_schemas(filled or {*schemas.values()}, tables) if schemas else pa.schema([])
+    schema = OwnTypes(filled).note_in(unify_schemas({*filled}, tables))
     if order:
         schema = pa.schema(map(schema.field, order))
     for path, file_schema in schemas.items():
-        if not file_schema == written[path] == schema:
+        if not (file_schema == written[path] and are_read_alike(file_schema, schema)):
             fetch(path)
             _rewrite(path, schema, partial(renamed, path=path))
 
 
 def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
-    """Give a file these columns, if it has others. See :func:`align_schemas`."""
+    """Give a file these columns, if it has others. Its own types can only become wider. See
+    :func:`align_schemas`."""
     from pyarrow import parquet
 
-    if parquet.read_schema(path) != schema:
+    from map_reduce.writers.type_notes import OwnTypes, are_read_alike
+
+    written = parquet.read_schema(path)
+    schema = OwnTypes([schema, written]).note_in(schema)
+    if not are_read_alike(written, schema):
         fetch(path)
         _rewrite(path, schema, lambda table: table)
 
@@ -126,11 +148,26 @@ def join_parquet(paths: Sequence[Path], joined: Path) -> None:
 
 def concat_tables(tables: Sequence[Any]) -> Any:
     """Join tables with the same names. Raises OutputError if a column has no common type."""
-    schemas = {table.schema for table in tables}
-    if len(schemas) > 1:
-        schema = unify_schemas(schemas, lambda: tables)
+    if len({table.schema for table in tables}) > 1:
+        schema = unify_schemas(_list_deciding_schemas(tables), lambda: tables)
         tables = [_cast_table(table, schema) for table in tables]
     return require_pyarrow().concat_tables(tables)
+
+
+def _list_deciding_schemas(tables: Sequence[Any]) -> set[Any]:
+    """Return the schemas, in which Decimals without values add no places to those with values."""
+    pa = require_pyarrow()
+    from map_reduce.writers.column_types import EMPTY_DECIMALS
+
+    def has_values(table: Any, name: str) -> bool:
+        return bool(table[name].null_count < len(table))
+
+    def choose(table: Any, field: Any) -> Any:
+        is_ignored = field.type == EMPTY_DECIMALS and not has_values(table, field.name)
+        return field.with_type(pa.null()) if is_ignored and field.name in filled else field
+
+    filled = {name for table in tables for name in table.column_names if has_values(table, name)}
+    return {pa.schema(choose(table, field) for field in table.schema) for table in tables}
 
 
 def read_tables(path: Path, fetch: Callable[[Path], object] = bool) -> Iterator[Any]:

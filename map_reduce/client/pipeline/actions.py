@@ -406,8 +406,11 @@ class Actions(Generic[T_co]):
         """Start a run whose tasks write files."""
         typed = UNKNOWN
         if format == "parquet":
+            from map_reduce.client.pipeline.known_columns import find_saved_types
+
             schema = schema or _find_schema(self._step)
-            typed = schema if any(column.is_typed for column in schema.columns) else UNKNOWN
+            has_types = any(column.is_typed for column in schema.columns)
+            typed = schema if has_types else find_saved_types(self._step)
         output = plan.WriteFiles(format, schema=typed)
         if partition_by:
             output = plan.WritePartitions(format, partition_by, schema=typed)

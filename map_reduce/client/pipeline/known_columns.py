@@ -106,6 +106,18 @@ def find_table_schema(last: steps.Step) -> Schema:
     return _merge(left, right, ()) if left and right else UNKNOWN
 
 
+def find_saved_types(last: steps.Step) -> Schema:
+    """Return the columns that the last steps on frames have got in other types than their file has.
+
+    Nothing else is known of them, since the functions can return any columns.
+    """
+    step = last
+    while isinstance(_get_function(step), plan.OnFrames):
+        step = step.inputs[0]
+    columns = () if step is last else find_schema(step).columns
+    return Schema(tuple(Column(one.name, saved=one.saved) for one in columns if one.saved))
+
+
 def _keeps_items(step: steps.Step) -> bool:
     operation = getattr(step, "operation", None)
     return (
@@ -139,7 +151,8 @@ def _widen(one: Column, other: Column) -> Column:
     if one == other:
         return one
     if (one.type, one.has_zone) == (other.type, other.has_zone):
-        return replace(one, arrow=b"")
+        arrow = one.arrow if one.arrow == other.arrow else b""
+        return replace(one, arrow=arrow, is_unseen=one.is_unseen and other.is_unseen, saved=b"")
     return Column(one.name, "float" if {one.type, other.type} == {"int", "float"} else "")
 
 

@@ -142,7 +142,7 @@ def _read_table(file: Any, whole: Any) -> Schema:
     from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
 
     table = open_table(file, whole, ())
-    stored = {field.name: _from_arrow(field) for field in table.schema}
+    stored = {field.name: _from_file(field) for field in table.schema}
     columns = [stored.get(name) or Column(name, "int") for name in table.names]  # or a RangeIndex
     values = parse_partition_columns(whole.path, None, table.names, whole.format.rows.texts)
     for name, value in restore_types(values, whole.path, table.metadata).items():
@@ -150,8 +150,20 @@ def _read_table(file: Any, whole: Any) -> Schema:
     return Schema(tuple(columns))
 
 
+def _from_file(field: Any) -> Column:
+    """Return a column with the class of the values that are read, and the type of the file."""
+    from map_reduce.writers.type_notes import restored_type
+
+    column, kind = _from_arrow(field), restored_type(field)
+    if kind == field.type:
+        return column
+    return replace(column, type=_from_arrow(field.with_type(kind)).type, saved=_serialize(field))
+
+
 def _from_arrow(field: Any) -> Column:
     import pyarrow as pa
+
+    from map_reduce.writers.type_notes import without_note
 
     kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
     if pa.types.is_null(kind):
@@ -161,5 +173,11 @@ def _from_arrow(field: Any) -> Column:
         for name, tests in _ARROW_TYPES.items()
         if any(getattr(pa.types, f"is_{test}", lambda _: False)(kind) for test in tests)
     )
-    arrow = pa.schema([field.with_name("")]).serialize().to_pybytes()
+    arrow = _serialize(without_note(field))
     return Column(field.name, next(names, ""), arrow, bool(getattr(kind, "tz", None)))
+
+
+def _serialize(field: Any) -> bytes:
+    import pyarrow as pa
+
+    return bytes(pa.schema([field.with_name("")]).serialize())

@@ -105,7 +105,8 @@ def common_schema(
     fetch: Callable[[Path], None],
 ) -> tuple[Any, bool]:
     """Return the model's columns with types that also hold the values of these Parquet files, and
-    whether these differ from the model's. Raises OutputError if there are none.
+    whether these differ from the model's. Raises OutputError if there are none. Wider own types are
+    no difference, since they are not worth writing the earlier files again.
 
     Args:
         earlier: returns the files that have the model's types.
@@ -115,6 +116,7 @@ def common_schema(
 
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, exact_cast
     from map_reduce.writers.column_types import can_become
+    from map_reduce.writers.type_notes import OwnTypes
 
     def tables(files: Iterable[Path]) -> Iterator[Any]:
         for path in files:
@@ -148,7 +150,7 @@ def common_schema(
     old, new = (parquet.read_schema(file).remove_metadata() for file in (model, paths[0]))
     _check_same_names(old.names, new.names)
     schema = pa.schema([choose(field, new.field(field.name)) for field in old])
-    return schema, schema != old
+    return OwnTypes([old, new]).note_in(schema), schema != old
 
 
 def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> None:

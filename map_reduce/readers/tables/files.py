@@ -189,7 +189,11 @@ class TableFile:
     def batches(
         self, start: int, end: int, piece_bytes: int, rows_max: int
     ) -> Iterator[tuple[Any, int]]:
-        """Yield the record batches between two places, each with the place after it."""
+        """Yield the record batches between two places, each with the place after it. Columns that
+        ``save`` has written get back the types of their values."""
+        from map_reduce.writers.type_notes import has_note, restore_batch  # it needs pyarrow
+
+        has_notes = any(map(has_note, self.schema))
         for group, (begin, after) in enumerate(pairwise(self.places)):
             if begin >= end or begin < start >= after:
                 continue
@@ -204,6 +208,7 @@ class TableFile:
                 wanted = batch.slice(skipped, max(0, to_row - row - skipped))
                 row += batch.num_rows
                 if wanted.num_rows:
+                    wanted = restore_batch(wanted) if has_notes else wanted
                     yield wanted, begin + (after - begin) * min(row, to_row) // rows
                 if row >= to_row:
                     break

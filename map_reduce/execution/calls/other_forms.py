@@ -1,0 +1,86 @@
+"""Lists the other forms in which an item can have got a stored answer.
+
+A saved ``Decimal("12.99")`` is read as ``12.990000000`` from a file without a note of its own type
+(``writers/type_notes.py``), such as one of 0.5.0. An answer that was paid for under either form
+must be found under the other.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from decimal import MAX_PREC, Context, Decimal
+from itertools import chain, islice, product
+from typing import Any
+
+FILE_PLACES = (9, 18, 28)
+"""The places that 0.5.0 has given to Decimals in its files."""
+
+FORMS_MAX = 128
+"""An item without an answer is looked for under at most so many forms."""
+
+DEPTH_MAX = 8
+"""Decimals that are nested more deeply stay as they are."""
+
+_EXACT = Context(prec=MAX_PREC)
+_DIGITS_MAX = 76
+_AS_INTS = -1
+
+Column = tuple[Any, ...]
+"""The keys that lead to a value. All items of a list are in the same column."""
+
+
+def list_other_forms(item: Any) -> Iterator[Any]:
+    """Yield equal items whose Decimals have other places, beginning with the most likely."""
+    columns: defaultdict[Column, list[Decimal]] = defaultdict(list)
+    _replace_decimals(item, lambda column, value: columns[column].append(value))
+    choices = {column: _list_places(values) for column, values in columns.items()}
+    all_changed = product(*(places or [None] for places in choices.values()))
+    some_changed = product(*([None, *places] for places in choices.values()))
+    tried = chain(islice(all_changed, FORMS_MAX // 2), islice(some_changed, FORMS_MAX // 2))
+    for form in dict.fromkeys(tried):
+        if any(places is not None for places in form):
+            yield _with_places(item, dict(zip(choices, form, strict=True)))
+
+
+def _list_places(values: list[Decimal]) -> list[int]:
+    """Return the other places that a column with these values can have had."""
+    own = max(map(_count_places, values))
+    if own in FILE_PLACES:
+        needed = max(_count_places(value.normalize(_EXACT)) for value in values)
+        return [*range(needed, own)]
+    roomy = [places for places in FILE_PLACES if places > own][:1]
+    is_uint64 = not own and 1 << 63 <= max(values) < 1 << 64
+    return [*roomy, _AS_INTS] if is_uint64 else roomy
+
+
+def _count_places(value: Decimal) -> int:
+    return max(0, -int(value.as_tuple().exponent))
+
+
+def _with_places(item: Any, by_column: dict[Column, int | None]) -> Any:
+    def change(column: Column, value: Decimal) -> Decimal | int:
+        if (places := by_column[column]) is None:
+            return value
+        if places == _AS_INTS:
+            return int(value)
+        return value.quantize(Decimal(f"1E-{places}"), context=_EXACT)
+
+    return _replace_decimals(item, change)
+
+
+def _replace_decimals(
+    value: Any, change: Callable[[Column, Decimal], Any], column: Column = ()
+) -> Any:
+    """Return a copy of dicts, lists and tuples, with changed Decimals if a table can hold them."""
+    kind = type(value)
+    if kind is Decimal:
+        fits = value.is_finite() and abs(value.adjusted()) <= _DIGITS_MAX
+        return change(column, value) if fits else value
+    if kind not in (dict, list, tuple) or len(column) >= DEPTH_MAX:
+        return value
+    if kind is dict:
+        return {key: _replace_decimals(one, change, (*column, key)) for key, one in value.items()}
+    if kind is list:
+        return [_replace_decimals(one, change, (*column, None)) for one in value]
+    return tuple(_replace_decimals(one, change, (*column, at)) for at, one in enumerate(value))
