@@ -22,6 +22,7 @@ from map_reduce.client.inputs.kinds import AnyInput, collect_converters
 from map_reduce.client.inputs.recognition import (
     list_inferred_types,
     recognise_inputs,
+    warn_of_named_partitions,
     with_columns,
     with_types,
 )
@@ -84,6 +85,7 @@ def start_job(
 def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
     """Return the job and its inputs, with what is recognised in their files."""
     sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+    warn_of_named_partitions(sources, (job.map, job.combine, job.reduce))
     sources, function = recognise_inputs(session, sources, job.map)
     return job if function is job.map else replace(job, map=function), sources
 

@@ -94,6 +94,6 @@ def _for_file(
         own, is_from_values = require_pyarrow().null(), True
     if is_from_values:
         array = with_room(array)
-    elif saved is not None and restored_type(saved) == own:
+    elif saved is not None and restored_type(saved) == restored_type(with_note(saved, own)):
         array = with_saved_type(array, saved.type)
     return with_note(field.with_type(array.type), own), array

@@ -137,9 +137,7 @@ def can_become(own: Any, kind: Any) -> bool:
     if own == kind or types.is_null(own):
         return True
     if is_list(own):
-        return types.is_map(kind) or (
-            is_list(kind) and can_become(own.value_type, kind.value_type)
-        )
+        return types.is_map(kind) or (is_list(kind) and can_become(own.value_type, kind.value_type))
     if types.is_struct(own) and types.is_struct(kind):
         fields = {field.name: field.type for field in kind}
         return all(one.name in fields and can_become(one.type, fields[one.name]) for one in own)
@@ -156,6 +154,8 @@ def _convert(array: Any, cells: Sequence[Any], kind: Any) -> Any:
         return array
     if not can_become(array.type, kind):
         raise TypeError(f"{array.type} is not {kind}")
+    if types.is_decimal(array.type) and types.is_uint64(kind):  # Decimals stand for large ints
+        return array.cast(kind)
     if not types.is_map(kind):
         with suppress(*CONVERSION_ERRORS):  # pyarrow lacks some casts, and NaN equals nothing
             if (cast := array.cast(kind)).cast(array.type).equals(array):

@@ -43,20 +43,37 @@ def test_partitions_get_their_types(read, tmp_path, kind):
     rows = read(kind(path, partitions=TYPES))
     assert told(rows.collect) == (ROWS, [])
     assert sorted(rows.count_by("paid").collect()) == [(False, 1), (True, 1)]
-    plain, [text] = told(read(kind(path)).collect)
+    plain, [text] = told(read(kind(path)).filter(lambda row: row.get("paid") != "").collect)
     assert f"{kind.__name__}(…, partitions={{'paid': bool, 'day': date}})" in text
     assert [row.get("paid") for row in plain] == (
         ["false", "true"] if kind is Parquet else [None] * 2
     )
-    assert told(read(kind(path, partitions={})).collect) == (plain, [])
+    kept = read(kind(path, partitions={})).filter(lambda row: row.get("paid") != "")
+    assert told(kept.collect) == (plain, [])
+
+
+def day_of(row):
+    return row.get("day")
+
+
+@pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
+def test_only_a_column_that_is_used_causes_a_warning(server, tmp_path, kind):
+    files = kind(write_folders(tmp_path / "in", kind))
+    rows = server.read(files)
+    assert told(rows.collect)[1] == told(rows.count_by("n").collect)[1] == []
+    assert told(lambda: rows.save(tmp_path / "out.parquet"))[1] == []
+    [text] = told(
+        lambda: server.startup(files, lambda _, row: [(day_of(row), 1)], reducers.sum).result()
+    )[1]
+    assert "the column 'day' of" in text
 
 
 def test_folders_that_need_no_warning(read, tmp_path):
     path = write_folders(tmp_path, Csv)
-    assert told(read(Csv(tmp_path / FOLDERS[0] / "*")).collect) == ([{"n": "1"}], [])
+    assert told(read(Csv(tmp_path / FOLDERS[0] / "*")).map(day_of).collect) == ([None], [])
     for folder in FOLDERS:
         (tmp_path / folder / "data").write_text("paid,day\nx,y\n")
-    assert told(read(Csv(path)).collect) == ([{"paid": "x", "day": "y"}] * 2, [])
+    assert told(read(Csv(path)).map(day_of).collect) == (["y"] * 2, [])
 
 
 def test_equal_files_in_other_partitions_have_their_own_entries(read, tmp_path):

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from map_reduce import Csv, Parquet
+from map_reduce import Cache, Csv, Options, Parquet
 from map_reduce.client.pipeline.saving import save_items
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
@@ -140,11 +140,11 @@ def test_decimals_of_pandas_get_room_and_selected_spellings_are_one_column(serve
 
 
 @pytest.mark.long
-def test_an_inferred_column_without_values_is_saved_as_text(server):
+def test_an_inferred_column_without_values_is_saved_without_a_type(server):
     Path("1.csv").write_text("id,note\n1,\n")
     Path("2.csv").write_text("id,note\n2,5\n")
     empty, filled = (server.read(Csv(name, types="infer")) for name in ("1.csv", "2.csv"))
-    assert parquet.read_schema(empty.save("1.parquet")[0]).field("note").type == pa.string()
+    assert parquet.read_schema(empty.save("1.parquet")[0]).field("note").type == pa.null()
     with warnings.catch_warnings():
         warnings.simplefilter("error", MapReduceWarning)
         assert empty.concat(filled).to_arrow()["note"].to_pylist() == [None, 5]
@@ -250,3 +250,23 @@ def test_two_spellings_warn_only_in_different_rows():
         items_to_table([{"a": 1}, {"a": 1, "A": 2}, {"A": 2, "b": 3}])
     with pytest.warns(MapReduceWarning, match="'Unit Price' and others 'unit_price'"):
         append([{"Unit Price": 1}, {"unit_price": 2}], "csv")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("format", ["arrow", "pandas", "polars"])
+def test_columns_that_pass_through_frames_keep_the_types_of_their_file(server, format):
+    append([{"x": 7, "price": Decimal("12.99")}], "parquet", stored(pa.int32()))
+    server.read(Parquet("out")).map_batches(lambda frame: frame, format=format).save("2.parquet")
+    assert parquet.read_table("2.parquet").schema.types == [pa.int32(), MONEY]
+    assert repr(server.read("2.parquet").collect()) == "[{'x': 7, 'price': Decimal('12.99')}]"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["plain", "managed"])
+@pytest.mark.parametrize("texts", [("12.90", "12.900000000"), ("12.900000000", "12.90")])
+def test_an_answer_is_found_for_either_form_of_a_saved_decimal(server, tmp_path, limits, texts):
+    def ask(text):
+        rows, options = [{"price": Decimal(text)}], Options(cache=Cache(version=str(tmp_path)))
+        return [*server.map(lambda row: str(row["price"]), rows, options=options, **limits)]
+
+    assert [*map(ask, (*texts, "12.91"))] == [[texts[0]], [texts[0]], ["12.91"]]

@@ -26,7 +26,7 @@ from map_reduce.client.inputs.kinds import (
     ItemInput,
     collect_converters,
 )
-from map_reduce.client.inputs.recognition import table_warnings
+from map_reduce.client.inputs.recognition import table_warnings, warn_of_named_partitions
 from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.job_warnings import list_warnings
@@ -225,6 +225,7 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
+                warn_of_named_partitions([data], feed)
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:  # they were not sampled

@@ -34,6 +34,8 @@ def list_other_forms(item: Any) -> Iterator[Any]:
     """Yield equal items whose Decimals have other places, beginning with the most likely."""
     columns: defaultdict[Column, list[Decimal]] = defaultdict(list)
     _replace_decimals(item, lambda column, value: columns[column].append(value))
+    if not columns:
+        return
     choices = {column: _list_places(values) for column, values in columns.items()}
     all_changed = product(*(places or [None] for places in choices.values()))
     some_changed = product(*([None, *places] for places in choices.values()))
@@ -69,18 +71,28 @@ def _with_places(item: Any, by_column: dict[Column, int | None]) -> Any:
     return _replace_decimals(item, change)
 
 
-def _replace_decimals(
-    value: Any, change: Callable[[Column, Decimal], Any], column: Column = ()
-) -> Any:
+def _replace_decimals(item: Any, change: Callable[[Column, Decimal], Any]) -> Any:
     """Return a copy of dicts, lists and tuples, with changed Decimals if a table can hold them."""
-    kind = type(value)
-    if kind is Decimal:
-        fits = value.is_finite() and abs(value.adjusted()) <= _DIGITS_MAX
-        return change(column, value) if fits else value
-    if kind not in (dict, list, tuple) or len(column) >= DEPTH_MAX:
-        return value
-    if kind is dict:
-        return {key: _replace_decimals(one, change, (*column, key)) for key, one in value.items()}
-    if kind is list:
-        return [_replace_decimals(one, change, (*column, None)) for one in value]
-    return tuple(_replace_decimals(one, change, (*column, at)) for at, one in enumerate(value))
+    copies: dict[int, Any] = {}  # an item can share parts, or contain itself
+
+    def copy(value: Any, column: Column) -> Any:
+        kind = type(value)
+        if kind is Decimal:
+            fits = value.is_finite() and abs(value.adjusted()) <= _DIGITS_MAX
+            return change(column, value) if fits else value
+        if kind not in (dict, list, tuple) or len(column) >= DEPTH_MAX:
+            return value
+        if id(value) not in copies:
+            copies[id(value)] = value
+            copies[id(value)] = copy_parts(value, column)
+        return copies[id(value)]
+
+    def copy_parts(parts: Any, column: Column) -> Any:
+        if type(parts) is dict:
+            return {key: copy(part, (*column, key)) for key, part in parts.items()}
+        if type(parts) is list:
+            column = (*column, None)
+            return [copy(part, column) for part in parts]
+        return tuple(copy(part, (*column, at)) for at, part in enumerate(parts))
+
+    return copy(item, ())

@@ -71,6 +71,15 @@ def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
     return tuple(found)
 
 
+def warn_of_named_partitions(sources: Iterable[AnyInput], work: object) -> None:
+    """Warn if ``work``, a plan or a job's functions, names a column that needs ``partitions=``."""
+    for one in sources:
+        if isinstance(one, FileInput) and one.format.rows.kind and "=" in "".join(one.paths[:1]):
+            from map_reduce.client.inputs.recognition import partition_warnings  # few jobs need it
+
+            partition_warnings.warn_of_partitions(one, work)
+
+
 def recognise_inputs(
     session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:

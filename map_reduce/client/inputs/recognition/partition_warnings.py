@@ -1,20 +1,34 @@
-"""Warns of columns in the names of folders that the rows lack, or that they get as text."""
+"""Warns of columns in the names of folders that the rows lack, or that they get as text.
+
+Many folders have such names only to order files. So a column counts only if a step or a function
+mentions its name.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
+from functools import partial
+from operator import itemgetter
+from types import CodeType, FunctionType, MethodType
+from typing import Any
+
+from msgspec import Struct, structs
 
 from map_reduce.client.inputs.files.cutting import open_input, to_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError
+from map_reduce.maps import column_names
 from map_reduce.readers.csv.cell_types import infer_type
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.readers.tables.partition_columns import TYPES_KEY, find_partition_texts
 from map_reduce.system.paths import absolute_path
+from map_reduce.util.bytecode import global_names
 from map_reduce.util.column_names import find_name
+from map_reduce.util.function_needs import read_cells
+from map_reduce.util.schema import Schema
 from map_reduce.util.user_warnings import no_warnings, warn
 
 BEGINNING_BYTES = 1 << 13
@@ -22,11 +36,14 @@ BEGINNING_BYTES = 1 << 13
 FILES_MAX = 3
 """If this many files have no rows, the others are not tried."""
 
+NAMES_MAX = 1000
+"""A longer list is data, and is not searched for names."""
+
 _READERS = {"csv": "Csv", "json": "JsonLines", "array": "JsonArray"}
 
 
-def warn_of_partitions(files: FileInput) -> None:
-    """Warn once, and say which ``partitions=`` to write."""
+def warn_of_partitions(files: FileInput, work: object) -> None:
+    """Warn once if ``work`` mentions such a column, and say which ``partitions=`` to write."""
     rows, is_table = files.format.rows, get_record_kind(files.format).is_table
     if is_table:
         named = dict(rows.partitions or ())
@@ -37,23 +54,63 @@ def warn_of_partitions(files: FileInput) -> None:
             if kind != "str" and (kind != "int" or name in rows.texts)
         }
     elif rows.kind in _READERS and rows.named and rows.partitions is None:
-        are_chosen = rows.unread or (rows.cells and rows.cells.columns)
+        are_chosen = rows.cells and rows.cells.columns
         named, types = {}, {} if are_chosen else _infer_partitions(files)
     else:
         return
-    if not types or rows.partitions == () or (own := _read_own_columns(files)) is None:
+    if not types or rows.partitions == ():
         return
-    if not (types := {name: kind for name, kind in types.items() if not find_name(name, own)}):
+    texts = _collect_texts(work)
+    used = [name for name in types if find_name(name, texts)]
+    if not used or (own := _read_own_columns(files)) is None:
         return
+    if not (used := [name for name in used if not find_name(name, own)]):
+        return
+    types = {name: kind for name, kind in types.items() if not find_name(name, own)}
     listed = ", ".join(f"{name!r}: {kind}" for name, kind in (named | types).items())
     reader = "Parquet" if is_table else _READERS[rows.kind]
     problem = "so it is read as text" if is_table else "so the rows lack it"
     warn(
-        f"the column {next(iter(types))!r} of {files.name_of(files.paths[0])!r} is only in the "
+        f"the column {used[0]!r} of {files.name_of(files.paths[0])!r} is only in the "
         f"names of folders, {problem}. To get it with its type, pass {reader}(…, "
         f"partitions={{{listed}}}). To keep the rows as they are, pass partitions={{}}",
         subject=f"the partitions {listed}",
     )
+
+
+def _collect_texts(work: object) -> set[str]:
+    """Return the texts in the arguments of steps, and in the code of their functions."""
+    seen, waiting = {id(work): work}, [work]
+    while waiting:
+        for part in _list_parts(waiting.pop()):
+            if id(part) not in seen:
+                seen[id(part)] = part
+                waiting.append(part)
+    return {part for part in seen.values() if type(part) is str}
+
+
+def _list_parts(value: Any) -> Iterable[Any]:
+    """Return the parts of a step or a function that can name columns, but not the user's data."""
+    if isinstance(value, tuple | list):
+        return value if len(value) <= NAMES_MAX else ()
+    if isinstance(value, CodeType):
+        return value.co_consts
+    if isinstance(value, FunctionType):
+        scope, code = value.__globals__, value.__code__
+        used = [*map(scope.get, global_names(code)), *read_cells(value).values()]
+        own = [one for one in used if type(one) is not FunctionType or one.__globals__ is scope]
+        return code, value.__defaults__, *own
+    if isinstance(value, partial):
+        return value.func, value.args, *value.keywords.values()
+    if isinstance(value, MethodType):
+        return (value.__func__,)
+    if isinstance(value, itemgetter):
+        return value.__reduce__()[1:]
+    if isinstance(value, Struct):
+        return () if isinstance(value, Schema) else structs.astuple(value)
+    if not callable(value) or isinstance(value, type):
+        return ()
+    return type(value).__call__, *column_names(value), *getattr(value, "__dict__", {}).values()
 
 
 def _infer_partitions(files: FileInput) -> dict[str, str]:

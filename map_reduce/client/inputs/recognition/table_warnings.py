@@ -48,10 +48,6 @@ _is_total = partial(
 
 def warn_of_non_data_rows(files: FileInput) -> None:
     """Warn of the first row of a table that is not data, or of a JSON array read as lines."""
-    if files.format.rows.kind and files.paths and "=" in files.paths[0]:
-        from map_reduce.client.inputs.recognition import partition_warnings  # few jobs need it
-
-        partition_warnings.warn_of_partitions(files)
     check = {"csv": _check_csv_rows, "json": _check_json_array, "workbook": _check_sheet_rows}.get(
         files.format.rows.kind
     )
