@@ -88,6 +88,8 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
 
 def with_saved_type(array: Any, kind: Any) -> Any:
     """Return a frame's column in the type of the file that it was read from, if its values fit."""
+    if types.is_large_list(array.type) and types.is_list(kind):  # Polars has no other lists
+        kind = pa.large_list(kind.value_type)
     with suppress(*CONVERSION_ERRORS):
         cast = array.cast(_for_gaps(_as_written(kind), array.null_count))
         if cast.cast(array.type).equals(array) or _are_equal_floats(cast, array):

@@ -113,7 +113,8 @@ def _combine(stored: Any, own: Any) -> Any:
     is_empty = types.is_null(own)
     if is_list(stored) and (is_empty or is_list(own)):
         item = _combine(stored.value_type, own if is_empty else own.value_type)
-        return pa.list_(stored.value_field.with_type(item))
+        is_large = types.is_large_list(own) and types.is_large_list(stored)
+        return (pa.large_list if is_large else pa.list_)(stored.value_field.with_type(item))
     if types.is_struct(stored) and (is_empty or types.is_struct(own)):
         parts = {} if is_empty else {part.name: part.type for part in own}
         return pa.struct(

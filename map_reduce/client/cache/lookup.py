@@ -123,6 +123,14 @@ class CacheLookup:
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()
         entries = self.store.find(set(filter(None, keys)))
+        others = {
+            key: [feed.key_of(content._replace(digest=one)) for one in content.list_other_digests()]
+            for content, key in zip(feed.contents, keys, strict=True)
+            if content is not None and key not in entries
+        }
+        if wanted := {key for own in others.values() for key in own}:
+            entries = {**entries, **self.store.find(wanted)}
+            keys = [next(filter(entries.__contains__, others.get(key, ())), key) for key in keys]
         splits: list[CachedSplit | None] = []
         obstacles = {}
         for content, key in zip(feed.contents, keys, strict=True):

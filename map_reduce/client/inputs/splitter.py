@@ -217,7 +217,7 @@ class InputSplitter:
         from map_reduce.client.inputs.stable import item_parts
 
         for chunk in source.chunks or item_parts.stable_chunks(source, items_per_chunk):
-            contents.append(item_parts.describe_chunk(chunk))
+            contents.append(item_parts.describe_chunk(chunk, is_of_map=bool(source.chunks)))
             yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:

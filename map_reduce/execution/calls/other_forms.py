@@ -26,13 +26,13 @@ _EXACT = Context(prec=MAX_PREC)
 _DIGITS_MAX = 76
 _AS_INTS = -1
 
-Column = tuple[Any, ...]
+ColumnPath = tuple[Any, ...]
 """The keys that lead to a value. All items of a list are in the same column."""
 
 
 def list_other_forms(item: Any) -> Iterator[Any]:
     """Yield equal items whose Decimals have other places, beginning with the most likely."""
-    columns: defaultdict[Column, list[Decimal]] = defaultdict(list)
+    columns: defaultdict[ColumnPath, list[Decimal]] = defaultdict(list)
     _replace_decimals(item, lambda column, value: columns[column].append(value))
     if not columns:
         return
@@ -45,7 +45,7 @@ def list_other_forms(item: Any) -> Iterator[Any]:
             yield _with_places(item, dict(zip(choices, form, strict=True)))
 
 
-def _list_places(values: list[Decimal]) -> list[int]:
+def _list_places(values: list[Decimal]) -> list[int | None]:
     """Return the other places that a column with these values can have had."""
     own = max(map(_count_places, values))
     if own in FILE_PLACES:
@@ -60,8 +60,8 @@ def _count_places(value: Decimal) -> int:
     return max(0, -int(value.as_tuple().exponent))
 
 
-def _with_places(item: Any, by_column: dict[Column, int | None]) -> Any:
-    def change(column: Column, value: Decimal) -> Decimal | int:
+def _with_places(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
+    def change(column: ColumnPath, value: Decimal) -> Decimal | int:
         if (places := by_column[column]) is None:
             return value
         if places == _AS_INTS:
@@ -71,11 +71,11 @@ def _with_places(item: Any, by_column: dict[Column, int | None]) -> Any:
     return _replace_decimals(item, change)
 
 
-def _replace_decimals(item: Any, change: Callable[[Column, Decimal], Any]) -> Any:
+def _replace_decimals(item: Any, change: Callable[[ColumnPath, Decimal], Any]) -> Any:
     """Return a copy of dicts, lists and tuples, with changed Decimals if a table can hold them."""
     copies: dict[int, Any] = {}  # an item can share parts, or contain itself
 
-    def copy(value: Any, column: Column) -> Any:
+    def copy(value: Any, column: ColumnPath) -> Any:
         kind = type(value)
         if kind is Decimal:
             fits = value.is_finite() and abs(value.adjusted()) <= _DIGITS_MAX
@@ -87,7 +87,7 @@ def _replace_decimals(item: Any, change: Callable[[Column, Decimal], Any]) -> An
             copies[id(value)] = copy_parts(value, column)
         return copies[id(value)]
 
-    def copy_parts(parts: Any, column: Column) -> Any:
+    def copy_parts(parts: Any, column: ColumnPath) -> Any:
         if type(parts) is dict:
             return {key: copy(part, (*column, key)) for key, part in parts.items()}
         if type(parts) is list:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -22,6 +22,7 @@ class SplitContent(NamedTuple):
         files: the names of the files that it is read from, for people; none for other data.
         stamps: see :class:`~map_reduce.messages.cache.CachedSplit`.
         tokens: of the script's classes and markers among its items.
+        list_other_digests: returns the digests of equal items whose results can be reused too.
     """
 
     digest: bytes
@@ -29,6 +30,7 @@ class SplitContent(NamedTuple):
     files: tuple[str, ...] = ()
     stamps: tuple[ContentStamp, ...] = ()
     tokens: ObjectTokens = ()
+    list_other_digests: Callable[[], Iterable[bytes]] = tuple
 
 
 def digest_values(*values: object) -> bytes:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from functools import partial
+from itertools import islice
 
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
@@ -17,7 +19,8 @@ from map_reduce.client.inputs.items.chunking import (
 )
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
-from map_reduce.fingerprints import fingerprint_items
+from map_reduce.execution.calls.other_forms import list_other_forms
+from map_reduce.fingerprints import Fingerprint, fingerprint_items
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
 
@@ -25,6 +28,9 @@ log = logging.getLogger(__name__)
 
 CHUNKS_PER_DOUBLING = 32
 """A chunk has between 1/64 and 1/32 as many items as there are before it."""
+
+OTHER_FORMS_MAX = 8
+"""A chunk of ``server.map`` without results is looked for under at most so many other forms."""
 
 
 def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:
@@ -45,10 +51,13 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
         size = smallest << max(0, (most // smallest).bit_length() - 1)
 
 
-def describe_chunk(chunk: InlineItems) -> SplitContent | None:
+def describe_chunk(chunk: InlineItems, *, is_of_map: bool = False) -> SplitContent | None:
     """Return the content of a chunk that was just pickled; None if its items have no fingerprint.
 
     It is taken from a copy, which is what ``map`` gets: pickling uses up iterators within items.
+
+    Args:
+        is_of_map: whether it is for ``server.map``, whose results can have been paid for.
     """
     try:
         fingerprint = fingerprint_items(unpickle(chunk.data))
@@ -57,5 +66,16 @@ def describe_chunk(chunk: InlineItems) -> SplitContent | None:
     except Exception as error:  # noqa: BLE001  a user's unpickling code can raise anything
         log.info("the items from %d on are not cached: %r", chunk.first_index, error)
         return None
-    digest = digest_values("items", fingerprint.digest, chunk.first_index, chunk.keyed)
-    return SplitContent(digest, tokens=fingerprint.tokens)
+    content = SplitContent(_digest(chunk, fingerprint), tokens=fingerprint.tokens)
+    if is_of_map and b"Decimal" in chunk.data:  # its pickle names the class
+        return content._replace(list_other_digests=partial(_list_other_digests, chunk))
+    return content
+
+
+def _digest(chunk: InlineItems, fingerprint: Fingerprint) -> bytes:
+    return digest_values("items", fingerprint.digest, chunk.first_index, chunk.keyed)
+
+
+def _list_other_digests(chunk: InlineItems) -> list[bytes]:
+    forms = islice(list_other_forms(unpickle(chunk.data)), OTHER_FORMS_MAX)
+    return [_digest(chunk, fingerprint_items(items)) for items in forms]
