@@ -163,12 +163,9 @@ def uses_argument(code: types.CodeType, name: str) -> bool:
     )
 
 
-def count_loops(code: types.CodeType) -> float:
-    """Return the number of ``for`` loops; infinity if the code also jumps back outside them."""
-    steps = _decode(code)
-    for_loops = sum(step.opname == "FOR_ITER" for step in steps)
-    starts = {step.argval for step in steps if step.opcode in _JUMPS and step.argval <= step.offset}
-    return math.inf if len(starts) > for_loops else for_loops
+def has_loop(code: types.CodeType) -> bool:
+    """Whether the code jumps back. Since Python 3.12, an ``except`` clause can do that too."""
+    return any(step.opcode in _JUMPS and step.argval <= step.offset for step in _decode(code))
 
 
 def has_calls(code: types.CodeType) -> bool:

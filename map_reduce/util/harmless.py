@@ -136,24 +136,25 @@ class HarmlessValues:
         if kind is CodeType:
             is_closed = not any(name.startswith(_INTO_THE_INTERPRETER) for name in value.co_names)
             return value.co_consts if is_closed and not bytecode.find_imports(value) else None
-        return self._list_reached(value) if kind is FunctionType else None
+        return list_reached(value, self._others) if kind is FunctionType else None
 
-    def _list_reached(self, function: FunctionType) -> Iterable[Any] | None:
-        code, cells = function.__code__, read_cells(function)
-        paths = {
-            path for one in bytecode.inner_code(code) for path in bytecode.read_code(one).paths
-        }
-        names = {*cells, *(name for path in paths for name in path)}
-        if self._others and any(self._others.can_rebind(function, name) for name in names):
-            return None
-        return (
-            code,
-            *cells.values(),
-            *(function.__defaults__ or ()),
-            *(function.__kwdefaults__ or {}).values(),
-            *vars(function).values(),
-            *(_look_up(function.__globals__, *path) for path in paths),
-        )
+
+def list_reached(function: FunctionType, others: FunctionNeeds | None = None) -> list[Any] | None:
+    """Return the code of a function and the values that it names; None if ``others`` can replace
+    one of them."""
+    code, cells = function.__code__, read_cells(function)
+    paths = {path for one in bytecode.inner_code(code) for path in bytecode.read_code(one).paths}
+    names = {*cells, *(name for path in paths for name in path)}
+    if others and any(others.can_rebind(function, name) for name in names):
+        return None
+    return [
+        code,
+        *cells.values(),
+        *(function.__defaults__ or ()),
+        *(function.__kwdefaults__ or {}).values(),
+        *vars(function).values(),
+        *(_look_up(function.__globals__, *path) for path in paths),
+    ]
 
 
 def _list_library() -> Iterable[Any]:

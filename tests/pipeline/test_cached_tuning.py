@@ -1,14 +1,11 @@
 """With a cache, cheap steps keep their tuning, and costly ones keep their results."""
 
-from itertools import product
-
 import pytest
 from msgspec.structs import replace
 
 from map_reduce import Cache, Options, Parquet, reducers
 from map_reduce.client.cache.forms import FORMS, describe_form
 from map_reduce.client.pipeline import later_steps
-from map_reduce.client.pipeline.costly_steps import find_costly_step
 from map_reduce.execution.pipeline import plan
 from map_reduce.jobs.scheduling import stages
 
@@ -105,30 +102,22 @@ def test_a_version_keeps_stored_rows_whole(sales):
     assert "all columns, for the version" in rows.explain()
 
 
-def count_down(number):
-    while number > 0:
-        number -= 1
+def test_the_entries_of_cheap_steps_do_not_give_a_loop_the_tuned_plan(sales):
+    rows = sales().sort("price")
+    rows.select("id").collect()
+    searched = rows.filter(lambda row: any(row["id"] == one for one in (1, 2))).sort("id")
+    assert "all columns, for the cache, since filter(" in searched.select("id").explain()
 
 
-def factorial(number):
-    return number and number * factorial(number - 1)
-
-
-@pytest.mark.parametrize(
-    ("function", "is_costly"),
-    [
-        (lambda number: f"{abs(number)}", False),
-        (lambda number: any(one == number for one in (1, 2)), False),
-        (lambda number: sum(range(number)), True),
-        (lambda number: open(number), True),  # noqa: SIM115
-        (lambda words: any(all(one in word for one in "ab") for word in words), True),
-        (lambda words: max(product(words, words)), True),
-        (count_down, True),
-        (factorial, True),
-    ],
-)
-def test_which_functions_are_costly(read, function, is_costly):
-    assert (find_costly_step(read(range(3)).map(function)._step) is not None) == is_costly
+def test_a_job_on_a_sorted_handle_is_paid_once(server, sales, calls):
+    ask = calls.noting("ask")
+    for _ in range(2):
+        handle = sales().sort("shop").start()
+        job = server.startup(
+            handle, lambda _, row: [(0, ask(row["id"]))], reducers.sum, options=CACHE
+        )
+        assert job.result() == {0: 66}
+    assert calls.count("ask") == len(ROWS)
 
 
 def test_a_later_field_is_in_a_key_only_if_it_is_set(monkeypatch):

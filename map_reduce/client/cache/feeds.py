@@ -42,14 +42,18 @@ class CachedFeed(NamedTuple):
     reading: bytes = b""
     salt: str = ""
 
-    def key_of(self, content: SplitContent) -> str:
-        return derive_key(ENTRY_FORMAT, PYTHON, self.fingerprint.digest, content.digest)
+    def key_of(self, digest: bytes) -> str:
+        return derive_key(ENTRY_FORMAT, PYTHON, self.fingerprint.digest, digest)
 
-    def list_keys(self) -> list[str | None]:
-        """Return the key of each split; None if it cannot be cached."""
+    def list_keys(self) -> list[list[str]]:
+        """Return the keys of each split: today's, and then those of releases. A split that cannot
+        be cached has none."""
         if self.salt:
-            return [derive_key(self.salt, number) for number in range(len(self.splits))]
-        return [None if content is None else self.key_of(content) for content in self.contents]
+            return [[derive_key(self.salt, number)] for number in range(len(self.splits))]
+        return [
+            [] if content is None else [*map(self.key_of, dict.fromkeys(content.digests))]
+            for content in self.contents
+        ]
 
 
 def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
@@ -110,6 +114,11 @@ def is_complete(ranges: Sequence[CachedRange], records: int | None) -> bool:
             return False
         position = cached.last
     return position is None or position == records
+
+
+def measure_ranges(ranges: Sequence[CachedRange]) -> tuple[bool, float]:
+    """Return a value that is greater for ranges that have more of their split."""
+    return is_complete(ranges, None), sum(_end(cached.last) - cached.first for cached in ranges)
 
 
 def _end(last: int | None) -> float:

@@ -13,7 +13,7 @@ from map_reduce.client.cache.feeds import CachedFeed, with_part
 from map_reduce.client.cache.lookup import CacheLookup, CacheUse
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
-from map_reduce.client.inputs.stable.contents import digest_values, format_for_keys
+from map_reduce.client.inputs.stable.contents import format_for_keys
 from map_reduce.client.seeding import describe_job_places
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.job import Job
@@ -51,7 +51,7 @@ def look_up_job(
         )
 
     if cache.version is not None:
-        keys = [*filter(None, describe().list_keys())]
+        keys = [key for own in describe().list_keys() for key in own]
         lookup.names.choose([CachedCode(exact.fingerprint, keys, "splits")])
     return lookup.look_up([describe()])
 
@@ -63,7 +63,7 @@ def _with_seed(
     inputs = describe_job_places(sources)
     numbers = (bisect_right(ends, index) for index in range(len(feed.contents)))
     contents = [
-        content and content._replace(digest=digest_values(content.digest, number, inputs[number]))
+        content and content.depending_on(number, inputs[number])
         for content, number in zip(feed.contents, numbers, strict=True)
     ]
     fingerprint = with_part(feed.fingerprint, "the seed", str(job.options.seed))

@@ -55,8 +55,10 @@ class Lineage:
         self._skip = skip
         self.stages: dict[int, CachedStage] = {}
         for number in range(1, len(codes)):
-            key, place = self._key(number), self._place(number)
-            stored = None if key == _UNKNOWN or number in lost else store.find(key)
+            key, stored = self._find(number, store)
+            place = self._place(number)
+            if number in lost:
+                stored = None
             if stored is not None and stored.tally.skipped and stored.place != place:
                 stored = None
             if stored is not None and stored.tally.records_skipped and self._planned[number].call:
@@ -116,7 +118,18 @@ class Lineage:
         reads = (feed.input for feed in self._planned[number].feeds if not feed.input.stage)
         return [content for read in reads for content in self._sources[read.source].contents]
 
-    def _key(self, number: int) -> str:
+    def _find(self, number: int, store: StageStore) -> tuple[str, StoredStage | None]:
+        """Return the key of a stage, and its manifest. A release can have used another key."""
+        contents = filter(None, self._contents(number))
+        versions = max((1 + len(content.released) for content in contents), default=1)
+        keys = [*dict.fromkeys(self._key(number, version) for version in range(versions))]
+        for key in keys:
+            if key != _UNKNOWN and (stored := store.find(key)) is not None:
+                return key, stored
+        return keys[0], None
+
+    def _key(self, number: int, version: int) -> str:
+        """``version`` is an index into the ``digests`` of each content."""
         code = self._codes[number]
         parts: list[str | bytes | int] = [code.output.digest, self._may_be_broadcast(number)]
         for feed, feed_code in zip(self._planned[number].feeds, code.feeds, strict=True):
@@ -129,7 +142,7 @@ class Lineage:
             for content in () if read.stage else self._sources[read.source].contents:
                 if content is None:
                     return _UNKNOWN
-                parts += (content.digest, content.place)
+                parts += (content.digests[version], content.place)
         key = derive_key("stage", ENTRY_FORMAT, PYTHON, *parts)
         while any(stage.key == key for stage in self.stages.values()):
             key = derive_key(key)  # equal stages of one plan have an edition each

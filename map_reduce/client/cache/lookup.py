@@ -13,6 +13,7 @@ from map_reduce.client.cache.feeds import (
     choose_ranges,
     explain_unsuitable,
     is_complete,
+    measure_ranges,
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
 from map_reduce.client.cache.namesakes import Namesakes
@@ -122,23 +123,28 @@ class CacheLookup:
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()
-        entries = self.store.find(set(filter(None, keys)))
-        others = {
-            key: [feed.key_of(content._replace(digest=one)) for one in content.list_other_digests()]
-            for content, key in zip(feed.contents, keys, strict=True)
-            if content is not None and key not in entries
-        }
-        if wanted := {key for own in others.values() for key in own}:
-            entries = {**entries, **self.store.find(wanted)}
-            keys = [next(filter(entries.__contains__, others.get(key, ())), key) for key in keys]
+        entries = self.store.find({key for own in keys for key in own})
+        others: set[str] = set()
+        for content, own_keys in zip(feed.contents, keys, strict=True):
+            if content is not None and entries.keys().isdisjoint(own_keys):
+                others.update(more := [*map(feed.key_of, content.list_other_digests())])
+                own_keys += more
+        if others:
+            entries = {**entries, **self.store.find(others)}
         splits: list[CachedSplit | None] = []
         obstacles = {}
-        for content, key in zip(feed.contents, keys, strict=True):
-            if content is None or key is None:
+        for content, own_keys in zip(feed.contents, keys, strict=True):
+            if content is None:
                 splits.append(None)
                 continue
+            usable = {
+                key: choose_ranges(
+                    entries.get(key, ()), content.place, feed.combining, skips=self._skips
+                )
+                for key in own_keys
+            }
+            key, ranges = max(usable.items(), key=lambda pair: measure_ranges(pair[1]))
             own = entries.get(key, ())
-            ranges = choose_ranges(own, content.place, feed.combining, skips=self._skips)
             splits.append(CachedSplit(key, content.place, ranges, content.stamps))
             if len(own) > len(ranges) and not is_complete(ranges, None):
                 obstacles[key] = explain_unsuitable(

@@ -144,7 +144,7 @@ class PipelineCache:
 
     def forecast(self, slots: int) -> list[str]:
         """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
-        lineage, feeds = self._look_ahead(slots)
+        lineage, feeds = self._look_ahead(self._split_sources(slots))
         sentences = _summarize(lineage, feeds, is_forecast=True)
         sentences += (
             self._describe_change(calls)
@@ -154,10 +154,11 @@ class PipelineCache:
         )
         return sentences or [NOTHING_REUSED]
 
-    def count_reused_steps(self, slots: int) -> float:
-        """Return how many steps a run would not repeat. A step counts with the share of its splits
-        that have entries. Raises as :meth:`forecast`."""
-        lineage, feeds = self._look_ahead(slots)
+    def measure_reuse(self, slots: int) -> tuple[dict[str, float], float]:
+        """Return the share of each step that a run would not repeat, by the step's label, and the
+        share of the stages that have run before. Raises as :meth:`forecast`."""
+        sources = self._split_sources(slots)
+        lineage, feeds = self._look_ahead(sources)
         shares: dict[str, float] = {}
         for number, stored in lineage.reused.items():
             if stored.summary.phase == "done":
@@ -169,10 +170,15 @@ class PipelineCache:
             share = sum(bool(split and split.ranges) for split in splits) / max(1, len(splits))
             for operation in self._plan.stages[feed.stage - 1].feeds[feed.input].operations:
                 shares[operation.label.text] = max(share, shares.get(operation.label.text, 0.0))
-        return sum(share for text, share in shares.items() if text.startswith("step "))
+        of_steps = {text: share for text, share in shares.items() if text.startswith("step ")}
+        # These include the stages of which only the manifest is stored.
+        known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
+        return of_steps, len(known.reused) / max(1, len(known.stages))
 
-    def _look_ahead(self, slots: int) -> tuple[Lineage, list[_Found]]:
-        sources = _by_source(split_without_storing(self._session, self._inputs, slots))
+    def _split_sources(self, slots: int) -> list[SourceSplits]:
+        return _by_source(split_without_storing(self._session, self._inputs, slots))
+
+    def _look_ahead(self, sources: Sequence[SourceSplits]) -> tuple[Lineage, list[_Found]]:
         self._choose_names(sources)
         lineage = self._choose_stages(sources, lambda stage, is_needed: True)
         return lineage, self._look_up(lineage, sources)
@@ -273,7 +279,7 @@ class PipelineCache:
             splits=[PartItems(b"", None, count) for count in counts],
             contents=[content] * len(counts),
             name=f"output of stage {lineage.label(read.stage)}",
-            salt=feed.key_of(content),
+            salt=feed.key_of(content.digest),
         )
 
 

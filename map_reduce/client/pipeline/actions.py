@@ -454,6 +454,7 @@ class Actions(Generic[T_co]):
         output: plan.StageOutput,
         *operations: plan.ItemOperation,
         runs: bool = True,
+        persists: bool = False,
     ) -> Planned:
         """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
 
@@ -472,10 +473,12 @@ class Actions(Generic[T_co]):
             runner=self._runner,
             get_items=get_items,
             runs=runs,
+            persists=persists,
         )
 
     def _start_to_keep(self) -> PipelineHandle[T_co]:
-        return self._runner.start_to_keep(self._plan("persist()", plan.StoreItems()), self._options)
+        planned = self._plan("persist()", plan.StoreItems(), persists=True)
+        return self._runner.start_to_keep(planned, self._options)
 
     def _run(
         self, action: str, output: plan.StageOutput, name: str = "", staging: Staging | None = None

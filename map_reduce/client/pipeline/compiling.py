@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,6 +21,18 @@ from map_reduce.util.user_warnings import no_warnings
 _BAD_RECORDS = "on_bad_record: the rows are stored, and a bad one is shown whole"
 
 
+class _PlanReuse(NamedTuple):
+    """How much of a plan the cache has, with the most important figure first.
+
+    Both plans can share the entries of their steps. The stored stages then show which plan has run
+    before. Only that plan is sure to give the same parts again, for which later work has entries.
+    """
+
+    costly_steps: float
+    steps: float
+    share_of_stages: float
+
+
 def compile_plan(
     last: steps.Step,
     action: steps.Step,
@@ -30,12 +42,15 @@ def compile_plan(
     runner: PipelineRunner,
     get_items: Callable[[Any], Any],
     runs: bool = True,
+    persists: bool = False,
 ) -> Planned:
     """Plan the job of an action, which does ``operations`` and ``output`` with the items of a step.
 
     With a cache, a pipeline of cheap steps gets the same plan as without. One with a costly step
     (``costly_steps.py``), a version or ``on_bad_record`` gets the *stable* plan, whose keys depend
-    neither on later steps nor on the release. The passes run in this order:
+    neither on later steps nor on the release. So do the steps before a ``persist``, whose output
+    decides the keys of later steps. A pipeline that only computes takes the other plan if the cache
+    has more for that one. The passes run in this order:
 
     ============  ========================  =======================================================
     pass          option                    change, and its reason
@@ -63,6 +78,7 @@ def compile_plan(
     Args:
         get_items: see :func:`~map_reduce.client.pipeline.earlier_runs.with_earlier_runs`.
         runs: false if the plan is only shown.
+        persists: whether the action is a ``persist``.
     """
     last = with_frame_types(last)
     if has_limit_or_persist(last):
@@ -74,14 +90,31 @@ def compile_plan(
     make = partial(_run_passes, last, action, output, operations, runner, options)
     if not options.cache:
         return make("")
-    if reason := _explain_stable_plan(last, options):
+    if reason := _explain_stable_options(options):
         return make(reason)
-    tuned = make("")
-    if getattr(output, "limit", None) is not None and find_head(tuned.plan.stages) == 0:
-        return tuned  # it reads only the beginning of its input, and uses no entries
+    from map_reduce.client.pipeline.costly_steps import find_costly_steps
+
+    costly, only_compute = find_costly_steps(last)
+    if costly:
+        reason = f"the cache, since {costly[0].name} at {costly[0].place} can be costly"
+    elif persists:
+        reason = "the cache, since the steps after persist() can be costly"
+    usual = make(reason)
+    reads_head = getattr(output, "limit", None) is not None and find_head(usual.plan.stages) == 0
+    if reads_head or not only_compute:  # the beginning of an input is read without entries
+        return usual
     with no_warnings():  # the run gives them
-        stable = make("the entries that the cache has")
-        return stable if _reuses_more(stable, tuned, runner, options) else tuned
+        other = make("" if reason else "the entries that the cache has")
+        stable, tuned = (usual, other) if reason else (other, usual)
+        if stable.plan == tuned.plan and not any(getattr(s, "unread", ()) for s in tuned.sources):
+            return usual
+        if find_unknown_source(stable) is not None:
+            return stable
+        measure = partial(_measure_reuse, costly=costly, runner=runner, options=options)
+        reuse = measure(other)
+        # The entries of cheap steps alone are no reason to store costly ones under tuned keys.
+        is_worthwhile = reuse.costly_steps if costly and not persists else any(reuse)
+        return other if is_worthwhile and reuse > measure(usual) else usual
 
 
 def _run_passes(
@@ -121,31 +154,23 @@ def _run_passes(
     return planned._replace(plan=stages)
 
 
-def _explain_stable_plan(last: steps.Step, options: Options) -> str:
-    """Say why a run with a cache needs the stable plan; "" if it does not."""
+def _explain_stable_options(options: Options) -> str:
+    """Say why the options of a run with a cache need the stable plan; "" if they do not."""
     assert options.caching is not None
     if options.caching.version is not None:
         return "the version of the cache, whose entries outlast edits"
-    if options.skip is not None:  # its stages decide which items are skipped with a bad one
-        return _BAD_RECORDS
-    from map_reduce.client.pipeline.costly_steps import find_costly_step
-
-    step = find_costly_step(last)
-    return "" if step is None else f"the cache, since {step.name} at {step.place} can be costly"
+    # The stages decide which items are skipped with a bad one.
+    return "" if options.skip is None else _BAD_RECORDS
 
 
-def _reuses_more(stable: Planned, tuned: Planned, runner: PipelineRunner, options: Options) -> bool:
-    """Whether the cache has more for the stable plan, as after an upgrade or an edit."""
-    if stable.plan == tuned.plan and not any(getattr(one, "unread", ()) for one in tuned.sources):
-        return False
-    if find_unknown_source(stable) is not None:
-        return True
-
-    def count(planned: Planned) -> float:
-        return runner.open_cache(planned, options).count_reused_steps(runner.session.capacity()[0])
-
-    reused = count(stable)
-    return reused > 0 and reused > count(tuned)
+def _measure_reuse(
+    planned: Planned, costly: list[steps.Step], runner: PipelineRunner, options: Options
+) -> _PlanReuse:
+    cache = runner.open_cache(planned, options)
+    shares, stages = cache.measure_reuse(runner.session.capacity()[0])
+    names = tuple(f"{step.name} at {step.place}" for step in costly)
+    of_costly = sum(share for label, share in shares.items() if label.endswith(names))
+    return _PlanReuse(of_costly, sum(shares.values()), stages)
 
 
 def has_limit_or_persist(last: steps.Step) -> bool:

@@ -58,18 +58,21 @@ class SeedNeeds:
     def __init__(self, ordered: list[Step]) -> None:
         self._prove(ordered, None)
         if len(self.quiet) < len(ordered):
-            sent = (part for step in ordered for part in _list_functions(step))
+            sent = (part for step in ordered for part in list_functions(step))
             self._prove(ordered, FunctionNeeds(sent))
 
     def _prove(self, ordered: list[Step], others: FunctionNeeds | None) -> None:
-        of_code, of_data = HarmlessValues(_open, others), HarmlessValues(_open, None)
+        of_code, of_data = (
+            HarmlessValues(open_library_value, others),
+            HarmlessValues(open_library_value, None),
+        )
         self.harmless: dict[Step, Reach] = {}
         self.quiet: set[Step] = set()
         for step in ordered:
             if isinstance(step, steps.ReadStep):
                 reach = of_data.find_reach(tuple(map(_describe_items, step.sources)))
             else:
-                reach = of_code.find_reach(_list_functions(step))
+                reach = of_code.find_reach(list_functions(step))
             if reach is not None and not _has_calls_or_batches(step):
                 self.harmless[step] = reach
                 if self.quiet.issuperset(step.inputs):
@@ -97,7 +100,7 @@ class SeedNeeds:
         pairing = step.inputs[0]
         if isinstance(pairing, steps.ConcatStep) and pairing.is_part:
             return True  # an aggregate without a key
-        function = _list_functions(pairing)[0]
+        function = list_functions(pairing)[0]
         if not isinstance(function, rows.KeyAndValues):
             return False
         for one in earlier:
@@ -131,7 +134,8 @@ class SeedNeeds:
         return any(bytecode.has_calls(code) or bytecode.has_arithmetic(code) for code in codes)
 
 
-def _list_functions(step: Step) -> tuple[Any, ...]:
+def list_functions(step: Step) -> tuple[Any, ...]:
+    """Return the function of a step, its keys and its reducers. Those that it lacks are None."""
     fields = asdict(step)
     function = getattr(fields.get("operation"), "function", None)
     return function, *map(fields.get, ("key", "keys", "reduce", "combine"))
@@ -150,7 +154,7 @@ def _list_reducers(reducer: Any) -> list[Any]:
     return [reducer]
 
 
-def _open(value: Any) -> Iterable[Any] | None:
+def open_library_value(value: Any) -> Iterable[Any] | None:
     """Return the parts of a function of this library. That of another package is unknown, since
     its state is not sent to the workers."""
     kind = type(value)
@@ -175,7 +179,7 @@ def _find_types(last: Step) -> dict[Any, str]:
     """Return the types of a step's columns, including those that pruning has dropped."""
     known: dict[Step, Schema] = {}
     for step in steps.in_running_order(last):
-        if isinstance(_list_functions(step)[0], DropColumns):
+        if isinstance(list_functions(step)[0], DropColumns):
             known[step] = find_schema(step.inputs[0], known)
     return {column.name: column.type for column in find_schema(last, known).columns}
 

@@ -32,6 +32,9 @@ from map_reduce.util.user_warnings import warn
 DOUBTFUL_TITLE = "title or names"
 """The subject of the warning that two rows can name the columns."""
 
+DOUBTFUL_PREAMBLE = "preamble or names"
+"""Its subject if the skipped lines look like a table themselves."""
+
 HEADER_LINES_MAX = 100
 
 
@@ -186,7 +189,7 @@ def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -
         f"the names of the columns in {path!r} are taken from {used}{left_out}. To confirm that, "
         f"pass Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
         f"{other} has the names, pass skip_lines={first + title.other_lines}",
-        subject=DOUBTFUL_TITLE,
+        subject=DOUBTFUL_PREAMBLE if title.is_preamble else DOUBTFUL_TITLE,
     )
 
 

@@ -38,10 +38,12 @@ _LABEL = re.compile(r"[^\W\d][^:=]*(:$|: |=)")
 
 
 class Title(NamedTuple):
-    """The number of lines above the names, and another number if that is possible too."""
+    """The number of lines above the names, and another number if that is possible too.
+    ``is_preamble`` says that these lines look like a table themselves."""
 
     lines: int = 0
     other_lines: int | None = None
+    is_preamble: bool = False
 
 
 class _Row(NamedTuple):
@@ -185,7 +187,7 @@ def _find_names_below_preamble(rows: list[_Row]) -> Title:
             continue  # most rows, so they are told quickly
         if _can_name(names, below) and _fits_above(above, names, below):
             if _is_preamble(above, names, below):
-                return Title(names.line, 0)
+                return Title(names.line, 0, is_preamble=True)
             # If the names are the first row that is too long, its error has the advice.
             is_told = all(row.width == rows[0].width < len(names.cells) for row in above)
             return Title(0, None if is_told or _is_repeated(names, below) else names.line)

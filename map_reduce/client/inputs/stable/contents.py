@@ -23,6 +23,8 @@ class SplitContent(NamedTuple):
         stamps: see :class:`~map_reduce.messages.cache.CachedSplit`.
         tokens: of the script's classes and markers among its items.
         list_other_digests: returns the digests of equal items whose results can be reused too.
+        released: its digests in the releases 0.5.0 and 0.4.0, if one of them differs from
+            ``digest``. The cache looks for entries under these too.
     """
 
     digest: bytes
@@ -31,6 +33,17 @@ class SplitContent(NamedTuple):
     stamps: tuple[ContentStamp, ...] = ()
     tokens: ObjectTokens = ()
     list_other_digests: Callable[[], Iterable[bytes]] = tuple
+    released: tuple[bytes, ...] = ()
+
+    @property
+    def digests(self) -> tuple[bytes, ...]:
+        """Its digest today, in 0.5.0 and in 0.4.0."""
+        return self.digest, *(self.released or (self.digest, self.digest))
+
+    def depending_on(self, *values: object) -> SplitContent:
+        """Return a content whose digests also depend on some plain values."""
+        released = tuple(digest_values(digest, *values) for digest in self.released)
+        return self._replace(digest=digest_values(self.digest, *values), released=released)
 
 
 def digest_values(*values: object) -> bytes:
@@ -64,10 +77,7 @@ def with_converters(
 
     code = fingerprint_items([*converters])
     return [
-        content
-        and content._replace(
-            digest=digest_values(content.digest, code.digest), tokens=content.tokens + code.tokens
-        )
+        content and content.depending_on(code.digest)._replace(tokens=content.tokens + code.tokens)
         for content in contents
     ]
 

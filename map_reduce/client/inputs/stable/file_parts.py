@@ -48,10 +48,12 @@ UNPACKING_VERSION = 2
 
 
 class _FilePart(NamedTuple):
-    """A file or a part of it. ``digest`` is as in SplitContent; empty if there is none."""
+    """A file or a part of it. ``digest`` is as in SplitContent; empty if there is none.
+    ``old_digest`` is the one that release 0.4.0 gave to the same records."""
 
     text: FileText
     digest: bytes
+    old_digest: bytes
     stamp: ContentStamp | None
 
 
@@ -104,12 +106,12 @@ def _list_folders(path: str, format: TextFormat) -> list[str | None]:
 
 def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
     if not scan.digests:
-        yield from (_FilePart(text, b"", None) for text in scan.parts)
+        yield from (_FilePart(text, b"", b"", None) for text in scan.parts)
         return
     for text, data in zip(scan.parts, scan.digests, strict=True):
         kind = get_record_kind(text.format)
         of_whole_file = kind.is_table or scan.stamp is None
-        digest = digest_values(
+        reading = (
             "file",
             data,
             format_for_keys(text.format),
@@ -125,14 +127,17 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
                 if scan.is_archive or text.format.rows.kind == "workbook"
                 else []
             ),
-            *([("title", scan.title_lines)] if scan.title_lines else []),
-            *_list_folders(text.path, text.format),
         )
+        title = [("title", scan.title_lines)] if scan.title_lines else []
+        folders = _list_folders(text.path, text.format)
+        digest = old_digest = digest_values(*reading, *title, *folders)
+        if title and not scan.has_preamble:
+            old_digest = digest_values(*reading, *folders)
         stamp = None
         if scan.stamp is not None:
             start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
             stamp = ContentStamp(text.path, start, end, data, scan.changed_ns, scan.stamp.inode)
-        yield _FilePart(text, digest, stamp)
+        yield _FilePart(text, digest, old_digest, stamp)
 
 
 def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
@@ -169,9 +174,12 @@ def _is_complete(group: Sequence[_FilePart]) -> bool:
 def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
     if not group[0].digest:
         return None
+    digest = digest_values(*(part.digest for part in group))
+    old_digest = digest_values(*(part.old_digest for part in group))
     return SplitContent(
-        digest_values(*(part.digest for part in group)),
+        digest,
         place_of(*((part.text.path, part.text.start) for part in group)),
         tuple(part.text.path for part in group),
         tuple(part.stamp for part in group if part.stamp is not None),
+        released=() if old_digest == digest else (digest, old_digest),
     )

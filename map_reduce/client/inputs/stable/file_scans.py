@@ -37,7 +37,7 @@ from map_reduce.errors import InputError
 from map_reduce.messages import FileStamp, FileText, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.readers.csv.header import DOUBTFUL_TITLE
+from map_reduce.readers.csv.header import DOUBTFUL_PREAMBLE, DOUBTFUL_TITLE
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_counts import THREADS_MAX
@@ -64,7 +64,7 @@ COARSE_SETTLED_NS = 3_000_000_000
 THREAD_BYTES_MIN = 128 << 10
 """A smaller file is hashed sooner than it is handed to a thread."""
 
-_SCAN_VERSION = 6
+_SCAN_VERSION = 7
 """Raise it when the same file would get another scan."""
 
 
@@ -81,6 +81,7 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
         is_archive: whether it has members. Of a remote file, only the name is looked at.
         title_lines: of a local CSV file in one part, the lines that are left out although they can
             be rows. Releases differ in these, and the format of the part does not have them.
+        has_preamble: whether these lines look like a table. Release 0.4.0 read those as rows.
     """
 
     size_bytes: int
@@ -90,6 +91,7 @@ class FileScan(msgspec.Struct, frozen=True, array_like=True):
     changed_ns: int = 0
     is_archive: bool = False
     title_lines: int = 0
+    has_preamble: bool = False
 
 
 _encode = msgspec.msgpack.encode
@@ -157,18 +159,20 @@ def _is_settled(changed_ns: int, now_ns: int) -> bool:
     return 0 < changed_ns <= now_ns - (COARSE_SETTLED_NS if is_coarse else SETTLED_NS)
 
 
-def _count_doubtful_title_lines(whole: FileText) -> int:
+def _find_doubtful_title(whole: FileText) -> tuple[int, bool]:
+    """Return ``title_lines`` and ``has_preamble`` for a :class:`FileScan`."""
     if not whole.format.rows.guesses_title:
-        return 0
+        return 0, False
     with (
         no_warnings() as said,
         contextlib.suppress(InputError),  # its task reports that
         contextlib.closing(read_text_streams(whole, DETECTION_BYTES)) as texts,
     ):
         for text in texts:
-            if DOUBTFUL_TITLE in dict(said.as_tuple()):
-                return text.format.rows.title_lines
-    return 0
+            subjects = dict(said.as_tuple())
+            if DOUBTFUL_TITLE in subjects or DOUBTFUL_PREAMBLE in subjects:
+                return text.format.rows.title_lines, DOUBTFUL_PREAMBLE in subjects
+    return 0, False
 
 
 def _part_sizes(size_bytes: int) -> Iterator[int]:
@@ -238,7 +242,7 @@ class _Scanner:
             else:
                 parts, digests = self._hash_and_number(file, parts)
             is_archive = self._kind.is_text and has_members(SplitStream(file, whole), path)
-            title_lines = _count_doubtful_title_lines(whole) if len(parts) == 1 else 0
+            title = _find_doubtful_title(whole) if len(parts) == 1 else (0, False)
             after = os.fstat(file.fileno())
         is_trusted = (
             _is_settled(changed_at_ns(before), now_ns)
@@ -246,7 +250,7 @@ class _Scanner:
             and stamp == _stamp_of(path, after)  # no unfinished line was left out
         )
         changed_ns = changed_at_ns(before) if is_trusted else 0
-        found = stamp, changed_ns, is_archive, title_lines
+        found = stamp, changed_ns, is_archive, *title
         return FileScan(whole.end, tuple(parts), tuple(digests), *found)
 
     def _hash_and_number(

@@ -1,7 +1,8 @@
 """Describes the contents of splits that are in the ring: datasets, and the results of jobs.
 
-They are known by their bytes. The bytes of a pickle say everything only if it has plain values,
-because the code of a class can change while its name stays.
+Only splits of plain values are described. The results of a job are known by these values, because
+their bytes depend on the plan that has made them: rows can be packed, and equal texts can be one
+object or several. Datasets are known by their bytes, as results were up to release 0.5.0.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from map_reduce.client.inputs.files.cutting import TextBlock
 from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
 from map_reduce.client.inputs.stable.file_parts import describe_block
+from map_reduce.fingerprints import fingerprint_items
 from map_reduce.messages import BlockItems, BlockText, InlineItems, PartItems, Split
 from map_reduce.messages.splits import get_split_block
 from map_reduce.readers.storage.stamps import hash_bytes
@@ -29,6 +31,7 @@ _VALUE_TYPES = {
     "decimal": {"Decimal"},
     "fractions": {"Fraction"},
     "uuid": {"UUID"},
+    "map_reduce.execution.pipeline.packing": {"unpack_items"},
     "map_reduce.readers.frames": {"rows_of"},
 }
 """What a plain pickle can name, by modules."""
@@ -59,19 +62,26 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
         reading = ("pickled items", split.keyed)
     else:
         return None
-    if not _is_plain(data):
+    if (pieces := _load_plain(data)) is None:
         return None
-    return SplitContent(digest_values(reading, split.first_index, hash_bytes(data)))
+    of_bytes = digest_values(reading, split.first_index, hash_bytes(data))
+    if not isinstance(split, PartItems):
+        return SplitContent(of_bytes)
+    keys = fingerprint_items([key for some, _ in pieces for key in some])
+    values = fingerprint_items([value for _, some in pieces for value in some])
+    digest = digest_values(reading, split.first_index, keys.digest, values.digest)
+    return SplitContent(digest, tokens=values.tokens, released=(of_bytes, of_bytes))
 
 
-def _is_plain(pickles: bytes) -> bool:
-    file = io.BytesIO(pickles)
+def _load_plain(pickles: bytes) -> list[Any] | None:
+    """Return the value of each pickle; None unless all are plain."""
+    file, pieces = io.BytesIO(pickles), []
     try:
         while file.tell() < len(pickles):
-            _PlainUnpickler(file).load()
+            pieces.append(_PlainUnpickler(file).load())
     except (pickle.UnpicklingError, EOFError):
-        return False
-    return True
+        return None
+    return pieces
 
 
 class _PlainUnpickler(pickle.Unpickler):

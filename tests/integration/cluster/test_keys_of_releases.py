@@ -1,0 +1,135 @@
+"""Entries are found although a release has planned their pipeline or named their input otherwise.
+
+The release's own code fills the cache. If a test here fails, an upgrade repeats paid or slow work.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from releases import FIFTH, FOURTH, Versions
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+BEGINNING = """
+import json, os, re, warnings
+from map_reduce import Csv, Options, ServerInterface, reducers
+
+LOG, CACHE = os.path.abspath("calls.log"), Options(cache=True)
+warnings.simplefilter("ignore")
+server = ServerInterface("embedded", quiet=True, slots=1)
+
+def paid(case):
+    def ask(item):
+        with open(LOG, "a") as log:
+            print(case, file=log)
+        return repr(item)
+    return ask
+
+def report(case, items):
+    with open(LOG, "a+") as log:
+        log.seek(0)
+        print(json.dumps([case, sorted(items), len(log.readlines())]))
+        log.truncate(0)
+
+def read(case, options=CACHE):
+    \"""Each case has a file of its own, so that it finds no stages of another.\"""
+    with open(f"{case}.csv", "w") as file:
+        file.write("id,day,text\\n" + "".join(f"{n},day {n % 9},{case}\\n" for n in range(250)))
+    return server.read(Csv(f"{case}.csv"), options=options)
+"""
+
+STORED_OUTPUTS = """
+days = server.read([{"day": f"day {n}", "week": n // 7} for n in range(9)])
+STEPS = {
+    "sort": lambda rows: rows.sort("day"),
+    "reversed sort": lambda rows: rows.sort("day", reverse=True),
+    "sort and select": lambda rows: rows.sort("day").select("id"),
+    "sort and distinct": lambda rows: rows.sort("day").distinct("id"),
+    "sort and limit": lambda rows: rows.sort("day").limit(50),
+    "join": lambda rows: rows.join(days, on="day", merge=True),
+    "outer join": lambda rows: rows.join(days, on="day", how="outer"),
+    "group": lambda rows: rows.group_by("day").map(lambda group: group[0]),
+    "aggregate": lambda rows: rows.aggregate("id", rows=reducers.count).select("id"),
+    "filter": lambda rows: rows.filter(lambda row: row["id"] != "3").select("id"),
+    "loop": lambda rows: rows.filter(lambda row: any(c > "1" for c in row["id"])).distinct("id"),
+}
+for case, steps in STEPS.items():
+    report(case, steps(read(case)).persist().map(paid(case)).collect())
+for case in ("sort", "sort and select", "sort and distinct"):
+    handle = STEPS[case](read(case := f"job after {case}")).start()
+    ask = paid(case)
+    job = server.startup(handle, lambda _, row: [(ask(row), 1)], reducers.sum, options=CACHE)
+    report(case, job.result())
+handle = read("loop after sort").sort("day").start()
+report("loop after sort", [*server.map(paid("loop"), handle, options=CACHE)])
+"""
+
+SLOW_SEARCH = """
+PATTERNS = [re.compile(f"{n}$") for n in range(5)]
+rows = read("search").assign(found=lambda row: sum(1 for p in PATTERNS if p.search(row["id"])))
+handle = rows.sort("found").select("id", "found").start()
+print(len(handle.result()), [stage.is_reused for stage in handle.progress.stages[:-1]])
+"""
+
+TITLES = """
+for case, text in {
+    "title": "Sales report\\ncity,country\\nRome,Italy\\nOslo,Norway\\n",
+    "preamble": "Device,X1,\\nPoints,2,\\nGain,2,\\n,,\\nt,a,b\\n1,2,3\\n2,3,4\\n",
+}.items():
+    with open(f"{case}.csv", "w") as file:
+        file.write(text)
+    rows, ask = server.read(Csv(f"{case}.csv"), options=CACHE), paid(case)
+    report(case, rows.map(ask).collect())
+    report(f"{case}, later stage", rows.sort(str).map(ask).collect())
+    seeded = Options(cache=True, seed=1)
+    table = Csv(f"{case}.csv")
+    job = server.startup(table, lambda _, r: [(ask(r), 1)], reducers.sum, options=seeded)
+    report(f"{case}, job", job.result())
+"""
+
+
+@pytest.fixture
+def versions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Versions:
+    # The releases run without their compiled part, which changes the bytes of stored rows.
+    monkeypatch.setenv("MAP_REDUCE_COMPILED", "0")
+    return Versions(tmp_path)
+
+
+def run(
+    versions: Versions, commit: str | None, script: str
+) -> tuple[dict[str, list[str]], set[str]]:
+    """Return the items of each case, and the cases that have made calls."""
+    cases = [*map(json.loads, versions.script(commit, BEGINNING + script).splitlines())]
+    return {case: items for case, items, _ in cases}, {case for case, _, calls in cases if calls}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [FOURTH, FIFTH, None])
+def test_steps_after_a_stored_output_are_paid_once(versions: Versions, commit: str | None) -> None:
+    items, paid = run(versions, commit, STORED_OUTPUTS)
+    assert paid == set(items)
+    if commit == FIFTH:  # it has stored nothing for packed rows
+        paid = run(versions, FIFTH, STORED_OUTPUTS)[1]
+        assert 0 < len(paid) < len(items) / 2
+        assert run(versions, None, STORED_OUTPUTS) == (items, paid)
+    assert run(versions, None, STORED_OUTPUTS) == (items, set())
+
+
+def test_a_loop_that_a_release_has_called_cheap_keeps_its_entries(versions: Versions) -> None:
+    assert versions.script(FIFTH, BEGINNING + SLOW_SEARCH) == "250 [False, False]"
+    assert versions.script(None, BEGINNING + SLOW_SEARCH) == "250 [True, True]"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+def test_a_doubtful_title_is_paid_again_only_if_its_rows_differ(
+    versions: Versions, release: str
+) -> None:
+    then, paid = run(versions, release, TITLES)
+    assert paid == set(then)
+    now, paid = run(versions, None, TITLES)
+    corrected = {case for case in now if case.startswith("preamble") and release == FOURTH}
+    assert {case for case in now if now[case] != then[case]} == paid == corrected
