@@ -2,10 +2,11 @@
 
 import random
 from collections import Counter
-from datetime import date, timedelta
+from datetime import date
 from decimal import Decimal
 
 import pytest
+from random_cells import DRAWS
 
 from map_reduce import Csv, Parquet, reducers
 from map_reduce.client.pipeline import pruning
@@ -23,13 +24,6 @@ SQL_TYPES = {
 COLUMNS = {
     "sales": {"id": int, "tag": str, "amount": Decimal, "day": date},
     "shops": {"id": int, "tag": str, "weight": float, "size": int},
-}
-DRAWS = {
-    int: lambda chance: chance.choice([-3, 0, 1, 2, 9, 10, 100]),
-    str: lambda chance: chance.choice(["a", "b", "B", "é", "c, d", 'e "f"']),
-    Decimal: lambda chance: Decimal(chance.randint(-999, 99_999)).scaleb(-2),
-    date: lambda chance: date(2025, 12, 30) + timedelta(chance.randrange(4)),
-    float: lambda chance: chance.randint(-400, 400) / 8,
 }
 JOINS = {"inner": "", "left": "LEFT", "right": "RIGHT", "outer": "FULL"}
 FIGURES = {

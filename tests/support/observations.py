@@ -1,0 +1,112 @@
+"""What the random programs of ``tests/upgrades`` import. It works with every release since 0.4.0.
+
+Each ``show_…`` function prints lines such as ``line 12, rows: [{'id': 1}]``, with the line of the
+program that has called it. These lines are compared between two versions.
+"""
+
+from __future__ import annotations
+
+import atexit
+import csv
+import gzip
+import inspect
+import json
+from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pandas  # noqa: F401  Workers start with the packages that their script has imported.
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from map_reduce import ServerInterface
+
+
+@cache
+def connect() -> ServerInterface:
+    """Return a server that all programs of this process share, so that its worker starts once."""
+    server = ServerInterface("embedded", slots=1, quiet=True)
+    atexit.register(server.close)
+    return server
+
+
+def prepare(folder: str) -> None:
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    Path(folder, "calls.log").write_text("")
+
+
+def to_rows(columns: dict[str, list[Any]]) -> list[dict[str, Any]]:
+    return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+
+
+def write_csv(path: str, columns: dict[str, list[Any]]) -> None:
+    with open(path, "w", encoding="utf-8", newline="") as file:
+        csv.writer(file).writerows([columns, *zip(*columns.values(), strict=True)])
+
+
+def write_jsonl(path: str, columns: dict[str, list[Any]]) -> None:
+    Path(path).write_text("".join(json.dumps(row, default=str) + "\n" for row in to_rows(columns)))
+
+
+def write_parquet(path: str, columns: dict[str, list[Any]], types: list[pa.DataType]) -> None:
+    pq.write_table(pa.table(columns, pa.schema(zip(columns, types, strict=True))), path)
+
+
+def show(subject: str, text: object) -> None:
+    frame = inspect.currentframe()
+    while frame.f_globals is globals():
+        frame = frame.f_back
+    print(f"line {frame.f_lineno}, {subject}: {text}")
+
+
+def show_items(items: Iterable[Any], ordered: bool = True, subject: str = "items") -> None:
+    texts = [repr(item) for item in items]
+    show(subject, f"[{', '.join(texts if ordered else sorted(texts))}]")
+
+
+def show_frame(frame: Any, ordered: bool = True) -> None:
+    """Show the types and rows of a frame of Arrow or pandas."""
+    if isinstance(frame, pa.Table):
+        types, rows = zip(frame.column_names, frame.schema.types, strict=True), frame.to_pylist()
+    else:
+        types, rows = frame.dtypes.items(), frame.to_dict("records")
+    _show_types(dict(types), "a frame")
+    show_items(rows, ordered)
+
+
+def show_parquet(paths: list[Path], ordered: bool = True) -> None:
+    """Show what other tools see. They take the types from the first file, and ignore our notes."""
+    schema = pq.read_schema(paths[0])
+    _show_types(dict(zip(schema.names, schema.types, strict=True)), "Parquet")
+    rows = [row for path in paths for row in pq.ParquetFile(path).read().to_pylist()]
+    show_items(rows, ordered, "rows in Parquet")
+
+
+def _show_types(types: dict[str, Any], place: str) -> None:
+    show(f"columns in {place}", list(types))
+    for name, column_type in types.items():
+        show(f"type of {name} in {place}", column_type)
+
+
+def show_text(paths: list[Path], ordered: bool = True) -> None:
+    """Show the lines of saved files. Their number can change, so a header counts only once."""
+    lines: list[str] = []
+    for path in paths:
+        content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+        new_lines = content.decode().splitlines(keepends=True)
+        repeats_header = ".csv" in path.suffixes and new_lines[:1] == lines[:1]
+        lines += new_lines[repeats_header:]
+    show_items(lines, ordered, "saved text")
+
+
+def show_calls(folder: str) -> None:
+    show("paid calls", len(Path(folder, "calls.log").read_text()))
+
+
+def show_reuse(run: Any) -> None:
+    """Show 0 if a run has taken its first stages from the cache, and otherwise 1.
+
+    A function that logged its calls would count as costly for that reason, so the report is asked.
+    """
+    show("runs from the start", int(not run.report.cache.startswith("reused")))

@@ -1,0 +1,170 @@
+"""Compares releases with this code on random programs. ``scripts/suites/releases`` runs it."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import runpy
+import sys
+import tempfile
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import groupby, takewhile
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from accepted_differences import ACCEPTED, Accepted
+from random_programs import draw_program, reads_saved_parquet
+from release_runs import FIRST_RUN, Difference, Installation, Runs, find_differences, find_error
+from releases import FIFTH, FOURTH, ROOT, check_out
+
+RELEASES = (FOURTH, FIFTH)
+"""The releases that can run the programs. The last one is the default."""
+
+SHOWN_PROGRAMS_MAX = 5
+SHOWN_DIFFERENCES_MAX = 6
+
+
+class Comparison(NamedTuple):
+    """What the programs have shown about one older version.
+
+    Attributes:
+        breaks: the differences that are not accepted.
+        completed: how many programs the older version has run to their end, without an error.
+    """
+
+    old: str
+    breaks: list[Difference]
+    accepted: list[Difference]
+    completed: int
+
+
+def compare(
+    folder: Path, olds: Sequence[str], new: str | None, seeds: Sequence[int]
+) -> list[Comparison]:
+    """Compare each old commit with the new one, or for None with this code."""
+    newest = read_version(new, folder)
+    rules = {old: select_accepted(read_version(old, folder), newest) for old in olds}
+    restored = {one.restores for old in olds for one in rules[old] if one.restores}
+    # Only results that follow a saved table have been restored so far.
+    saving = [seed for seed in seeds if reads_saved_parquet(draw_program(seed))]
+    for commit in restored:
+        check_out(commit, folder)
+
+    with ThreadPoolExecutor() as pool:
+        fresh = pool.submit(Installation(folder, new).run_twice, seeds)
+        upgrades = {
+            old: pool.submit(Installation(folder, old).run_and_upgrade, seeds, new) for old in olds
+        }
+        earlier = {
+            commit: Installation(folder, commit).run(commit, saving, FIRST_RUN)
+            for commit in restored.difference(olds)
+        }
+    earlier |= {old: upgrades[old].result()[0] for old in olds}
+
+    comparisons = []
+    for old in olds:
+        old_runs, upgraded = upgrades[old].result()
+        completed = sum(not find_error(old_runs[seed, FIRST_RUN]) for seed in seeds)
+        comparison = Comparison(old, [], [], completed)
+        for difference in find_differences(old_runs, fresh.result() | upgraded):
+            is_accepted = any(accepts(one, difference, earlier) for one in rules[old])
+            (comparison.accepted if is_accepted else comparison.breaks).append(difference)
+        comparisons.append(comparison)
+    return comparisons
+
+
+def read_version(commit: str | None, folder: Path) -> tuple[int, ...]:
+    code = ROOT if commit is None else check_out(commit, folder)
+    return parse_version(runpy.run_path(str(code / "map_reduce/_version.py"))["VERSION"])
+
+
+def parse_version(text: str) -> tuple[int, ...]:
+    return tuple(map(int, text.split(".")))
+
+
+def select_accepted(old: tuple[int, ...], new: tuple[int, ...]) -> list[Accepted]:
+    return [one for one in ACCEPTED if old < parse_version(one.version) <= new]
+
+
+def accepts(accepted: Accepted, difference: Difference, earlier: dict[str, Runs]) -> bool:
+    if difference.old is None or not accepted.rule(difference):
+        return False
+    if accepted.restores is None:
+        return True
+    observations = earlier[accepted.restores].get((difference.seed, FIRST_RUN), {})
+    return difference.new is not None and observations.get(difference.label) == difference.new
+
+
+def describe_breaks(comparison: Comparison, new: str | None) -> str:
+    """Describe the first programs with a break in full, and name the seeds of all."""
+    ordered = sorted(comparison.breaks, key=lambda one: one.seed)
+    by_seed = {seed: list(group) for seed, group in groupby(ordered, lambda one: one.seed)}
+    command = f"scripts/suites/releases --old {comparison.old}{f' --new {new}' if new else ''}"
+    lines = []
+    for seed, differences in list(by_seed.items())[:SHOWN_PROGRAMS_MAX]:
+        lines += [f"FAILED seed {seed}. Repeat it with: {command} --seed {seed}", ""]
+        lines.append(draw_program(seed))
+        for one in differences[:SHOWN_DIFFERENCES_MAX]:
+            old_text, new_text = excerpts(one.old or "no error", one.new or "nothing")
+            lines.append(f"# {one.run}, {one.label}, at {one.source[:60]}")
+            lines += [f"#   old: {old_text}", f"#   new: {new_text}"]
+        lines.append("")
+    lines.append(f"These seeds show a break since {comparison.old}: {' '.join(map(str, by_seed))}")
+    return "\n".join(lines)
+
+
+def excerpts(old: str, new: str) -> list[str]:
+    """Return the parts of two texts around their first difference."""
+    equal = takewhile(lambda pair: pair[0] == pair[1], zip(old, new, strict=False))
+    start = max(0, len(list(equal)) - 80)
+    return ["…" * (start > 0) + text[start : start + 400] for text in (old, new)]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("scripts/suites/releases")
+    parser.add_argument("--old", action="append")
+    parser.add_argument("--new")
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("--programs", type=int)
+    parser.add_argument("--print", action="store_true")
+    arguments = parser.parse_args()
+    first = int.from_bytes(os.urandom(3), "big") if arguments.seed is None else arguments.seed
+    seeds = range(first, first + (arguments.programs or (30 if arguments.seed is None else 1)))
+    if arguments.print:
+        print("\n".join(map(draw_program, seeds)))
+        return 0
+
+    olds = RELEASES if arguments.old == ["all"] else arguments.old or RELEASES[-1:]
+    print(f"Running the programs of the seeds {seeds[0]} to {seeds[-1]}.", flush=True)
+    for name in [name for name in os.environ if name.startswith("MR_")]:
+        del os.environ[name]  # such as MR_CACHE_FOLDER, which all versions would share
+    # Releases run without their compiled part, and their cache's keys can depend on that.
+    os.environ["MAP_REDUCE_COMPILED"] = "0"
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            comparisons = compare(Path(folder), olds, arguments.new, seeds)
+        except pytest.skip.Exception as reason:
+            if arguments.new or not set(olds) <= set(RELEASES):
+                parser.error(str(reason))
+            print(f"==> SKIPPED: {reason}")
+            return 0
+    status = 0
+    for comparison in comparisons:
+        print(
+            f"{comparison.old} has run {comparison.completed} of {len(seeds)} programs without an "
+            f"error. {len(comparison.accepted)} differences are accepted, and "
+            f"{len(comparison.breaks)} are not."
+        )
+        if comparison.breaks:
+            print(describe_breaks(comparison, arguments.new))
+            status = 1
+        if comparison.completed < len(seeds) // 2:
+            print("FAILED: too few programs work with the release. Run one to see its error.")
+            status = 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

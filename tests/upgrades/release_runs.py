@@ -1,0 +1,118 @@
+"""Runs random programs with the code of commits, and finds the differences between two of them.
+
+Each version runs all programs in one process, with an empty cache. Another process then runs those
+with a cache again. At last, the newer version runs them in the folder of the older one, as a user
+does after an upgrade. That run is compared with the older version's second run.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from random_programs import draw_program, uses_cache
+from releases import Versions
+
+RUNNER = Path(__file__).with_name("run_programs.py")
+
+FIRST_RUN, SECOND_RUN, UPGRADED_RUN = "first run", "second run", "run on the release's cache"
+COSTS = ("paid calls", "runs from the start")
+"""The subjects that may become less."""
+
+Observations = dict[str, str]
+"""What one run has shown, by labels such as ``line 12, items``."""
+
+Runs = dict[tuple[int, str], Observations]
+"""The runs of one version, by seed and kind of run."""
+
+
+class Difference(NamedTuple):
+    """An observation that two versions do not share. ``old`` is None for a new error."""
+
+    seed: int
+    run: str
+    label: str
+    old: str | None
+    new: str | None
+
+    @property
+    def line(self) -> int:
+        return int(self.label.partition(",")[0].removeprefix("line "))
+
+    @property
+    def source(self) -> str:
+        """The line of the program."""
+        return draw_program(self.seed).splitlines()[self.line - 1].strip()
+
+    @property
+    def subject(self) -> str:
+        return self.label.partition(", ")[2]
+
+
+class Installation:
+    """The folder and the cache of a user who has the code of a commit, or for None this code."""
+
+    def __init__(self, folder: Path, commit: str | None) -> None:
+        self.commit = commit
+        self.versions = Versions(Path(tempfile.mkdtemp(dir=folder)))
+
+    def run_twice(self, seeds: Sequence[int]) -> Runs:
+        return self.run(self.commit, seeds, FIRST_RUN) | self.run(self.commit, seeds, SECOND_RUN)
+
+    def run_and_upgrade(self, seeds: Sequence[int], new: str | None) -> tuple[Runs, Runs]:
+        return self.run_twice(seeds), self.run(new, seeds, UPGRADED_RUN)
+
+    def run(self, commit: str | None, seeds: Sequence[int], kind: str) -> Runs:
+        """Run programs in one process. Those without a cache have only a first run."""
+        names = {}
+        for seed in seeds:
+            program = draw_program(seed)
+            if kind == FIRST_RUN or uses_cache(program):
+                names[seed] = f"program_{seed}.py"
+                (self.versions.home / names[seed]).write_text(program, encoding="utf-8")
+        if not names:
+            return {}
+        results = self.versions.folder / "results.jsonl"
+        results.write_text("")
+        arguments = str(RUNNER), str(results), *names.values()
+        with self.versions.start(commit, *arguments, errors=subprocess.STDOUT) as process:
+            try:
+                output, _ = process.communicate()
+            finally:
+                process.kill()
+        lines = results.read_text().splitlines()
+        if len(lines) < len(names):
+            seed = list(names)[len(lines)]
+            raise RuntimeError(
+                f"The {kind} of seed {seed} has hung or crashed with {commit or 'this code'}:\n"
+                f"{output}\n{draw_program(seed)}"
+            )
+        return {(seed, kind): json.loads(line) for seed, line in zip(names, lines, strict=True)}
+
+
+def find_error(observations: Observations) -> str | None:
+    """Return the label of the error that has ended a run."""
+    return next((label for label in observations if label.endswith(", error")), None)
+
+
+def find_differences(old_runs: Runs, new_runs: Runs) -> Iterator[Difference]:
+    """Compare all that the older version has shown. It promises nothing from its own error on."""
+    for (seed, kind), new in new_runs.items():
+        old = old_runs[seed, SECOND_RUN if kind == UPGRADED_RUN else kind]
+        error = find_error(new)
+        for label, text in old.items():
+            if label == find_error(old):
+                continue
+            if label not in new and error:
+                yield Difference(seed, kind, error, None, new[error])
+                break
+            difference = Difference(seed, kind, label, text, new.get(label))
+            if difference.subject in COSTS and label in new:
+                if int(new[label]) > int(text):
+                    yield difference
+            elif difference.new != text:
+                yield difference

@@ -1,0 +1,40 @@
+"""Runs programs one after the other in this process, with the version that is on its path.
+
+    python run_programs.py RESULTS PROGRAM...
+
+RESULTS gets a line of JSON for each program that has ended: its observations by their labels.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import io
+import json
+import runpy
+import sys
+import traceback
+import warnings
+from contextlib import redirect_stdout
+from pathlib import Path
+
+PROGRAM_S_MAX = 300
+
+
+def observe(program: str) -> dict[str, str]:
+    with redirect_stdout(io.StringIO()) as output:
+        try:
+            runpy.run_path(program, run_name="__main__")
+        except Exception as error:  # noqa: BLE001
+            frames = traceback.extract_tb(error.__traceback__)
+            line = next((frame.lineno for frame in frames if frame.filename == program), 0)
+            print(f"line {line}, error: {type(error).__name__} {str(error)[:400]!r}")
+    return dict(line.split(": ", 1) for line in output.getvalue().splitlines())
+
+
+if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1] / "support"))
+    warnings.simplefilter("ignore")  # A new warning is no break.
+    with open(sys.argv[1], "w", buffering=1) as results:
+        for path in sys.argv[2:]:
+            faulthandler.dump_traceback_later(PROGRAM_S_MAX, exit=True)
+            print(json.dumps(observe(path)), file=results)

@@ -1,0 +1,129 @@
+"""The comparison with releases sees breaks, and accepts only what the changelog names."""
+
+import re
+
+import pytest
+from accepted_differences import ACCEPTED
+from compare_releases import Comparison, accepts, compare, describe_breaks, select_accepted
+from random_programs import draw_program, reads_saved_parquet
+from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, Difference, find_differences
+from releases import FIFTH, FOURTH, ROOT
+
+
+@pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.rule.__name__)
+def test_the_changelog_names_each_accepted_difference(accepted):
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    section = changelog.split(f"\n## {accepted.version}\n")[1].split("\n## ")[0]
+    assert accepted.words in " ".join(section.split())
+
+
+def test_a_seed_gives_one_program_that_compiles():
+    for seed in range(200):
+        assert draw_program(seed) == draw_program(seed)
+        compile(draw_program(seed), f"seed {seed}", "exec")
+
+
+ITEMS, CALLS = "line 5, items", "line 6, paid calls"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "labels"),
+    [
+        ({ITEMS: "[1]"}, {ITEMS: "[1]"}, []),
+        ({ITEMS: "[1]"}, {ITEMS: "[1.0]"}, [ITEMS]),
+        ({ITEMS: "[1]"}, {}, [ITEMS]),
+        ({CALLS: "10"}, {CALLS: "9"}, []),
+        ({CALLS: "9"}, {CALLS: "10"}, [CALLS]),
+        ({ITEMS: "[1]", CALLS: "0"}, {"line 4, error": "MapError"}, ["line 4, error"]),
+        ({"line 4, error": "MapError"}, {ITEMS: "[1]"}, []),
+        ({"line 4, error": "MapError"}, {"line 4, error": "OutputError"}, []),
+    ],
+)
+def test_other_texts_new_errors_and_more_calls_are_differences(old, new, labels):
+    found = find_differences({(0, FIRST_RUN): old}, {(0, FIRST_RUN): new})
+    assert [one.label for one in found] == labels
+
+
+def test_a_run_after_the_upgrade_may_cost_only_as_much_as_a_second_run():
+    old = {(0, FIRST_RUN): {CALLS: "5"}, (0, SECOND_RUN): {CALLS: "0"}}
+    found = find_differences(old, {(0, UPGRADED_RUN): {CALLS: "5"}})
+    assert list(found) == [Difference(0, UPGRADED_RUN, CALLS, "0", "5")]
+
+
+def is_accepted(versions, seed, subject, old, new, earlier=None):
+    """Judge a difference in the last line of a program. 0.4.0 has shown ``earlier`` there."""
+    label = f"line {len(draw_program(seed).splitlines())}, {subject}"
+    difference = Difference(seed, FIRST_RUN, label, old, new)
+    runs = {FOURTH: {(seed, FIRST_RUN): {label: earlier}}}
+    return any(accepts(one, difference, runs) for one in select_accepted(*versions))
+
+
+def test_a_difference_is_accepted_only_across_its_release():
+    difference = 0, "type of id in Parquet", "int64", "int32"
+    assert is_accepted([(0, 4, 0), (0, 6, 0)], *difference)
+    assert not is_accepted([(0, 5, 0), (0, 6, 0)], *difference)
+    assert not is_accepted([(0, 4, 0), (0, 6, 0)], 0, "type of id in Parquet", "int64", "double")
+
+
+def test_a_restored_result_must_be_the_earlier_one_and_follow_a_saved_table():
+    saving, other = (
+        next(seed for seed in range(100) if reads_saved_parquet(draw_program(seed)) == wanted)
+        for wanted in (True, False)
+    )
+    versions = (0, 5, 0), (0, 6, 0)
+    assert is_accepted(versions, saving, "items", "[1.500]", "[1.50]", "[1.50]")
+    assert not is_accepted(versions, saving, "items", "[1.500]", "[1.5]", "[1.50]")
+    assert not is_accepted(versions, other, "items", "[1.500]", "[1.50]", "[1.50]")
+    assert not is_accepted(versions, saving, "type of id in Parquet", "int32", "int64", "int64")
+    assert not is_accepted(versions, saving, "paid calls", "0", "5", "5")
+
+
+def test_a_failure_shows_the_program_and_the_command_that_repeats_it():
+    difference = Difference(7, SECOND_RUN, ITEMS, f"{'x' * 900}12.99", f"{'x' * 900}12.990")
+    text = describe_breaks(Comparison(FOURTH, [difference], [], 1), FIFTH)
+    assert f"scripts/suites/releases --old {FOURTH} --new {FIFTH} --seed 7\n" in text
+    assert draw_program(7) in text
+    assert "x12.99\n" in text
+    assert "x12.990\n" in text
+
+
+def has_lines(difference, pattern):
+    return re.search(pattern, draw_program(difference.seed), re.DOTALL)
+
+
+def count_negative_results(text):
+    """Count them in the columns that frames have calculated from ints."""
+    return len(re.findall(r"""['"]int_\d+['"]: ?-""", text or ""))
+
+
+KNOWN_BREAKS = {
+    "nine places": lambda one: (
+        one.subject in ("items", "saved text") and re.search(r"\.\d\d0{7}\b|0E-9", one.new or "")
+    ),
+    "Decimals that overflow in frames": lambda one: (
+        one.old is None and "Decimal precision out of range" in one.new
+    ),
+    "narrow ints that overflow in frames": lambda one: (
+        count_negative_results(one.new) > count_negative_results(one.old)
+    ),
+    "an empty column that is saved as text": lambda one: (
+        one.subject.endswith("in Parquet") and (one.old, one.new) == ("null", "string")
+    ),
+    "calls in each run after a sorted persist": lambda one: (
+        (one.run, one.subject) == (SECOND_RUN, "paid calls") and has_lines(one, r"sort.*persist")
+    ),
+    "calls that are paid again after the upgrade": lambda one: (
+        (one.run, one.subject) == (UPGRADED_RUN, "paid calls") and has_lines(one, "saved.*ask")
+    ),
+    "slow work that is repeated after an edit": lambda one: one.subject == "runs from the start",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.posix
+@pytest.mark.timeout(1200)
+def test_random_programs_find_the_known_breaks_of_a_release(tmp_path):
+    """If the programs have changed and miss a break, draw its steps more often."""
+    [comparison] = compare(tmp_path, [FOURTH], FIFTH, range(60))
+    missed = [name for name, fits in KNOWN_BREAKS.items() if not any(map(fits, comparison.breaks))]
+    assert missed == []
