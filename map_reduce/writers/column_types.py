@@ -18,7 +18,7 @@ import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.util.schema import Column
-from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, array_of_type
+from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, array_of_type, exact_cast
 from map_reduce.writers.columns import TableUse
 
 DECIMAL_DIGITS = 38
@@ -91,6 +91,11 @@ def with_saved_type(array: Any, kind: Any) -> Any:
     if types.is_large_list(array.type) and types.is_list(kind):  # Polars has no other lists
         kind = pa.large_list(kind.value_type)
     with suppress(*CONVERSION_ERRORS):
+        # These fail the round trip below: pyarrow wants room for any int in a Decimal.
+        if types.is_decimal(array.type) and types.is_uint64(kind):
+            return array.cast(kind)
+        if types.is_integer(array.type) and types.is_decimal(kind):
+            return exact_cast(array, kind)
         cast = array.cast(_for_gaps(_as_written(kind), array.null_count))
         if cast.cast(array.type).equals(array) or _are_equal_floats(cast, array):
             return cast

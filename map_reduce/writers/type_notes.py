@@ -20,7 +20,12 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import types
 
-from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, array_of_type, prefer_decimals
+from map_reduce.writers.arrow_arrays import (
+    CONVERSION_ERRORS,
+    array_of_type,
+    exact_cast,
+    prefer_decimals,
+)
 from map_reduce.writers.column_types import can_become, is_list, type_for_no_values
 
 NOTE_KEY = b"map_reduce.own_type"
@@ -129,8 +134,17 @@ def _cast_if_exact(column: Any, kind: Any) -> Any:
     """Another program can have changed the values and kept the note. Then they stay as they are."""
     if column.type == kind:
         return column
+    if _has_narrow_floats(kind):  # pyarrow rounds to these without an error
+        with suppress(*CONVERSION_ERRORS):
+            return exact_cast(column, kind)
+        return column
     with suppress(pa.ArrowException):
         return column.cast(kind)
     with suppress(*CONVERSION_ERRORS):  # pyarrow lacks some casts
         return array_of_type(column.to_pylist(), kind)
     return column
+
+
+def _has_narrow_floats(kind: Any) -> bool:
+    parts = (kind.field(at).type for at in range(kind.num_fields))
+    return kind in (pa.float16(), pa.float32()) or any(map(_has_narrow_floats, parts))

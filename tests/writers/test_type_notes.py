@@ -130,3 +130,33 @@ def test_a_frame_without_values_adds_no_places_to_the_others():
     frames = [items_to_table([{"x": value}], None, types) for value in (None, Decimal("1.5"))]
     assert frames[0].schema.types == [pa.decimal128(18, 9)]
     assert items_to_table(map(ArrowRows, frames)).schema.types == [pa.decimal128(2, 1)]
+
+
+@pytest.mark.parametrize("in_list", [False, True])
+@pytest.mark.parametrize(("value", "is_restored"), [(0.5, True), (0.1, False), (1e300, False)])
+def test_a_stale_note_does_not_round_floats(value, is_restored, in_list):
+    from map_reduce.writers.type_notes import restore_batch, with_note
+
+    own, kind = pa.float32(), pa.float64()
+    if in_list:
+        own, kind, value = pa.list_(own), pa.list_(kind), [value]
+    schema = pa.schema([with_note(pa.field("x", kind), own)])
+    column = restore_batch(pa.record_batch([pa.array([value], kind)], schema=schema))[0]
+    assert (column.type, column.to_pylist()) == (own if is_restored else kind, [value])
+
+
+@pytest.mark.parametrize(
+    ("value", "saved", "fits"),
+    [
+        (Decimal(2**63 + 1), pa.uint64(), True),
+        (Decimal(-(2**63) - 1), pa.uint64(), False),
+        (12, pa.decimal128(6, 2), True),
+        (12_000, pa.decimal128(6, 2), False),
+    ],
+)
+def test_ints_and_decimals_of_a_frame_get_the_type_of_their_file_if_they_fit(value, saved, fits):
+    from map_reduce.writers.column_types import with_saved_type
+
+    array = pa.array([value, None])
+    column = with_saved_type(array, saved)
+    assert (column.type, column.to_pylist()) == (saved if fits else array.type, [value, None])
