@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from map_reduce.messages.requests import *  # noqa: F403
 else:
     MODULES = {
-        *("base", "blocks", "cache", "cache_blocks", "entry_names", "history", "identifiers"),
+        *("answers", "base", "blocks", "cache", "cache_blocks", "entry_names", "history"),
+        "identifiers",
         *("calls", "jobs", "lanes", "local_files", "loops", "names", "nodes", "orders"),
         *("records", "requests", "ring"),
         *("splits", "stages", "tally", "timeline", "timeouts", "work"),

@@ -1,0 +1,99 @@
+"""Finds the answers that earlier runs have stored for items, and unpickles them.
+
+The script of a loop and the workers of a job both use this, so they find each other's answers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.execution.calls.other_forms import list_other_forms
+from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.messages.answers import AnswerKey, FindAnswers, StoredAnswer
+from map_reduce.messages.base import ObjectTokens
+from map_reduce.pickling.aliases import adopt_tokens
+from map_reduce.util.secret_values import reveal
+
+log = logging.getLogger(__name__)
+
+REJECTED_MAX = 8
+"""An item is called again if this many of its stored answers cannot be used."""
+
+
+class Question(NamedTuple):
+    """The key of an item, and the values from which its digest was made."""
+
+    key: AnswerKey
+    values: Sequence[Any]
+
+
+class FoundAnswer(NamedTuple):
+    """A stored answer with its unpickled result."""
+
+    result: Any
+    stored: StoredAnswer
+
+
+class AnswerLookup:
+    """The stored answers of one function, as one process sees them.
+
+    Args:
+        digester: has made the digests of the questions.
+        tokens: those of the function in this run.
+        unpickle: loads a result.
+    """
+
+    def __init__(
+        self,
+        find: FindAnswers,
+        digester: ItemDigester,
+        tokens: ObjectTokens,
+        unpickle: Callable[[bytes], Any],
+    ) -> None:
+        self._find = find
+        self._digester = digester
+        self._tokens = tokens
+        self._unpickle = unpickle
+        self._adopted: ObjectTokens = ()
+
+    def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
+        """Return the answer to each question, or None if its item needs a call. To bound the
+        memory, only the first questions may be answered, but always at least one."""
+        self._adopted = ()  # new items can have brought new tokens
+        stored = self._find([question.key for question in questions])
+        found = [self._load(one.key, own) for one, own in zip(questions, stored, strict=False)]
+        others = [
+            (place, replace(question.key, digest=self._digester.digest(form)))
+            for place, (question, answer) in enumerate(zip(questions, found, strict=False))
+            if answer is None
+            for form in list_other_forms(question.values)
+        ]
+        keys = [key for _, key in others]
+        for (place, key), own in zip(others, self._find_all(keys), strict=True):
+            found[place] = found[place] or self._load(key, own)
+        return found
+
+    def _find_all(self, keys: Sequence[AnswerKey]) -> Iterator[StoredAnswer | None]:
+        while keys:
+            yield from (stored := self._find(keys))
+            keys = keys[len(stored) :]
+
+    def _load(self, key: AnswerKey, stored: StoredAnswer | None) -> FoundAnswer | None:
+        """Unpickle an answer. If that fails, or a secret in it was replaced, try the next one."""
+        while stored is not None and len(key.rejected) < REJECTED_MAX:
+            if stored.tokens != self._adopted:
+                adopt_tokens(stored.tokens, (*self._tokens, *self._digester.tokens))
+                self._adopted = stored.tokens
+            try:
+                return FoundAnswer(self._unpickle(reveal(stored.pickled)), stored)
+            except MemoryError:
+                raise
+            except Exception as error:  # noqa: BLE001  user classes can raise anything
+                log.info("a stored answer cannot be used: %r", error)
+            key = replace(key, rejected=(*key.rejected, stored.id))
+            [stored] = self._find([key])
+        return None

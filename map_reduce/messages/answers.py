@@ -1,0 +1,47 @@
+"""Describes the lookup of stored answers (``docs/internals/calls.md``)."""
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from map_reduce.messages.base import Count, ObjectTokens
+
+
+class AnswerKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Selects one of the stored answers for an item.
+
+    Equal items can have different answers, so those from the same origin are preferred. If there
+    are too few of these, the key selects any answer whose call has not asked for its origin.
+
+    Attributes:
+        digest: the digest of the item.
+        origin: the digest of the place from which the item comes.
+        occurrence: the number of equal items from that origin that precede this one.
+        rejected: the ids of answers that the reader could not use. They count as absent.
+    """
+
+    digest: bytes
+    origin: bytes
+    occurrence: Count = 0
+    rejected: tuple[int, ...] = ()
+
+
+class StoredAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The result of a successful call, as the cache has it.
+
+    Attributes:
+        id: distinguishes this answer from all others.
+        pickled: the result, in which secrets are concealed (``util/secret_values.py``).
+        tokens: the tokens of the run that pickled it (``pickling/aliases.py``).
+    """
+
+    id: int
+    pickled: bytes
+    counters: dict[str, int]
+    needs_origin: bool
+    tokens: ObjectTokens
+
+
+FindAnswers = Callable[[Sequence[AnswerKey]], list[StoredAnswer | None]]
+"""Returns the answer for each key, or None if there is none. To bound its memory, it can stop
+early and answer only the first keys, but always at least one."""
