@@ -13,14 +13,16 @@ class ItemDigester:
 
     Args:
         with_code: whether the code of the classes in an item counts.
+        in_script: whether the items are the script's own, and not copies that a worker has got.
 
     Attributes:
         tokens: those of the classes, markers and modules in all items so far.
     """
 
-    def __init__(self, *, with_code: bool) -> None:
+    def __init__(self, *, with_code: bool, in_script: bool = False) -> None:
         self.tokens: set[tuple[str, str]] = set()
         self._with_code = with_code
+        self._in_script = in_script
 
     def digest(self, values: Sequence[Any]) -> bytes:
         """Return the digest of an item and of the other values that decide its answer."""
