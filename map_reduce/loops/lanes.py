@@ -28,7 +28,9 @@ from map_reduce.errors import BadRecordsError, TaskTimeoutError, WorkerDiedError
 from map_reduce.jobs.scheduling.call_budget import CallBudget
 from map_reduce.jobs.scheduling.call_shares import CallShares
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
+from map_reduce.loops.ledger import LoopBatch
 from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.calls import (
     Allowance,
     CallLimits,
@@ -77,6 +79,7 @@ class _OpenLane(msgspec.Struct, eq=False):
     started: int = 0
     retried: int = 0
     answers_per_s: float = 0.0
+    tokens: ObjectTokens = ()
 
     @property
     def load(self) -> float:
@@ -93,6 +96,7 @@ class LaneScheduler(LoopScheduler):
         self._budget = None if limits.calls_max is None else CallBudget(limits)
         self._lanes: dict[AttemptId, _OpenLane] = {}
         self._lanes_opened = 0
+        self._tokens: ObjectTokens = ()
         self._crashes: Counter[int] = Counter()  # that the items of these batches have met
         self._streak, self._streak_since_s = FailureStreak(), 0.0
         self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
@@ -109,6 +113,15 @@ class LaneScheduler(LoopScheduler):
         waiting = sum(status.waiting for status in statuses)
         totals = figures.calls_started, figures.calls_retried
         return CallProgress(self._calls_per_s, in_flight, waiting, *totals)
+
+    @property
+    def has_cache(self) -> bool:
+        return bool(self._limits.cache_key)
+
+    def add(self, *batches: LoopBatch) -> None:
+        super().add(*batches)
+        if batches:
+            self._tokens = batches[-1].tokens
 
     def note_news(self, member: Member, news: NewsItem) -> None:
         assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded)
@@ -150,13 +163,16 @@ class LaneScheduler(LoopScheduler):
                 self._open_lanes(task)
                 break
             self.ledger.pop()
-            split = self.ledger.batches[task.index].split
-            lane.items[split.first_index] = task
-            feeds.setdefault(lane, []).append(LaneItem(split, len(task.endings)))
+            batch = self.ledger.batches[task.index]
+            lane.items[batch.split.first_index] = task
+            item = LaneItem(batch.split, len(task.endings), batch.digest)
+            feeds.setdefault(lane, []).append(item)
         for lane, items in feeds.items():
             for first in range(0, len(items), FEED_ITEMS_MAX):
-                feed = FeedLane(lane.attempt.id, tuple(items[first : first + FEED_ITEMS_MAX]))
-                self._order(lane.attempt.node, feed)
+                some = tuple(items[first : first + FEED_ITEMS_MAX])
+                tokens = None if lane.tokens == self._tokens else self._tokens
+                lane.tokens = self._tokens
+                self._order(lane.attempt.node, FeedLane(lane.attempt.id, some, tokens=tokens))
 
     def _choose_lane(self, task: MapTask) -> _OpenLane | None:
         is_suspect = self._is_suspect(task)

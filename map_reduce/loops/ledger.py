@@ -8,11 +8,12 @@ items before it have their results.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.tally import NO_TALLY, JobTally
 from map_reduce.jobs.scheduling.tasks import MapTask
+from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.splits import BlockItems, InlineItems
 from map_reduce.messages.tally import BadRecord, Tally
 from map_reduce.messages.work import Failure, Functions, MapOutput, SideInput
@@ -27,6 +28,7 @@ class LoopBatch(NamedTuple):
     Attributes:
         item_s: the expected time of an item; 0 if it is unknown.
         data: is kept alive until all items have their outcomes.
+        digest, tokens: are stored with the answer of its only item, if the loop has a cache.
     """
 
     split: InlineItems | BlockItems
@@ -34,6 +36,8 @@ class LoopBatch(NamedTuple):
     side_inputs: tuple[SideInput, ...] = ()
     item_s: float = 0.0
     data: object = None
+    digest: bytes = b""
+    tokens: ObjectTokens = ()
 
 
 class ItemOutcomes(NamedTuple):
@@ -59,6 +63,7 @@ class LoopLedger:
         batches: those that have items without an outcome, by their numbers.
         outcomes: new ones, which the reader takes away.
         tally: the sum of all that count.
+        items_reused: those of ``items_done`` whose results the script has found in the cache.
     """
 
     def __init__(self) -> None:
@@ -66,6 +71,7 @@ class LoopLedger:
         self.outcomes: list[ItemOutcomes] = []
         self.tally = JobTally()
         self.batches_added = self.tasks_done = self.items_done = self.results = 0
+        self.items_reused = 0
         self._open: dict[TaskPlace, MapTask] = {}
         self._missing: dict[int, int] = {}  # how many items of each batch lack an outcome
         self._waiting: list[TaskPlace] = []  # a heap, which can have places that are done
@@ -138,6 +144,13 @@ class LoopLedger:
         self._missing[task.index] -= count
         if not self._missing[task.index]:
             del self._missing[task.index], self.batches[task.index]
+
+    def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
+        """Count items that have needed no task, and the counters of their results."""
+        self.items_reused += count
+        self.items_done += count
+        self.results += count
+        self.count(Tally(tuple(sorted(counters.items()))))
 
     def count(self, tally: Tally, place: TaskPlace = (0, 0)) -> None:
         """Add what user code has counted, skipped or warned of."""

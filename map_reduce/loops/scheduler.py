@@ -87,11 +87,17 @@ class LoopScheduler:
     def calls(self) -> CallProgress | None:
         return None
 
+    @property
+    def has_cache(self) -> bool:
+        """Whether the answers are stored."""
+        return False
+
     def able(self, readers_only: bool = False) -> list[NodeState]:
         return [*self.nodes.values()]
 
-    def add(self, batch: LoopBatch) -> None:
-        self.ledger.add(batch)
+    def add(self, *batches: LoopBatch) -> None:
+        for batch in batches:
+            self.ledger.add(batch)
 
     def note_room(self, member: Member, room: LoopRoom) -> None:
         """Note what a node has, and so that it takes orders."""

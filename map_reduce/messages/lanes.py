@@ -5,25 +5,37 @@ A lane keeps its worker for as long as its script sends items, and answers each 
 
 import msgspec
 
-from map_reduce.messages.base import Count
+from map_reduce.messages.base import Count, ObjectTokens
 from map_reduce.messages.splits import BlockItems, InlineItems
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, MapOutput
 
 
 class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A split of one item. ``failures``: how many earlier attempts at it have failed."""
+    """A split of one item.
+
+    Attributes:
+        failures: how many earlier attempts at it have failed.
+        digest: under which its answer is stored, if the loop has a cache.
+    """
 
     split: InlineItems | BlockItems
     failures: Count = 0
+    digest: bytes = b""
 
 
 class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Call the function for these items. ``recalls``: first give back those that have not begun."""
+    """Call the function for these items.
+
+    Attributes:
+        recalls: whether to give back first those that have not begun.
+        tokens: are stored with the answers from now on; None if the lane has the latest ones.
+    """
 
     lane: AttemptId
     items: tuple[LaneItem, ...]
     recalls: bool = False
+    tokens: ObjectTokens | None = None
 
 
 class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -7,11 +7,11 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from map_reduce.job import Job
 from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
 from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member
@@ -34,13 +35,21 @@ from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
 from map_reduce.messages.work import Failure
 from map_reduce.pickling.results import read_result_lists
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.items import unpickle_next
+from map_reduce.shipping.items import pickle_items, unpickle_next
 from map_reduce.system.names import user_name
 
 INLINE_BYTES_MAX = 4 << 10
 """A larger batch is a file on its node, which all attempts at its items read."""
 
 ID_BYTES = 32
+
+
+class CallItem(NamedTuple):
+    """An item of a loop with limits. With a cache, its answer is stored under its ``digest``."""
+
+    number: int
+    item: Any
+    digest: bytes = b""
 
 
 class LoopRun:
@@ -50,7 +59,7 @@ class LoopRun:
 
     Args:
         job: has the loop's name and options, and the function for a replay.
-        limits: for its calls, if it has any. Then each batch must have one item.
+        limits: for its calls, if it has any. Then items come by :meth:`add_calls`.
         length: the number of items, if it is known.
         avoided: nodes that get no items.
         workers_max: how many batches can run at a time on all nodes together.
@@ -104,21 +113,54 @@ class LoopRun:
             InputTypeError: an item cannot be pickled. None was sent.
         """
         chunks = [*pickle_chunks(items, self.items_added, False)]
-        functions, side_inputs = needs.refer(self.id)
-        for chunk in chunks:
-            split: InlineItems | BlockItems = chunk
-            data = [needs.code, *needs.shared]
-            if len(chunk.data) > INLINE_BYTES_MAX:
-                data.append(SharedBytes(chunk.data))
-                split = chunk.in_block(data[-1].refer(self.id))
-            for shared in data:
-                if shared.name not in self._data:
-                    self._data[shared.name] = shared
-            self._batches_added += 1
-            batch = LoopBatch(split, functions, side_inputs, item_s, data)
-            self._driver.call_soon(partial(self._scheduler.add, batch))
-        self.items_added += len(items)
+        self._send(chunks, [b""] * len(chunks), needs, item_s)
         return sum(len(chunk.data) for chunk in chunks)
+
+    def add_calls(
+        self, calls: Sequence[CallItem], needs: ItemNeeds, tokens: ObjectTokens = ()
+    ) -> int:
+        """Send items of a loop with limits, and return their size in bytes. Their numbers rise,
+        but can have gaps. Each item counts as a batch.
+
+        Args:
+            tokens: those of the function and of all items so far. They are stored with the answers.
+
+        Raises:
+            InputTypeError: an item cannot be pickled. None was sent.
+        """
+        chunks = [
+            InlineItems(pickle_items([item], number), 1, number, False) for number, item, _ in calls
+        ]
+        self._send(chunks, [call.digest for call in calls], needs, tokens=tokens)
+        return sum(len(chunk.data) for chunk in chunks)
+
+    def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
+        """Count items that have needed no call, and the counters of their stored answers."""
+        self._driver.call_soon(partial(self._scheduler.ledger.note_reused, count, dict(counters)))
+
+    def _send(
+        self,
+        chunks: Sequence[InlineItems],
+        digests: Sequence[bytes],
+        needs: ItemNeeds,
+        item_s: float = 0.0,
+        tokens: ObjectTokens = (),
+    ) -> None:
+        functions, side_inputs = needs.refer(self.id)
+        common, batches = (needs.code, *needs.shared), []
+        for shared in common:
+            self._data.setdefault(shared.name, shared)
+        for chunk, digest in zip(chunks, digests, strict=True):
+            split: InlineItems | BlockItems = chunk
+            data = common
+            if len(chunk.data) > INLINE_BYTES_MAX:
+                own = SharedBytes(chunk.data)
+                self._data[own.name] = own
+                split, data = chunk.in_block(own.refer(self.id)), (*common, own)
+            batches.append(LoopBatch(split, functions, side_inputs, item_s, data, digest, tokens))
+            self.items_added += chunk.count
+        self._batches_added += len(batches)
+        self._driver.call_soon(partial(self._scheduler.add, *batches))
 
     def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:
         """Return the new outcomes; none if the time is over, or there was other news.
