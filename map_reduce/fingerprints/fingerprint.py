@@ -46,7 +46,8 @@ class Fingerprint(NamedTuple):
     """A digest, the digests of its parts by names for people, and the tokens by which this run's
     pickles refer to the classes and markers in it. ``ignored`` has the parts that a version stands
     for, as far as they can be compared. With a version, it has a ``name``, and ``is_taken_over``
-    says whether the user has replaced the digest by that of another name."""
+    says whether the user has replaced the digest by that of another name. ``released`` has its
+    digests in the releases 0.5.0 and 0.4.0, if one of them differs from ``digest``."""
 
     digest: bytes
     parts: Mapping[str, bytes]
@@ -54,6 +55,12 @@ class Fingerprint(NamedTuple):
     ignored: Mapping[str, bytes] = {}
     name: Name | None = None
     is_taken_over: bool = False
+    released: tuple[bytes, ...] = ()
+
+    @property
+    def digests(self) -> tuple[bytes, ...]:
+        """Its digest today, in 0.5.0 and in 0.4.0."""
+        return self.digest, *(self.released or (self.digest, self.digest))
 
 
 def fingerprint_code(

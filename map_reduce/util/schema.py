@@ -34,6 +34,14 @@ class Column(msgspec.Struct, frozen=True):
     is_unseen: bool = False
     saved: bytes = b""
 
+    def __repr__(self) -> str:
+        """Keys of the cache contain this text, so a new field may appear only if it is set."""
+        saved = f", saved={self.saved!r}" if self.saved else ""
+        return (
+            f"Column(name={self.name!r}, type={self.type!r}, arrow={self.arrow!r}, "
+            f"has_zone={self.has_zone!r}, is_unseen={self.is_unseen!r}{saved})"
+        )
+
     @property
     def is_typed(self) -> bool:
         return bool(self.type or self.arrow)

@@ -7,7 +7,6 @@ That counts even if a version replaces the code (``forms.py``).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from itertools import chain
 from typing import Any, NamedTuple
 
 from msgspec.structs import asdict, astuple, replace
@@ -103,7 +102,8 @@ class Fingerprinter:
     def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
         """Return the fingerprint of some steps. ``end`` says what becomes of their items."""
         functions: list[Any] = []
-        form: list[object] = [end]
+        typed: list[object] = [end]
+        untyped: list[object] = [end]  # the form in 0.4.0, whose frames had no known types
         for part in parts:
             if isinstance(part, plan.CallItems):
                 function, version = _without_types(part.function), part.policy.version
@@ -111,16 +111,20 @@ class Fingerprinter:
                     function = self.take_functions([function], version).digest
                 part = replace(part, function=function)
             name, values = describe_form(part)
-            fields = [field for value in values for field in _unwrap(value)]
-            functions += filter(callable, fields)
-            data = [... if callable(value) else value for value in fields]
             # Under a version, only their numbers tell two lambdas apart.
             number = None if self._version is None else part.label.number
-            form.append((name, data, number))
+            for form, has_types in (untyped, False), (typed, True):
+                fields = [field for value in values for field in _unwrap(value, has_types)]
+                form.append((name, [... if callable(value) else value for value in fields], number))
+            functions += filter(callable, fields)
         identities = tuple(map(id, functions))
         if identities not in self._known:
             self._known[identities] = self.take_functions(functions)
-        return with_part(self._known[identities], "the series of steps", ascii(form))
+        code, old = (
+            with_part(self._known[identities], "the series of steps", ascii(form))
+            for form in (typed, untyped)
+        )
+        return code if code == old else code._replace(released=(code.digest, old.digest))
 
     def take_functions(self, functions: list[Any], version: str | None = None) -> Fingerprint:
         """Return the fingerprint of some functions, and of what the user has declared.
@@ -154,11 +158,13 @@ def _without_types(function: Any) -> Any:
     return plan.OnFrames(function.function, function.format) if is_typed else function
 
 
-def _unwrap(value: Any) -> tuple[Any, ...]:
+def _unwrap(value: Any, has_types: bool) -> tuple[Any, ...]:
     """Return the fields of a function of the library, since its data counts even under a version,
     and the parts of a tuple that has functions."""
     if isinstance(value, plan.PlanFunction | SeededReduce):
-        return type(value).__name__, *chain.from_iterable(map(_unwrap, astuple(value)))
+        function = value if has_types else _without_types(value)
+        fields = (field for own in astuple(function) for field in _unwrap(own, has_types))
+        return type(function).__name__, *fields
     if isinstance(value, tuple) and any(map(callable, value)):
         return len(value), *value
     return (value,)

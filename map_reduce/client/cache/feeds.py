@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from itertools import product
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON
@@ -42,25 +43,27 @@ class CachedFeed(NamedTuple):
     reading: bytes = b""
     salt: str = ""
 
-    def key_of(self, digest: bytes) -> str:
-        return derive_key(ENTRY_FORMAT, PYTHON, self.fingerprint.digest, digest)
+    def derive_keys(self, digests: Iterable[bytes]) -> list[str]:
+        """Return the keys for some digests of a content, first those with today's fingerprint."""
+        pairs = product(dict.fromkeys(self.fingerprint.digests), dict.fromkeys(digests))
+        return [derive_key(ENTRY_FORMAT, PYTHON, code, content) for code, content in pairs]
 
     def list_keys(self) -> list[list[str]]:
         """Return the keys of each split: today's, and then those of releases. A split that cannot
         be cached has none."""
+        keys = [self.derive_keys(content.digests) if content else [] for content in self.contents]
         if self.salt:
-            return [[derive_key(self.salt, number)] for number in range(len(self.splits))]
-        return [
-            [] if content is None else [*map(self.key_of, dict.fromkeys(content.digests))]
-            for content in self.contents
-        ]
+            return [[derive_key(salt, number) for salt in own] for number, own in enumerate(keys)]
+        return keys
 
 
 def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
     """Return a fingerprint that also depends on a value. ``name`` describes that for people."""
-    digest = bytes.fromhex(derive_key(fingerprint.digest, value))
-    part = bytes.fromhex(derive_key(value))
-    return fingerprint._replace(digest=digest, parts={**fingerprint.parts, name: part})
+    digest, *released = (
+        bytes.fromhex(derive_key(own, value)) for own in (fingerprint.digest, *fingerprint.released)
+    )
+    parts = {**fingerprint.parts, name: bytes.fromhex(derive_key(value))}
+    return fingerprint._replace(digest=digest, parts=parts, released=tuple(released))
 
 
 def choose_ranges(

@@ -120,8 +120,11 @@ class Lineage:
 
     def _find(self, number: int, store: StageStore) -> tuple[str, StoredStage | None]:
         """Return the key of a stage, and its manifest. A release can have used another key."""
-        contents = filter(None, self._contents(number))
-        versions = max((1 + len(content.released) for content in contents), default=1)
+        code = self._codes[number]
+        fingerprints = code.output, *(feed.fingerprint for feed in code.feeds)
+        released = [one.released for one in fingerprints]
+        released += (content.released for content in filter(None, self._contents(number)))
+        versions = 1 + max(map(len, released))
         keys = [*dict.fromkeys(self._key(number, version) for version in range(versions))]
         for key in keys:
             if key != _UNKNOWN and (stored := store.find(key)) is not None:
@@ -129,12 +132,15 @@ class Lineage:
         return keys[0], None
 
     def _key(self, number: int, version: int) -> str:
-        """``version`` is an index into the ``digests`` of each content."""
+        """``version`` is an index into the ``digests`` of each content and fingerprint."""
         code = self._codes[number]
-        parts: list[str | bytes | int] = [code.output.digest, self._may_be_broadcast(number)]
+        parts: list[str | bytes | int] = [
+            code.output.digests[version],
+            self._may_be_broadcast(number),
+        ]
         for feed, feed_code in zip(self._planned[number].feeds, code.feeds, strict=True):
             read = feed.input
-            parts.append(feed_code.fingerprint.digest)
+            parts.append(feed_code.fingerprint.digests[version])
             for earlier in (read.stage, read.unless_broadcast, *read.broadcasts, *read.too_large):
                 if earlier and self.stages[earlier].key == _UNKNOWN:
                     return _UNKNOWN

@@ -127,7 +127,7 @@ class CacheLookup:
         others: set[str] = set()
         for content, own_keys in zip(feed.contents, keys, strict=True):
             if content is not None and entries.keys().isdisjoint(own_keys):
-                others.update(more := [*map(feed.key_of, content.list_other_digests())])
+                others.update(more := feed.derive_keys(content.list_other_digests()))
                 own_keys += more
         if others:
             entries = {**entries, **self.store.find(others)}

@@ -279,7 +279,7 @@ class PipelineCache:
             splits=[PartItems(b"", None, count) for count in counts],
             contents=[content] * len(counts),
             name=f"output of stage {lineage.label(read.stage)}",
-            salt=feed.key_of(content.digest),
+            salt=feed.derive_keys([content.digest])[0],
         )
 
 

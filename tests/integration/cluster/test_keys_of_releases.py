@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 BEGINNING = """
 import json, os, re, warnings
-from map_reduce import Csv, Options, ServerInterface, reducers
+from map_reduce import Cache, Csv, Options, Parquet, ServerInterface, reducers
 
 LOG, CACHE = os.path.abspath("calls.log"), Options(cache=True)
 warnings.simplefilter("ignore")
@@ -90,6 +90,31 @@ for case, text in {
     report(f"{case}, job", job.result())
 """
 
+FRAMES = """
+import pyarrow, pyarrow.parquet
+
+def in_frames(rows, format="arrow"):
+    return rows.map_batches(lambda frame: frame, format=format)
+
+numbers = pyarrow.table({"id": pyarrow.array(range(9), "int32")})
+pyarrow.parquet.write_table(numbers, "numbers.parquet")
+with open("inferred.csv", "w") as file:
+    file.write("id,price,note\\n1,2.5,\\n2,3.5,\\n")
+days = server.read([{"day": f"day {n}", "week": n // 7} for n in range(9)])
+for case, rows in {
+    "arrow": in_frames(read("arrow")),
+    "pandas": in_frames(read("pandas"), "pandas"),
+    "parquet": in_frames(server.read(Parquet("numbers.parquet"), options=CACHE)),
+    "inferred": in_frames(server.read(Csv("inferred.csv", types="infer"), options=CACHE)),
+    "seed": in_frames(read("seed", Options(cache=True, seed=1))),
+    "version": in_frames(read("version", Options(cache=Cache(version="1")))),
+    "before a sort": in_frames(read("before")).sort("day"),
+    "after a sort": in_frames(read("after").sort("day")),
+    "before a join": in_frames(read("join")).join(days, on="day", merge=True),
+}.items():
+    report(case, rows.map(paid(case)).collect())
+"""
+
 
 @pytest.fixture
 def versions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Versions:
@@ -133,3 +158,13 @@ def test_a_doubtful_title_is_paid_again_only_if_its_rows_differ(
     now, paid = run(versions, None, TITLES)
     corrected = {case for case in now if case.startswith("preamble") and release == FOURTH}
     assert {case for case in now if now[case] != then[case]} == paid == corrected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+def test_steps_after_frames_are_paid_once(versions: Versions, release: str) -> None:
+    pytest.importorskip("pandas")
+    pytest.importorskip("pyarrow")
+    items, paid = run(versions, release, FRAMES)
+    assert paid == set(items)
+    assert run(versions, None, FRAMES) == (items, set())
