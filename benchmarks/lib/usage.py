@@ -1,0 +1,79 @@
+"""Measure what all descendants of this process use, and detached nodes with theirs. Needs Linux.
+
+Linux adds the processor time and the writes of an ended process to those of the parent that waits
+for it. So the sum over the living processes includes the ended ones. Peaks of memory are not kept
+in that way for each run, so they are read ten times a second.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import resource
+import threading
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+SAMPLE_INTERVAL_S = 0.1
+BLOCK_BYTES = 512
+ENDED = (psutil.NoSuchProcess, psutil.AccessDenied, FileNotFoundError, ProcessLookupError)
+
+
+@dataclass
+class Usage:
+    """``written_bytes`` is what was written to files on a disk, even if they were soon deleted."""
+
+    processor_s: float = 0.0
+    written_bytes: int = 0
+    peak_bytes: int = 0
+
+
+def list_processes(node_pids: Sequence[int]) -> list[psutil.Process]:
+    nodes = [psutil.Process(pid) for pid in node_pids]
+    parents = (psutil.Process(), *nodes)
+    return [*{*nodes, *(child for each in parents for child in each.children(recursive=True))}]
+
+
+def read_totals(node_pids: Sequence[int]) -> Usage:
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    total = Usage(ended.ru_utime + ended.ru_stime, ended.ru_oublock * BLOCK_BYTES)
+    for process in list_processes(node_pids):
+        with contextlib.suppress(*ENDED):
+            total.processor_s += sum(process.cpu_times()[:4])
+            total.written_bytes += process.io_counters().write_bytes
+    return total
+
+
+def read_peak_bytes(process: psutil.Process) -> int:
+    with contextlib.suppress(*ENDED):
+        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text()):
+            return int(found[1]) * 1024
+    return 0
+
+
+@contextlib.contextmanager
+def measured(node_pids: Sequence[int] = ()) -> Iterator[Usage]:
+    """Yield a ``Usage`` that is complete after the block."""
+    usage, done = Usage(), threading.Event()
+
+    def watch_memory() -> None:
+        while not done.wait(SAMPLE_INTERVAL_S):
+            peaks = map(read_peak_bytes, list_processes(node_pids))
+            usage.peak_bytes = max([usage.peak_bytes, *peaks])
+
+    for process in list_processes(node_pids):
+        with contextlib.suppress(*ENDED):
+            Path(f"/proc/{process.pid}/clear_refs").write_text("5")  # This resets its peak.
+    before, watcher = read_totals(node_pids), threading.Thread(target=watch_memory)
+    watcher.start()
+    try:
+        yield usage
+    finally:
+        done.set()
+        watcher.join()
+    after = read_totals(node_pids)
+    usage.processor_s = after.processor_s - before.processor_s
+    usage.written_bytes = after.written_bytes - before.written_bytes
