@@ -1,4 +1,4 @@
-"""Keeps the cache folder within its limit, by deleting the least recently used keys.
+"""Keeps the cache folder within its limit, by evicting entries (``eviction_order.py``).
 
 Processes share an estimate of the folder's size without a lock, so a stopped process cannot block
 others: the file ``usage`` has one byte for each 4 KiB, and each new entry appends to it. The folder
@@ -12,14 +12,16 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.blocks.disk_space import KEEP_SHARE_MAX, DiskSpace
+from map_reduce.cache.eviction_order import EvictionOrder
 from map_reduce.cache.store import SHARE_AFTER_EVICTION
-from map_reduce.system.files import allocated_bytes, lock_file, open_descriptor
+from map_reduce.messages.entry_names import EntryKind, answer_age, entry_kind
+from map_reduce.system.files import allocated_bytes, discard_file, lock_file, open_descriptor
 
 UNIT_BYTES = 4096
 """The bytes that one byte of the estimate stands for."""
@@ -30,6 +32,9 @@ FREE_BYTES_MIN = 1 << 30
 MEASURE_INTERVAL_S = 86400.0
 """A loss of power, files deleted by hand, or hosts that append at the same moment can make the
 estimate wrong."""
+
+GONE_ERRORS = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
+"""NFS reports ESTALE if another host has deleted a file."""
 
 
 class StoredKey(NamedTuple):
@@ -43,11 +48,11 @@ class StoredKey(NamedTuple):
 
 @contextmanager
 def unless_gone() -> Iterator[None]:
-    """Leave the block if its file or folder is gone. NFS says ESTALE if another host deleted it."""
+    """Leave the block if its file or folder is gone."""
     try:
         yield
     except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
+        if error.errno not in GONE_ERRORS:
             raise
 
 
@@ -57,9 +62,10 @@ def stored_keys(keys: Path) -> Iterator[StoredKey]:
         path = os.path.join(keys, key)
         with unless_gone():
             status = os.stat(path)
-            files = {
-                name: _disk_bytes(os.lstat(os.path.join(path, name))) for name in os.listdir(path)
-            }
+            files = {}
+            for name in os.listdir(path):
+                with unless_gone():
+                    files[name] = _disk_bytes(os.lstat(os.path.join(path, name)))
             if files:
                 files[next(iter(files))] += _disk_bytes(status)
             yield StoredKey(status.st_mtime, path, files)
@@ -88,6 +94,7 @@ class FolderSpace:
     ) -> None:
         self._usage = folder / "usage"
         self._measured = folder / "measured"  # locked during an eviction, and touched after it
+        self._evictions = folder / "answer-evictions"  # has one byte for each
         self._keys = keys
         self._limit_bytes = limit_bytes
         self._measure = measure
@@ -115,6 +122,20 @@ class FolderSpace:
                     raise OSError(errno.EBUSY, "it is full, and another process is making room")
             usage.write(bytes(units))
 
+    def note_merge(self, part_sizes: Iterable[int], size_bytes: int) -> None:
+        """Correct the estimate after files were replaced by one. Raises OSError."""
+        change = _units(size_bytes) - sum(map(_units, part_sizes))
+        with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
+            os.truncate(self._usage, max(0, os.fstat(usage.fileno()).st_size + change))
+
+    def count_answer_evictions(self) -> int:
+        """Return how often answers were evicted since the cache was last cleared."""
+        try:
+            with open(self._evictions, "rb") as file:  # NFS checks the size when a file is opened
+                return os.fstat(file.fileno()).st_size
+        except OSError:
+            return 0
+
     def correct(self) -> None:
         """Measure the folder, after entries were deleted. Raises OSError."""
         with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
@@ -127,7 +148,7 @@ class FolderSpace:
             return True
 
     def _evict(self, usage: int, target_bytes: int | None) -> bool:
-        """Delete keys until the rest fits, and correct the estimate. Returns False if another
+        """Delete entries until the rest fits, and correct the estimate. Returns False if another
         process is doing so."""
         with open(self._measured, "ab", opener=open_descriptor) as lock:
             try:
@@ -139,12 +160,48 @@ class FolderSpace:
             units_before = os.fstat(usage).st_size
             keys = sorted(stored_keys(self._keys))
             used = sum(sum(key.files.values()) for key in keys)
-            for key in keys:
-                if target_bytes is None or used <= target_bytes:
-                    break
-                shutil.rmtree(key.path, ignore_errors=True)  # others can be at work in it
-                used -= sum(key.files.values())
+            if target_bytes is not None and used > target_bytes:
+                used -= self._delete(keys, used - target_bytes, used)
             added_meanwhile = max(0, os.fstat(usage).st_size - units_before)
             os.truncate(self._usage, _units(used) + added_meanwhile)
             os.utime(self._measured)
         return True
+
+    def _delete(self, keys: Iterable[StoredKey], wanted_bytes: int, used_bytes: int) -> int:
+        """Delete at least so many bytes, and return how many."""
+        freed_bytes, has_counted = 0, False
+        for (key, name), kind, size_bytes in _list_units(keys).sort(time.time(), used_bytes):
+            if freed_bytes >= wanted_bytes:
+                break
+            freed_bytes += size_bytes
+            if kind != "answers":
+                shutil.rmtree(key.path, ignore_errors=True)  # others can be at work in it
+                continue
+            _delete_answers(key, name)
+            if not has_counted:
+                has_counted = True
+                with open(self._evictions, "ab", opener=open_descriptor) as evictions:
+                    evictions.write(b"\0")
+        return freed_bytes
+
+
+def _list_units(keys: Iterable[StoredKey]) -> EvictionOrder[tuple[StoredKey, str]]:
+    """Answers are evicted file by file. Other entries go together with their whole key."""
+    order = EvictionOrder[tuple[StoredKey, str]]()
+    for key in keys:
+        kinds = {name: entry_kind(name) for name in key.files}
+        if answers := [name for name, kind in kinds.items() if kind == "answers"]:
+            for name in answers:
+                order.add((key, name), "answers", key.used_at_s, key.files[name], answer_age(name))
+        else:
+            kind: EntryKind = "note" if {*kinds.values()} == {"note"} else "other"
+            order.add((key, ""), kind, key.used_at_s, sum(key.files.values()))
+    return order
+
+
+def _delete_answers(key: StoredKey, name: str) -> None:
+    with suppress(OSError):  # others can be at work in the folder
+        status = os.stat(key.path)
+        discard_file(os.path.join(key.path, name))
+        os.utime(key.path, ns=(status.st_atime_ns, status.st_mtime_ns))  # this was not a use
+        os.rmdir(key.path)  # if it is empty

@@ -16,18 +16,25 @@ import shutil
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 from map_reduce.blocks.disk_space import DiskSpace, measure
 from map_reduce.cache.delayed_sync import DelayedSync
 from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
-from map_reduce.cache.folder_space import FolderSpace, StoredKey, stored_keys, unless_gone
+from map_reduce.cache.folder_space import (
+    GONE_ERRORS,
+    FolderSpace,
+    StoredKey,
+    stored_keys,
+    unless_gone,
+)
 from map_reduce.cache.store import (
     CacheListing,
     EntryOwner,
+    EntryRanges,
     JobUsage,
     is_entry_name,
     is_key,
@@ -43,13 +50,17 @@ from map_reduce.system.files import (
     discard_file,
     is_open_to_others,
     open_descriptor,
+    read_at,
     remove_tree,
     replace_equal_file,
+    sync_path,
     user_id,
 )
 from map_reduce.system.paths import long_folder
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 FORMAT_VERSION = 1
 MEMO_FOLDER, MEMO_FILES = "files", "memo.sqlite*"
@@ -132,10 +143,8 @@ class FolderStore:
 
     def _copy(self, entry: CacheEntry, target: BinaryIO) -> bool:
         """Copy an entry's bytes, and return whether they are intact. Raises OSError."""
-        if not (is_key(entry.key) and is_entry_name(entry.name)):
-            return False
         self._check_private()
-        stored = os.path.join(self._keys, entry.key, entry.name)
+        stored = self._path_of(entry)
         with open(stored, "rb", opener=DELETABLE) as file:  # it outlasts its eviction
             if read_entry(entry.key, entry.name, file, target):
                 return True
@@ -144,8 +153,39 @@ class FolderStore:
                 discard_file(stored)
         return False
 
+    def _path_of(self, entry: CacheEntry) -> str:
+        if not (is_key(entry.key) and is_entry_name(entry.name)):
+            raise FileNotFoundError(errno.ENOENT, "no entry can have this name")
+        return os.path.join(self._keys, entry.key, entry.name)
+
+    def read_ranges(
+        self, ranges: EntryRanges, *, best_copy: bool = False
+    ) -> dict[CacheEntry, list[bytes]]:
+        def read(entry: CacheEntry, file: BinaryIO) -> list[bytes]:
+            descriptor = file.fileno()
+            return [read_at(descriptor, size, HEADER_BYTES + at) for at, size in ranges[entry]]
+
+        return self._read_each(ranges, read)
+
+    def read_labels(self, entries: Sequence[CacheEntry]) -> dict[CacheEntry, str]:
+        return self._read_each(entries, lambda _, file: read_label(file))
+
+    def _read_each(
+        self, entries: Iterable[CacheEntry], read: Callable[[CacheEntry, BinaryIO], T]
+    ) -> dict[CacheEntry, T]:
+        results: dict[CacheEntry, T] = {}
+        for entry in entries:
+            try:
+                if not results:
+                    self._check_private()
+                with open(self._path_of(entry), "rb", buffering=0, opener=DELETABLE) as file:
+                    results[entry] = read(entry, file)
+            except OSError as error:
+                self._report_unread(entry, error)
+        return results
+
     def _report_unread(self, entry: CacheEntry, error: OSError) -> None:
-        if isinstance(error, FileNotFoundError):
+        if error.errno in GONE_ERRORS:
             log.debug("the cache entry %s/%s is gone", entry.key, entry.name)
         else:
             self._warn("read", error)
@@ -170,16 +210,54 @@ class FolderStore:
         self._prepare()
         folder = self._keys / key
         self._space.reserve(HEADER_BYTES + path.stat().st_size, is_new_key=not folder.exists())
+        with self._writing(key, name, path, label) as new:
+            folder.mkdir(mode=0o700, exist_ok=True)
+            replace_equal_file(new, folder / name)
+        self._sync.add(folder / name, folder, self._keys)
+
+    @contextmanager
+    def _writing(self, key: str, name: str, path: Path, label: str) -> Iterator[Path]:
+        """Write and close a new entry, so that other hosts see its bytes. The block renames it."""
         new = self._new / os.urandom(12).hex()
         try:
             with open(path, "rb") as source, open(new, "xb", opener=open_descriptor) as file:
                 write_entry(key, name, label, source, file)
-            folder.mkdir(mode=0o700, exist_ok=True)
-            replace_equal_file(new, folder / name)  # other hosts see its bytes once it is closed
+            yield new
         except BaseException:
             discard_file(new)
             raise
-        self._sync.add(folder / name, folder, self._keys)
+
+    def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
+        try:
+            self._replace(parts, name, path)
+        except OSError as error:  # such as a read-only cache, or a merge in another process
+            log.info("entries of the cache were not merged: %s", error)
+            return False
+        finally:
+            with suppress(OSError):
+                discard_file(path)
+        return True
+
+    def _replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> None:
+        self._prepare()
+        key, paths = parts[0].key, [*map(self._path_of, parts)]
+        target = Path(self._path_of(CacheEntry(key, name, 0)))
+        with open(paths[0], "rb", opener=DELETABLE) as file:
+            label = read_label(file)
+        with self._writing(key, name, path, label) as new:
+            sync_path(new)
+            sizes = [os.stat(part).st_size for part in paths]  # raises if a part is gone
+            replace_equal_file(new, target)
+        sync_path(target.parent)
+        for part in paths:
+            discard_file(part)
+        self._space.note_merge(sizes, HEADER_BYTES + path.stat().st_size)
+
+    def limit_bytes(self) -> int:
+        return self._limit_bytes
+
+    def count_answer_evictions(self) -> int:
+        return self._space.count_answer_evictions()
 
     def _prepare(self) -> None:
         """Make the folders, also after the cache was cleared."""

@@ -20,6 +20,7 @@ from map_reduce.messages import (
     FindCached,
     names,
 )
+from map_reduce.messages.entry_names import holds_answers
 
 DISK_BLOCK_BYTES = 4096
 
@@ -28,6 +29,7 @@ DISK_BLOCK_BYTES = 4096
 class _Group:
     blocks: int = 0
     entries: int = 0
+    answer_files: int = 0
     size_bytes: int = 0
     used_at_s: float = 0.0
     label: str = ""
@@ -71,9 +73,22 @@ class CacheIndex:
         """Return this node's parts of all groups."""
         with self._current():
             return [
-                CacheGroup(id, group.label, group.entries, group.size_bytes, group.used_at_s)
+                CacheGroup(
+                    id,
+                    group.label,
+                    group.entries,
+                    group.size_bytes,
+                    group.used_at_s,
+                    group.answer_files,
+                )
                 for id, group in self._groups.items()
             ]
+
+    def entries(self) -> list[tuple[BlockRef, names.CacheEntryName]]:
+        """Return the blocks of all entries that this node holds."""
+        with self._current():
+            blocks = (pair for of_key in self._keys.values() for pair in of_key.items())
+            return [(self._refs[block], entry) for block, entry in blocks]
 
     def size_bytes(self) -> int:
         """Return the disk space that the blocks need."""
@@ -105,6 +120,7 @@ class CacheIndex:
         if entry := names.parse_cache_entry(ref.name):
             self._keys.setdefault(entry.key, {})[ref.name] = entry
             group.entries += 1
+            group.answer_files += holds_answers(entry.name)
             group.used_at_s = max(group.used_at_s, entry.stored_at_us / 1e6)
         else:
             group.label = self._read_label(ref.name)
@@ -116,6 +132,7 @@ class CacheIndex:
         self._count(group, ref, -1)
         if entry := names.parse_cache_entry(ref.name):
             group.entries -= 1
+            group.answer_files -= holds_answers(entry.name)
             del self._keys[entry.key][ref.name]
             if not self._keys[entry.key]:
                 del self._keys[entry.key]

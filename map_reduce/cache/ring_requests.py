@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -12,10 +12,13 @@ from map_reduce.messages import (
     BlockRef,
     CachedBlocks,
     CacheGroups,
+    CacheState,
+    DeleteCached,
     DeleteCacheGroups,
     Done,
     FindCached,
     FindJournals,
+    GetCacheState,
     ListCacheGroups,
     Message,
 )
@@ -63,10 +66,33 @@ class CacheRequests:
     def delete(self, ids: Sequence[str]) -> list[Member]:
         """Delete groups, and return the members that have not confirmed that. These learn of it
         when they next compare their blocks with others."""
+        starts = range(0, len(ids), CACHE_GROUPS_MAX)
+        return self._tell_all(
+            DeleteCacheGroups(tuple(ids[start : start + CACHE_GROUPS_MAX])) for start in starts
+        )
+
+    def delete_entries(self, blocks: Sequence[str], answer_evictions: int = 0) -> None:
+        """Delete the blocks of single entries on all members that answer."""
+        self._tell_all(
+            DeleteCached(tuple(blocks[start : start + CACHE_KEYS_MAX]), answer_evictions)
+            for start in range(0, len(blocks), CACHE_KEYS_MAX)
+        )
+
+    def states(self) -> list[CacheState]:
+        """Return the state of each member that answers."""
+        replies = self.ask(dict.fromkeys(self._members(), GetCacheState()))
+        return [reply for reply in replies.values() if isinstance(reply, CacheState)]
+
+    def sort_by_cost(self, members: Sequence[Member]) -> list[Member]:
+        """Return members in the order in which to ask them: this node first, silent ones last."""
+        peers = self._peers
+        return sorted(members, key=lambda one: (one != peers.me, peers.is_silent(one.address)))
+
+    def _tell_all(self, requests: Iterable[Message]) -> list[Member]:
+        """Send each request to all members, and return those that have not confirmed them all."""
         members = answering = list(self._members())
-        for start in range(0, len(ids), CACHE_GROUPS_MAX):
-            request = DeleteCacheGroups(tuple(ids[start : start + CACHE_GROUPS_MAX]))
-            replies = self._ask(dict.fromkeys(answering, request))
+        for request in requests:
+            replies = self.ask(dict.fromkeys(answering, request))
             answering = [member for member, reply in replies.items() if isinstance(reply, Done)]
         return sorted({*members} - {*answering})
 
@@ -79,7 +105,7 @@ class CacheRequests:
         pages: dict[Member, list[Page]] = {}
         skips = dict.fromkeys(members, 0)
         while skips:
-            replies = self._ask({member: request(skip) for member, skip in skips.items()})
+            replies = self.ask({member: request(skip) for member, skip in skips.items()})
             asked, skips = skips, {}
             for member, reply in replies.items():
                 if isinstance(reply, kind):
@@ -88,7 +114,7 @@ class CacheRequests:
                         skips[member] = asked[member] + len(reply.rows)
         return pages
 
-    def _ask(self, requests: Mapping[Member, Message]) -> dict[Member, Message]:
+    def ask(self, requests: Mapping[Member, Message]) -> dict[Member, Message]:
         """Return the replies, without waiting for members that were silent before."""
         awaited = {member for member in requests if not self._peers.is_silent(member.address)}
         awaited = awaited or {*requests}

@@ -11,21 +11,28 @@ from typing import Any
 import msgspec
 
 from map_reduce.blocks.store import BlockStore, list_blocks
+from map_reduce.cache.ring_eviction import list_units
 from map_reduce.cache.ring_index import CacheIndex
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import SHARE_AFTER_EVICTION
+from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
     CACHE_ROWS_MAX,
     CachedBlocks,
+    CachedRanges,
     CacheGroups,
+    CacheState,
+    DeleteCached,
     DeleteCacheGroups,
     Done,
     EndedJob,
     FindCached,
     FindJournals,
+    GetCacheState,
     ListCacheGroups,
     Message,
     No,
+    ReadCached,
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
@@ -62,6 +69,7 @@ class CacheService:
         self._uses_file = None if data_folder is None else data_folder / USES_FILE
         self._index = CacheIndex(store, self._load_uses())
         self._saved_uses = 0
+        self._answer_evictions = 0  # the highest count that this node has heard of
         self.changed = self._index.changed
 
     def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
@@ -71,6 +79,9 @@ class CacheService:
             FindJournals: self._find_journals,
             ListCacheGroups: self._list_groups,
             DeleteCacheGroups: self._delete_groups,
+            DeleteCached: self._delete_entries,
+            ReadCached: self._read_ranges,
+            GetCacheState: lambda _: CacheState(self._limit_mb, self._answer_evictions),
         }
 
     def step(self) -> None:
@@ -96,26 +107,51 @@ class CacheService:
             self._delete(EndedJob(id, blocks=True))
         return Done()
 
+    def _delete_entries(self, message: DeleteCached) -> Message:
+        if not all(map(names.parse_cache_entry, message.names)):
+            return No("not all of these are entries of the cache")
+        self._answer_evictions = max(self._answer_evictions, message.answer_evictions)
+        for name in message.names:
+            self._store.discard(name)
+        return Done()
+
+    def _read_ranges(self, message: ReadCached) -> Message:
+        if not all(map(names.is_cache_block, message.names)):
+            return No("not all of these are blocks of the cache")
+        parts: list[bytes | None] = []
+        for place, offset, length_bytes in message.rows:
+            try:
+                parts.append(self._store.read(message.names[place], offset, length_bytes)[0])
+            except (BlockMissingError, OSError):  # the sender asks another node
+                parts.append(None)
+        return CachedRanges(tuple(parts))
+
     def _is_over(self, limit_bytes: float) -> bool:
         size_bytes = self._index.size_bytes()
         return size_bytes > limit_bytes or (size_bytes > 0 and bool(self._shortage()))
 
     def _evict(self) -> None:
-        """Delete the groups that no node has used for the longest time, on all nodes."""
-        used_at_s = {group.id: group.used_at_s for group in self._index.groups()}
-        for pages in self._requests.groups().values():
-            for group in (group for page in pages for group in page.rows):
-                if group.id in used_at_s:
-                    used_at_s[group.id] = max(used_at_s[group.id], group.used_at_s)
-        deleted = []
-        # A group without a time has just been begun, and has only its label.
-        for id in sorted(used_at_s, key=lambda id: used_at_s[id] or time.time()):
+        """Delete entries in the order of ``eviction_order.py``, on all nodes."""
+        answers = self._requests.groups().values()
+        elsewhere = [group for pages in answers for page in pages for group in page.rows]
+        counts = [state.answer_evictions for state in self._requests.states()]
+        next_count, now_s = max([self._answer_evictions, *counts]) + 1, time.time()
+        units = list_units(self._index.groups(), self._index.entries(), elsewhere, now_s)
+        groups, blocks = [], []
+        for name, kind, _ in units.sort(now_s, self._index.size_bytes()):
             if not self._is_over(SHARE_AFTER_EVICTION * (self._limit_mb << 20)):
                 break
-            self._delete(EndedJob(id, blocks=True))
-            deleted.append(id)
-        self._requests.delete(deleted)
-        log.info("deleted %d groups of cache entries to make room", len(deleted))
+            if names.is_cache_group(name):
+                self._delete(EndedJob(name, blocks=True))
+                groups.append(name)
+            else:
+                if kind == "answers":
+                    self._answer_evictions = max(self._answer_evictions, next_count)
+                self._store.discard(name)
+                blocks.append(name)
+        self._requests.delete_entries(blocks, self._answer_evictions)
+        self._requests.delete(groups)
+        log.info("evicted %d groups and %d single entries from the cache", len(groups), len(blocks))
 
     def _load_uses(self) -> dict[str, float]:
         if self._uses_file is None:

@@ -2,7 +2,8 @@
 
 Entries are stored in *groups*, whose ids take the place of a job's id in the names of blocks. So
 they outlast their job, and a group is deleted like a job. Its id can never be used again then, so
-each writer makes its own groups, and begins another if one is refused.
+each writer makes its own groups, and begins another if one is refused. Answers of calls have
+groups of their own, from which they are deleted file by file.
 """
 
 from __future__ import annotations
@@ -12,17 +13,20 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from map_reduce.blocks.disk_store import digest_of_file
-from map_reduce.blocks.service import RingBlocks
+from map_reduce.blocks.service import Locate, RingBlocks
+from map_reduce.cache.ring_ranges import BlockRanges, read_block_ranges
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import (
+    LABEL_BYTES_MAX,
     CacheListing,
     EntryOwner,
+    EntryRanges,
     JobUsage,
     is_entry_name,
     is_key,
@@ -30,7 +34,8 @@ from map_reduce.cache.store import (
     sum_by_label,
 )
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
-from map_reduce.messages import BlockRef, CacheEntry, names
+from map_reduce.messages import BlockRef, CacheEntry, CacheState, names
+from map_reduce.messages.entry_names import EntryKind, entry_kind
 from map_reduce.system.files import discard_file
 
 log = logging.getLogger(__name__)
@@ -62,6 +67,7 @@ class RingStore:
     def __init__(
         self,
         requests: CacheRequests,
+        locate: Locate,
         *,
         reader: RingBlocks,
         writer: RingBlocks,
@@ -70,12 +76,15 @@ class RingStore:
         group_bytes_max: int = GROUP_BYTES_MAX,
     ) -> None:
         self._requests = requests
+        self._locate = locate
         self._reader, self._writer = reader, writer
         self._replicas = replicas
         self._place = place
         self._group_bytes_max = group_bytes_max
         self._lock = threading.Lock()
-        self._groups: dict[str, _OpenGroup] = {}  # by job
+        self._groups: dict[tuple[str, EntryKind], _OpenGroup] = {}  # by job and kind
+        self._limit_bytes: int | None = None
+        self._answer_evictions = 0
         self._paused_until_s = -math.inf
         self._warned_job_id = ""
 
@@ -116,6 +125,68 @@ class RingStore:
             log.info("the cache entry %s cannot be read: %s", entry.ref.name, error)
             return None
 
+    def read_ranges(
+        self, ranges: EntryRanges, *, best_copy: bool = False
+    ) -> dict[CacheEntry, list[bytes]]:
+        results = {}
+        for entry in ranges if best_copy else ():
+            if (data := self.read(entry)) is not None:
+                results[entry] = [data[at : at + size] for at, size in ranges[entry]]
+        rest = {entry.ref.name: entry for entry in ranges if entry.ref and entry not in results}
+        read = self._read_blocks({block: ranges[entry] for block, entry in rest.items()})
+        return results | {rest[block]: parts for block, parts in read.items()}
+
+    def read_labels(self, entries: Sequence[CacheEntry]) -> dict[CacheEntry, str]:
+        blocks = {one: names.cache_label(names.job_of(one.ref.name)) for one in entries if one.ref}
+        read = self._read_blocks({block: [(0, LABEL_BYTES_MAX)] for block in blocks.values()})
+        return {
+            entry: read[block][0].decode(errors="replace")
+            for entry, block in blocks.items()
+            if block in read
+        }
+
+    def _read_blocks(self, ranges: BlockRanges) -> dict[str, list[bytes]]:
+        try:
+            return read_block_ranges(self._requests, self._locate, ranges)
+        except ClusterError as error:
+            log.info("entries of the cache cannot be read: %s", error)
+            return {}
+
+    def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
+        key, blocks = parts[0].key, [part.ref.name for part in parts if part.ref is not None]
+        try:
+            if not {*blocks} <= {ref.name for ref in self._requests.find([key])}:
+                return False
+            # Two processes that merge the same parts store the same block.
+            times_us = (one.stored_at_us for one in map(names.parse_cache_entry, blocks) if one)
+            block = names.cache_entry(names.job_of(blocks[0]), key, name, max(times_us))
+            self._writer.put_copy(BlockRef(block, path.stat().st_size, digest_of_file(path)), path)
+            self._requests.delete_entries(blocks)
+        except (MapReduceError, OSError) as error:
+            log.info("entries of the cache were not merged: %s", error)
+            return False
+        finally:
+            with suppress(OSError):
+                discard_file(path)
+        return True
+
+    def limit_bytes(self) -> int:
+        if self._limit_bytes is None and (states := self._ask_for_states()):
+            self._limit_bytes = min(state.limit_mb for state in states) << 20
+        return self._group_bytes_max if self._limit_bytes is None else self._limit_bytes
+
+    def count_answer_evictions(self) -> int:
+        counts = [state.answer_evictions for state in self._ask_for_states()]
+        self._answer_evictions = max(counts, default=self._answer_evictions)
+        return self._answer_evictions
+
+    def _ask_for_states(self) -> list[CacheState]:
+        try:
+            return self._requests.states()
+        except ClusterError as error:
+            log.info("cannot ask the nodes about the cache: %s", error)
+            return []
+
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
         try:
             if not (is_key(key) and is_entry_name(name)):
@@ -126,7 +197,7 @@ class RingStore:
                 self._store(key, name, path, owner)
             except ClusterError:  # its group can have been deleted
                 with self._lock:
-                    self._groups.pop(owner.job_id, None)
+                    self._groups.pop((owner.job_id, entry_kind(name)), None)
                 self._store(key, name, path, owner)
         except (MapReduceError, OSError) as error:
             self._paused_until_s = time.monotonic() + PAUSE_S
@@ -146,20 +217,21 @@ class RingStore:
 
     def _store(self, key: str, name: str, path: Path, owner: EntryOwner) -> None:
         size_bytes = path.stat().st_size
-        block = names.cache_entry(self._group(owner, size_bytes), key, name, time.time_ns() // 1000)
+        group = self._group(owner, entry_kind(name), size_bytes)
+        block = names.cache_entry(group, key, name, time.time_ns() // 1000)
         self._writer.put_copy(BlockRef(block, size_bytes, digest_of_file(path)), path)
 
-    def _group(self, owner: EntryOwner, size_bytes: int) -> str:
+    def _group(self, owner: EntryOwner, kind: EntryKind, size_bytes: int) -> str:
         """Return the id of a group of this job that has room for an entry."""
         with self._lock:
-            group = self._groups.get(owner.job_id)
+            group = self._groups.get((owner.job_id, kind))
             if group is not None and group.size_bytes + size_bytes <= self._group_bytes_max:
                 group.size_bytes += size_bytes
                 return group.id
         group = _OpenGroup(names.cache_group(os.urandom(32)), size_bytes)
         self._writer.put(names.cache_label(group.id), short_label(owner.label).encode())
         with self._lock:
-            self._groups[owner.job_id] = group
+            self._groups[owner.job_id, kind] = group
             if len(self._groups) > OPEN_GROUPS_MAX:
                 del self._groups[next(iter(self._groups))]
         return group.id

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -16,6 +16,9 @@ SHARE_AFTER_EVICTION = 0.9
 
 _KEY = re.compile(r"[0-9a-f]{32}")
 _ENTRY_NAME = re.compile(r"[0-9a-z][0-9a-z.-]{0,63}")
+
+EntryRanges = Mapping[CacheEntry, Sequence[tuple[int, int]]]
+"""Parts of some entries, each with its offset and its length."""
 
 
 class EntryOwner(NamedTuple):
@@ -54,6 +57,33 @@ class CacheStore(Protocol):
 
         Returns whether it was stored.
         """
+
+    def read_ranges(
+        self, ranges: EntryRanges, *, best_copy: bool = False
+    ) -> dict[CacheEntry, list[bytes]]:
+        """Return parts of entries, in few requests. An entry that is gone or out of reach is left
+        out. The bytes are not checked, and a part is cut at the end of its entry.
+
+        Args:
+            best_copy: if the store has several copies, search for an undamaged one. This is slow.
+        """
+
+    def read_labels(self, entries: Sequence[CacheEntry]) -> dict[CacheEntry, str]:
+        """Return the label of the job that has stored each entry. Some can be left out."""
+
+    def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
+        """Store a file under the key and the label of the first part, and delete the parts once it
+        would outlast a loss of power. It evicts nothing. The file is moved or deleted.
+
+        Returns False, and changes nothing, if a part is gone or the file cannot be stored. On a
+        ring, a node that was away can bring a deleted part back.
+        """
+
+    def limit_bytes(self) -> int:
+        """Return the size at which entries are evicted."""
+
+    def count_answer_evictions(self) -> int:
+        """Return a number that grows whenever any process evicts answers of calls."""
 
 
 class JobUsage(NamedTuple):

@@ -10,6 +10,7 @@ from map_reduce.messages.base import *
 from map_reduce.messages.blocks import *
 from map_reduce.messages.cache import *
 from map_reduce.messages.cache_blocks import *
+from map_reduce.messages.cache_blocks import ReadCached
 from map_reduce.messages.calls import *
 from map_reduce.messages.history import *
 from map_reduce.messages.identifiers import Member
@@ -31,7 +32,15 @@ MESSAGES: tuple[type[Message], ...] = tuple(
 )
 """Every message type, for the codec and for tests."""
 
-BULK: tuple[type[Message], ...] = (PutPiece, GetPiece, GetRanges, GetFiles, OrderLoop, GetLoopData)
+BULK: tuple[type[Message], ...] = (
+    PutPiece,
+    GetPiece,
+    GetRanges,
+    GetFiles,
+    ReadCached,
+    OrderLoop,
+    GetLoopData,
+)
 """Requests on the bulk plane, where they cannot delay others."""
 
 HELD = (GetJob, GetCheck, GetLoopNews)

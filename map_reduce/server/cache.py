@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,7 +17,7 @@ from map_reduce.util.user_folders import cache_folder
 
 if TYPE_CHECKING:
     from map_reduce.cache.ring_requests import CacheRequests
-    from map_reduce.cache.store import CacheStore, EntryOwner, ManagedStore
+    from map_reduce.cache.store import CacheStore, EntryOwner, EntryRanges, ManagedStore
     from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.master.context import EndedStage
     from map_reduce.messages import BlockRef
@@ -60,6 +60,7 @@ def open_ring_cache(
     group_bytes_max = GROUP_BYTES_MAX if limit_mb is None else (limit_mb << 20) // GROUPS_MIN
     return RingStore(
         requests,
+        locate,
         reader=blocks,
         writer=RingBlocks(peers, locate, replicas=replicas, store_s_max=0.0),
         replicas=replicas,
@@ -111,6 +112,23 @@ class LazyCache:
 
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
         return self._opened().put(key, name, path, owner)
+
+    def read_ranges(
+        self, ranges: EntryRanges, *, best_copy: bool = False
+    ) -> dict[CacheEntry, list[bytes]]:
+        return self._opened().read_ranges(ranges, best_copy=best_copy)
+
+    def read_labels(self, entries: Sequence[CacheEntry]) -> dict[CacheEntry, str]:
+        return self._opened().read_labels(entries)
+
+    def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
+        return self._opened().replace(parts, name, path)
+
+    def limit_bytes(self) -> int:
+        return self._opened().limit_bytes()
+
+    def count_answer_evictions(self) -> int:
+        return self._opened().count_answer_evictions()
 
     def _opened(self) -> CacheStore:
         with self._lock:

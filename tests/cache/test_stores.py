@@ -2,15 +2,21 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import msgspec
 import pytest
 from waiting import eventually
 
 from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.cache import delayed_sync, ring_index
+from map_reduce.cache import delayed_sync, ring_index, ring_ranges
+from map_reduce.cache.answers.merging import merge_small_files
+from map_reduce.cache.answers.reader import AnswerReader
+from map_reduce.cache.answers.writer import AnswerWriter
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli.entry_point import main
+from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.messages import BlockRef, FindCached, names
+from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.cache import derive_key
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.testing.cluster import ChaosCluster
@@ -107,6 +113,63 @@ class TestBothStores:
         assert put(store, C, "n", bytes(1_500_000), C)
         eventually(lambda: len(store.listing().jobs) == 2)  # nodes evict at intervals
         assert {*store.find([A, B, C])} == {A, C}
+
+    def test_ranges_come_back(self, store, put, monkeypatch):
+        monkeypatch.setattr(ring_ranges, "PIECE_BYTES_MAX", 100)
+        data = bytes(range(256))
+        for name in ("a", "b", "gone"):
+            assert put(store, A, name, data, name)
+        first, second, gone = sorted(store.find([A])[A], key=lambda entry: entry.name)
+        store.clear("gone")
+        ranges = {first: [(7, 2), (0, 250), (250, 9), (3, 0)], gone: [(0, 1)], second: [(1, 1)]}
+        expected = {first: [data[7:9], data[:250], data[250:], b""], second: [b"\1"]}
+        assert store.read_ranges(ranges) == store.read_ranges(ranges, best_copy=True) == expected
+        assert store.read_labels([first, second, gone]) == {first: "a", second: "b"}
+
+    def test_parts_are_replaced_only_if_all_are_there(self, store, put, read, tmp_path):
+        for name in "abc":
+            assert put(store, A, name, b"part", "pages")
+        parts = sorted(store.find([A])[A], key=lambda entry: entry.name)
+        for name, own, is_replaced in (("ab", parts[:2], True), ("bc", parts[1:], False)):
+            (tmp_path / name).write_bytes(b"merged")
+            assert store.replace(own, name, tmp_path / name) == is_replaced
+            assert not (tmp_path / name).exists()
+        contents = read(store, A)
+        assert {(A, "ab"): b"merged", (A, "c"): b"part"}.items() <= contents.items()
+        assert contents.keys().isdisjoint({(A, "a"), (A, "b"), (A, "bc")})
+        assert [job.label for job in store.listing().jobs] == ["pages"]
+
+    def test_the_oldest_answers_go_first_and_are_counted(self, store, put, tmp_path):
+        assert store.limit_bytes() == 4 << 20
+        evictions = store.count_answer_evictions()
+        assert put(store, B, "last-run", b"note")
+        assert put(store, C, "0-end.1", bytes(100_000))
+        writer = AnswerWriter(store, A, EntryOwner(derive_key("job") * 2, "job"), tmp_path)
+        keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(22)]
+        for key in keys:
+            writer.add((), [JournalRow(0, key.digest, b"", False, False, bytes(200_000), {}, [])])
+        eventually(lambda: store.count_answer_evictions() > evictions)
+        eventually(lambda: [*store.find([B, C])] == [B])
+        eventually(lambda: AnswerReader(store, A).find(keys[:1]) == [None])
+        assert all(AnswerReader(store, A).find(keys[6:]))
+
+    def test_answers_are_converted_and_merged(self, store, put, tmp_path):
+        keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(24)]
+        rows = [JournalRow(0, key.digest, b"", False, False, key.digest, {}, []) for key in keys]
+        for number, row in enumerate(rows[:4]):
+            assert put(store, A, f"0-1-{number:016x}", msgspec.msgpack.encode([(), [row]]))
+        owner, early = EntryOwner(derive_key("job") * 2, "job"), AnswerReader(store, A)
+        assert not early.is_empty
+        merge_small_files(store, A, owner, tmp_path)
+        assert all(early.find(keys[:4]))
+        writer = AnswerWriter(store, A, owner, tmp_path)
+        for row in rows[4:]:
+            writer.add((), [row])
+        writer.close()
+        assert len(store.find([A])[A]) < 16
+        assert [one.pickled for one in AnswerReader(store, A).find(keys)] == [
+            key.digest for key in keys
+        ]
 
     def test_threads_store_at_once(self, store, put, read):
         entries = {(A, str(number)): b"%d" % number for number in range(16)}

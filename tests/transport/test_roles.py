@@ -34,6 +34,7 @@ CLIENTS_ASK = {
     *("OrderLoop", "GetLoopNews", "GetLoopData"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
+    *("ReadCached", "DeleteCached", "GetCacheState"),
 }
 """Whoever lets clients send one more has to write it here, too."""
 

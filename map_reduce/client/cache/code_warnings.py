@@ -18,12 +18,11 @@ from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.last_run import load_note, save_note
 from map_reduce.fingerprints import Fingerprint, describe_change, describe_unknown
 from map_reduce.messages import derive_key
+from map_reduce.messages.entry_names import MADE_BY_NOTE
 from map_reduce.util.user_warnings import warn
 
 KEYS_AT_EACH_END = 32
 """So many of the first and of the last keys show whether a run has stored anything."""
-
-_NAME = "made-by"
 
 
 class CachedCode(NamedTuple):
@@ -79,7 +78,7 @@ def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -
     if not exact or not code.keys:
         return ""
     parts = exact if name is None else name.code
-    key = derive_key(ENTRY_FORMAT, _NAME, code.fingerprint.digest, code.kind)
+    key = derive_key(ENTRY_FORMAT, MADE_BY_NOTE, code.fingerprint.digest, code.kind)
     if name is not None and code.fingerprint.is_taken_over:  # the user has accepted the changes
         key = derive_key(key, name.digest)
     note = load_note(store, key, _Note)
@@ -89,10 +88,10 @@ def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -
             n: parts.get(n, one) if one == exact.get(n) else one for n, one in note.parts.items()
         }
         if noted != note.parts:
-            save_note(store, owner, key, _NAME, _Note(noted, note.keys))
+            save_note(store, owner, key, MADE_BY_NOTE, _Note(noted, note.keys))
         return describe_change(noted, parts)
     keys = set(sample_keys(code.keys))
     # Only calls add results under a key that has some.
     if code.kind == "calls" or keys - store.find(keys).keys():
-        save_note(store, owner, key, _NAME, _Note(dict(parts), sorted(keys)))
+        save_note(store, owner, key, MADE_BY_NOTE, _Note(dict(parts), sorted(keys)))
     return ""

@@ -18,12 +18,11 @@ from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.errors import ConfigError
 from map_reduce.messages import CacheEntry, derive_key
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
+from map_reduce.messages.entry_names import LAST_RUN_NOTE
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal, reveal
 
 log = logging.getLogger(__name__)
-
-_NAME = "last-run"
 
 Note = TypeVar("Note", bound=msgspec.Struct)
 
@@ -57,7 +56,7 @@ def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun
 
 def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRun) -> None:
     """Make this the last run of the job's feed."""
-    save_note(store, owner, _key(owner.label, feed), _NAME, run)
+    save_note(store, owner, _key(owner.label, feed), LAST_RUN_NOTE, run)
 
 
 def load_note(store: CacheStore, key: str, kind: type[Note]) -> Note | None:
@@ -90,4 +89,4 @@ def save_note(
 
 
 def _key(job_name: str, feed: CachedFeed) -> str:
-    return derive_key(ENTRY_FORMAT, _NAME, encode_name(job_name), feed.stage, feed.input)
+    return derive_key(ENTRY_FORMAT, LAST_RUN_NOTE, encode_name(job_name), feed.stage, feed.input)

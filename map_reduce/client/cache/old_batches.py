@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from map_reduce.client.cache.reuse import PipelineCache
 from map_reduce.execution.pipeline.plan import Feed, PipelinePlan
 from map_reduce.job import Options
-from map_reduce.messages.entry_names import is_journal_of_0_3
+from map_reduce.messages.entry_names import has_answers_of_0_3
 from map_reduce.session.cluster import Session
 
 
@@ -25,7 +25,7 @@ def keep_old_batches(session: Session, pipeline: PipelinePlan, options: Options)
         if stage.calls is not None and stages[before].recuts_batches:
             key = stage.calls.cache_key
             entries = session.cache.find([key]).get(key, ())
-            if any(is_journal_of_0_3(entry.name) for entry in entries):
+            if any(has_answers_of_0_3(entry.name) for entry in entries):
                 feeds = (Feed(stages[before].feeds[0].input),)
                 stages[before] = replace(stages[before], feeds=feeds)
     return PipelinePlan(tuple(stages))

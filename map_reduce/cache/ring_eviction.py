@@ -1,0 +1,50 @@
+"""Lists what a node of a ring can evict: whole groups, and the entries of groups with answers."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from map_reduce.cache.eviction_order import EvictionOrder
+from map_reduce.messages import BlockRef, CacheGroup, names
+from map_reduce.messages.entry_names import EntryKind, answer_age, entry_kind
+
+
+def list_units(
+    groups: Sequence[CacheGroup],
+    entries: Sequence[tuple[BlockRef, names.CacheEntryName]],
+    elsewhere: Iterable[CacheGroup],
+    now_s: float,
+) -> EvictionOrder[str]:
+    """Return the ids of groups and the names of blocks.
+
+    Args:
+        groups, entries: what this node holds.
+        elsewhere: the parts of groups that other nodes hold.
+    """
+    used_at_s: defaultdict[str, float] = defaultdict(float)
+    with_answers = set()
+    for group in (*groups, *elsewhere):
+        used_at_s[group.id] = max(used_at_s[group.id], group.used_at_s)
+        if group.answer_files:
+            with_answers.add(group.id)
+    key_used_at_s: defaultdict[str, float] = defaultdict(float)
+    for ref, entry in entries:
+        key_used_at_s[entry.key] = max(key_used_at_s[entry.key], used_at_s[names.job_of(ref.name)])
+    order = EvictionOrder[str]()
+    kinds: defaultdict[str, set[EntryKind]] = defaultdict(set)
+    for ref, entry in entries:
+        id, kind = names.job_of(ref.name), entry_kind(entry.name)
+        kinds[id].add(kind)
+        if kind == "answers":
+            with_answers.add(id)
+            age = answer_age(entry.name)
+            order.add(ref.name, kind, key_used_at_s[entry.key], ref.size_bytes, age)
+        elif id in with_answers:  # earlier releases have mixed the kinds in one group
+            order.add(ref.name, kind, used_at_s[id], ref.size_bytes)
+    for group in groups:
+        if group.id not in with_answers:
+            kind = "note" if kinds[group.id] == {"note"} else "other"
+            # A group without a time has just been begun, and has only its label.
+            order.add(group.id, kind, used_at_s[group.id] or now_s, group.size_bytes)
+    return order

@@ -1,0 +1,43 @@
+"""Warns when a full cache drops answers that were paid for."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from map_reduce.cache.store import CacheStore
+from map_reduce.util.user_warnings import warn
+
+INTERVAL_S = 1.0
+
+
+class EvictionWatch:
+    """Watches the cache during one run. Create it before the run stores anything."""
+
+    def __init__(self, store: CacheStore) -> None:
+        self._store = store
+        self._count = store.count_answer_evictions()
+        self._checked_at_s = -math.inf
+        self._has_warned = False
+
+    def poll(self) -> None:
+        """Call :meth:`check`, but at most once a second. This is cheap enough for each item."""
+        if time.monotonic() - self._checked_at_s >= INTERVAL_S:
+            self.check()
+
+    def check(self) -> None:
+        """Warn if answers were evicted since the run began, unless it has warned already."""
+        self._checked_at_s = time.monotonic()
+        if self._has_warned:
+            return
+        # The count begins again when the cache is cleared, or a whole ring is restarted.
+        before, self._count = self._count, self._store.count_answer_evictions()
+        if self._count > before:
+            self._has_warned = True
+            warn(
+                "the cache is full and has dropped its oldest stored answers, so a later run will "
+                "make those calls again. To keep them, raise MR_CACHE_MB_MAX (now "
+                f"{self._store.limit_bytes() >> 20:,}; on a cluster, set it on every node) or, if "
+                "the cache's disk is nearly full, free space there. `map-reduce cache` shows what "
+                "takes the room"
+            )

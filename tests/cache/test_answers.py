@@ -1,0 +1,453 @@
+"""The store of answers: which answer a key selects, and what merges, damage and eviction cost."""
+
+import os
+import random
+import shutil
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+import pytest
+
+from map_reduce.cache import delayed_sync, eviction_order, folder_store
+from map_reduce.cache.answers import files, merging, reader
+from map_reduce.cache.answers.merging import Merger, merge_small_files
+from map_reduce.cache.answers.reader import AnswerReader
+from map_reduce.cache.answers.writer import AnswerWriter
+from map_reduce.cache.folder_store import FolderStore
+from map_reduce.cache.store import EntryOwner
+from map_reduce.client.cache.evictions import EvictionWatch
+from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_answer_id
+from map_reduce.messages.answers import AnswerKey
+from map_reduce.messages.cache import CacheEntry, derive_key
+from map_reduce.messages.entry_names import AnswerFileName, has_answers_of_0_3
+from map_reduce.messages.identifiers import digest_of
+
+KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
+OWNER = EntryOwner("0" * 64, "job")
+TOKENS = (("Reply", "token"),)
+
+
+def digest(value):
+    return digest_of(repr(value).encode())
+
+
+def row(number, item=None, origin=None, size=0, **changes):
+    key = key_of(number if item is None else item, number if origin is None else origin)
+    pickled = b"answer %d;" % number + bytes(size)
+    made = JournalRow(number, key.digest, key.origin, False, False, pickled, {}, [], number + 1)
+    return msgspec.structs.replace(made, **changes)
+
+
+def key_of(item, origin=None, *rest):
+    return AnswerKey(digest(item), digest(item if origin is None else origin), *rest)
+
+
+def numbers_of(answers):
+    return [one and int(one.pickled.partition(b";")[0].split()[1]) for one in answers]
+
+
+def found(source, count, key=KEY):
+    """Return the number in the answer of each of the first items, or None."""
+    own = source if isinstance(source, AnswerReader) else AnswerReader(source, key)
+    keys, answers = [*map(key_of, range(count))], []
+    while len(answers) < count:
+        answers += own.find(keys[len(answers) :])
+    return numbers_of(answers)
+
+
+@pytest.fixture(autouse=True)
+def no_delayed_sync(monkeypatch):
+    monkeypatch.setattr(delayed_sync.DelayedSync, "add", lambda *paths: None)
+
+
+@pytest.fixture
+def store(tmp_path):
+    return FolderStore(tmp_path / "cache", 1024)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "cache" / "entries-1" / "keys" / KEY
+
+
+@pytest.fixture
+def add(tmp_path, monkeypatch):
+    """Stores each list of rows as a file, without merging."""
+
+    def add(store, *lists, key=KEY, owner=OWNER, tokens=TOKENS):
+        with monkeypatch.context() as patch:
+            patch.setattr(AnswerWriter, "_merge", lambda self: None)
+            for rows in lists:
+                AnswerWriter(store, key, owner, tmp_path).add(tokens, rows)
+
+    return add
+
+
+@pytest.fixture
+def put(tmp_path):
+    def put(store, key, name, data, owner=OWNER):
+        (tmp_path / "entry").write_bytes(data)
+        assert store.put(key, name, tmp_path / "entry", owner)
+
+    return put
+
+
+def singles(count, **changes):
+    return [[row(number, **changes)] for number in range(count)]
+
+
+def merge_all(store, scratch):
+    return Merger(store, scratch).merge(files.list_files(store, KEY))
+
+
+def damage(path, text):
+    data = path.read_bytes()
+    assert text in data
+    path.write_bytes(data.replace(text, bytes(len(text))))
+
+
+class TestSelection:
+    def test_an_answer_comes_back_whole(self, store, add):
+        assert AnswerReader(store, KEY).is_empty
+        add(store, [row(0, counters={"tokens": 7}, needs_origin=True)])
+        add(store, [row(1)], tokens=())
+        first, second, third = AnswerReader(store, KEY).find([*map(key_of, range(3))])
+        assert msgspec.structs.astuple(first) == (1, b"answer 0;", {"tokens": 7}, True, TOKENS)
+        assert (second.tokens, third) == ((), None)
+
+    def test_failures_and_printed_lines_are_not_stored(self, store, folder, tmp_path):
+        writer = AnswerWriter(store, KEY, OWNER, tmp_path)
+        journal = JournalWriter(tmp_path / "j", TOKENS, lambda _, path: writer.add_journal(path))
+        journal.add(row(0, has_failed=True))
+        journal.flush()
+        assert store.find([KEY]) == {}
+        journal.add(row(1, printed=[("stdout", b"secret")]))
+        journal.flush()
+        assert found(store, 2) == [None, 1]
+        assert not any(b"secret" in path.read_bytes() for path in folder.iterdir())
+        assert (tmp_path / "j").exists()
+
+    @pytest.mark.parametrize("count", [3, 40])
+    @pytest.mark.parametrize("is_merged", [False, True])
+    def test_equal_items_count_once_each(self, store, add, tmp_path, count, is_merged):
+        rows = [row(number, "a", "here") for number in range(count)]
+        add(store, rows[:0:-1], rows[:2], [row(99, "a", "there", needs_origin=True)])
+        assert not is_merged or merge_all(store, tmp_path)
+        keys = [key_of("a", "here", occurrence) for occurrence in range(count + 1)]
+        keys += [key_of("a", "there"), key_of("a", "there", 1), key_of("a", "elsewhere")]
+        keys += [key_of("a", "here", 1, (1,)), key_of("a", "there", 0, (100, 1))]
+        expected = [*range(count), 0, 99, 0, 0, 2, 1]
+        assert numbers_of(AnswerReader(store, KEY).find(keys)) == expected
+
+    def test_an_answer_that_needs_its_origin_serves_no_other(self, store, add):
+        add(store, [row(0, needs_origin=True)])
+        assert AnswerReader(store, KEY).find([key_of(0, "elsewhere")]) == [None]
+
+    def test_items_with_one_hash_are_told_apart(self, store, add):
+        twin = (int.from_bytes(digest(0), "big") + (2**64 - 59) * (2**32 - 5)).to_bytes(16, "big")
+        add(store, [row(0)])
+        assert AnswerReader(store, KEY).find([AnswerKey(twin, digest(0))]) == [None]
+        add(store, [row(1, origin=0, digest=twin)])
+        assert numbers_of(AnswerReader(store, KEY).find([AnswerKey(twin, digest(0))])) == [1]
+
+    def test_a_lookup_stops_early(self, store, add, monkeypatch):
+        monkeypatch.setattr(reader, "FOUND_BYTES_MAX", 1500)
+        add(store, [row(0, size=2000), row(1, size=1000), row(2, size=1000), row(3)])
+        own, keys = AnswerReader(store, KEY), [*map(key_of, range(4))]
+        assert [numbers_of(own.find(keys[start:])) for start in (0, 1)] == [[0], [1, 2]]
+
+    def test_later_answers_need_a_refresh_even_after_a_merge(self, store, add, tmp_path):
+        add(store, [row(0)])
+        own = AnswerReader(store, KEY)
+        assert not own.is_empty
+        add(store, [row(1)])
+        assert merge_all(store, tmp_path)
+        assert found(own, 2) == [0, None]
+        own.refresh()
+        assert found(own, 2) == [0, 1]
+
+
+class TestDamage:
+    def test_a_row_costs_only_itself(self, store, add, folder, tmp_path):
+        add(store, [row(0), row(1), row(2)])
+        damage(next(folder.iterdir()), b"answer 1")
+        add(store, [row(3)])
+        assert found(store, 4) == [0, None, 2, 3]
+        assert merge_all(store, tmp_path)
+        assert found(store, 4) == [0, None, 2, 3]
+
+    def test_a_duplicate_stands_in(self, store, add, folder):
+        add(store, [row(0)], [row(0)])
+        for path in folder.iterdir():
+            intact = path.read_bytes()
+            damage(path, b"answer 0")
+            assert found(store, 1) == [0]
+            path.write_bytes(intact)
+
+    @pytest.mark.parametrize("kept_bytes", [128, 140, -3])
+    def test_a_file_costs_only_its_answers(self, store, add, folder, tmp_path, kept_bytes):
+        add(store, [row(0)])
+        path = next(folder.iterdir())
+        path.write_bytes(path.read_bytes()[:kept_bytes])
+        add(store, [row(1)])
+        assert found(store, 2) == [None, 1]
+        assert merge_all(store, tmp_path)
+        assert (found(store, 2), len([*folder.iterdir()])) == ([None, 1], 1)
+
+    def test_an_evicted_file_costs_only_its_answers(self, store, add, folder):
+        add(store, *singles(2))
+        own = AnswerReader(store, KEY)
+        assert not own.is_empty
+        min(folder.iterdir()).unlink()
+        assert found(own, 2) == [None, 1]
+
+
+class Killed(BaseException):
+    pass
+
+
+class TestMerging:
+    @pytest.mark.parametrize("method", ["find", "read_ranges"])
+    @pytest.mark.parametrize("turn", range(2))
+    def test_a_merge_at_any_point_of_a_lookup(self, store, add, tmp_path, method, turn):
+        add(store, *singles(3))
+        other, real, turns = FolderStore(tmp_path / "cache", 1024), getattr(store, method), []
+
+        def merge_meanwhile(*arguments, **options):
+            turns.append(1)
+            if len(turns) == turn + 1:
+                assert merge_all(other, tmp_path)
+                if method == "find":
+                    return {}  # a listing can miss both the parts and the merged file
+            return real(*arguments, **options)
+
+        setattr(store, method, merge_meanwhile)
+        assert found(store, 3) == [0, 1, 2]
+        assert len(turns) > turn
+
+    def test_an_interruption_at_any_point_loses_nothing(
+        self, store, add, folder, tmp_path, monkeypatch
+    ):
+        """After a loss of power, only what was synchronised is there, but any deletion can be."""
+        add(store, *singles(3))
+        shutil.copytree(folder, tmp_path / "before")
+        parts = {*folder.iterdir()}
+        for point in range(100):
+            steps, synced_files, synced_names = [], set(), set()
+
+            def step(real, *arguments, steps=steps, point=point):
+                if len(steps) >= point:
+                    raise Killed
+                steps.append(real)
+                return real(*arguments)
+
+            def sync(path, inodes=synced_files, names=synced_names):
+                names.update(path.iterdir()) if path.is_dir() else inodes.add(path.stat().st_ino)
+
+            with monkeypatch.context() as patch:
+                patch.setattr(folder_store, "sync_path", sync)
+                for name in ("write_entry", "sync_path", "replace_equal_file", "discard_file"):
+                    real = getattr(folder_store, name)
+                    patch.setattr(folder_store, name, lambda *a, real=real: step(real, *a))
+                try:
+                    is_done = merge_all(store, tmp_path)
+                except Killed:
+                    is_done = False
+            assert found(store, 3) == [0, 1, 2]
+            for path in {*folder.iterdir()} - parts:
+                if path not in synced_names or path.stat().st_ino not in synced_files:
+                    path.unlink()
+            assert found(store, 3) == [0, 1, 2]
+            if is_done:
+                break
+            shutil.rmtree(folder)
+            shutil.copytree(tmp_path / "before", folder)
+        assert (point, len([*folder.iterdir()])) == (8, 1)
+
+    def test_threads_write_merge_and_read_at_once(self, store, tmp_path):
+        def work(first):
+            writer = AnswerWriter(FolderStore(tmp_path / "cache", 1024), KEY, OWNER, tmp_path)
+            for number in range(first, 200, 4):
+                writer.add(TOKENS, [row(number)])
+                if number % 5 == 0:
+                    assert found(store, 200)[first : number + 1 : 4] == [
+                        *range(first, number + 1, 4)
+                    ]
+            writer.close()
+
+        with ThreadPoolExecutor(4) as threads:
+            [*threads.map(work, range(4))]
+        assert found(store, 200) == [*range(200)]
+
+    def test_a_run_that_finds_everything_writes_nothing(self, store, folder, tmp_path):
+        writer = AnswerWriter(store, KEY, OWNER, tmp_path)
+        for rows in singles(70):
+            writer.add(TOKENS, rows)
+        writer.close()
+        store.put = store.replace = None
+        merge_small_files(store, KEY, OWNER, tmp_path / "unused")
+        assert found(store, 70) == [*range(70)]
+        AnswerWriter(store, KEY, OWNER, tmp_path / "unused").close()
+        assert len([*folder.iterdir()]) < 20
+        assert not (tmp_path / "unused").exists()
+
+    def test_leftovers_are_merged_by_age_and_by_label(self, add, folder, tmp_path):
+        store = FolderStore(tmp_path / "cache", 1)
+        rows = singles(80, size=2500)
+        add(store, *rows[:40])
+        add(store, *rows[40:], owner=EntryOwner("1" * 64, "later"))
+        merge_small_files(store, KEY, OWNER, tmp_path)
+        assert found(store, 80) == [*range(80)]
+        sizes = [entry.size_bytes for entry in store.find([KEY])[KEY]]
+        assert len(sizes) == 4
+        assert max(sizes) <= (1 << 20) // 16
+        store.clear("later")
+        max(folder.iterdir()).unlink()
+        left = [number for number in found(store, 80) if number is not None]
+        assert left == [*range(len(left))]
+        assert 20 <= len(left) < 40
+
+    @pytest.mark.parametrize(
+        ("calls", "files_max"), [(1500, 250), pytest.param(100_000, 1000, marks=pytest.mark.slow)]
+    )
+    def test_slow_calls_of_many_workers_leave_few_files(self, tmp_path, calls, files_max):
+        """Each call is so slow that it is stored alone, so this needs no clock."""
+        store = MemoryStore()
+        writers = [AnswerWriter(store, KEY, OWNER, tmp_path) for _ in range(500)]
+        for number in range(calls):
+            writers[number % len(writers)].add(TOKENS, [row(number, size=1000)])
+        assert store.files_max <= files_max
+        assert store.written_bytes < 5 * 1100 * calls
+        assert found(store, calls) == [*range(calls)]
+
+
+class MemoryStore:
+    """A store with one key, which counts its files and what is written."""
+
+    def __init__(self):
+        self.entries, self.files_max, self.written_bytes = {}, 0, 0
+
+    def find(self, keys):
+        return {KEY: [*self.entries]}
+
+    def put(self, key, name, path, owner):
+        data = path.read_bytes()
+        path.unlink()
+        self.entries[CacheEntry(key, name, len(data))] = data
+        self.written_bytes += len(data)
+        self.files_max = max(self.files_max, len(self.entries))
+        return True
+
+    def replace(self, parts, name, path):
+        self.put(KEY, name, path, OWNER)
+        return all([*map(self.entries.pop, parts)])
+
+    def read_ranges(self, ranges, best_copy=False):
+        return {one: [self.entries[one][a : a + n] for a, n in own] for one, own in ranges.items()}
+
+    def read_labels(self, entries):
+        return dict.fromkeys(entries, OWNER.label)
+
+    def limit_bytes(self):
+        return 1 << 30
+
+
+class TestJournalsOfEarlierReleases:
+    OF_0_3, OF_0_5 = "0-3-" + "a" * 12, "3-4-" + "b" * 16
+
+    @pytest.fixture(autouse=True)
+    def journals(self, store, put):
+        rows = [row(2), row(0, has_failed=True), row(1, printed=[("stdout", b"secret")])]
+        without_ids = [msgspec.structs.astuple(one)[:-1] for one in rows]
+        put(store, KEY, self.OF_0_3, msgspec.msgpack.encode([TOKENS, without_ids]))
+        put(store, KEY, self.OF_0_5, msgspec.msgpack.encode([(), [row(3)]]))
+
+    def check(self, own):
+        answers = own.find([*map(key_of, range(4))])
+        assert numbers_of(answers) == [None, 1, 2, 3]
+        ids = [make_answer_id(f"{self.OF_0_3} {place}".encode()) for place in (1, 2)]
+        assert [one.id for one in answers[1:]] == [*ids, 4]
+        assert [one.tokens for one in answers[1:]] == [TOKENS, TOKENS, ()]
+
+    def test_they_are_converted_once(self, store, put, folder, tmp_path):
+        put(store, KEY, "7-8-" + "c" * 16, b"no journal")
+        early = AnswerReader(store, KEY)
+        self.check(early)
+        merge_small_files(store, KEY, EntryOwner("1" * 64, "later"), tmp_path)
+        [path] = folder.iterdir()
+        assert AnswerFileName.parse(path.name)
+        assert has_answers_of_0_3(path.name)
+        assert b"secret" not in path.read_bytes()
+        assert [job.label for job in store.listing().jobs] == ["job"]
+        store.replace = None
+        merge_small_files(store, KEY, OWNER, tmp_path)
+        self.check(early)
+        self.check(AnswerReader(store, KEY))
+
+    def test_only_those_of_0_3_leave_its_mark(self, store, folder, tmp_path, monkeypatch):
+        monkeypatch.setattr(merging, "PARTS_MAX", 1)
+        merge_small_files(store, KEY, OWNER, tmp_path)
+        assert [has_answers_of_0_3(name) for name in sorted(os.listdir(folder))] == [True, False]
+
+    def test_a_read_only_cache_serves_them(self, store, folder, tmp_path, monkeypatch):
+        def refuse(*arguments):
+            raise OSError(30, "Read-only file system")
+
+        monkeypatch.setattr(folder_store, "open_descriptor", refuse)
+        merge_small_files(store, KEY, OWNER, tmp_path)
+        assert sorted(os.listdir(folder)) == [self.OF_0_3, self.OF_0_5]
+        self.check(AnswerReader(store, KEY))
+
+
+class TestEviction:
+    @pytest.fixture
+    def store(self, tmp_path):
+        return FolderStore(tmp_path / "cache", 1)
+
+    def test_the_oldest_answers_go_and_the_run_says_so_once(self, store, put, tmp_path):
+        notes = {derive_key(name): name for name in ("last-run", "made-by", "f" * 32)}
+        for key, name in notes.items():
+            put(store, key, name, b"note")
+        watch = EvictionWatch(FolderStore(tmp_path / "cache", 1))
+        writer = AnswerWriter(store, KEY, OWNER, tmp_path)
+        rows = singles(150, size=10_000)
+        for own in rows[:70]:
+            writer.add(TOKENS, own)
+        watch.check()
+        assert found(store, 70) == [*range(70)]
+        for own in rows[70:]:
+            writer.add(TOKENS, own)
+        with pytest.warns(MapReduceWarning, match=r"MR_CACHE_MB_MAX \(now 1;"):
+            watch.check()
+        writer.add(TOKENS, [row(150, size=300_000)])
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            watch.check()
+        left = [number for number in found(store, 151) if number is not None]
+        assert left == [*range(left[0], 151)]
+        assert len(left) > 35
+        assert store.find(notes).keys() == notes.keys()
+
+    def test_the_running_step_loses_its_answers_last(self, store, add, put):
+        add(store, *singles(30, size=10_000))
+        add(store, *singles(30, size=10_000), key=OTHER_KEY)
+        assert not AnswerReader(store, KEY).is_empty
+        put(store, derive_key("output"), "0-end.1", bytes(200_000))
+        add(store, *singles(50, size=10_000)[30:])
+        assert store.find([derive_key("output")]) == {}
+        assert store.count_answer_evictions() == 0
+        add(store, *singles(72, size=10_000)[50:])
+        assert found(store, 72) == [*range(72)]
+        assert found(store, 30, OTHER_KEY)[::29] == [None, 29]
+
+    def test_unused_answers_go_before_later_entries(self, store, add, put, folder):
+        add(store, *singles(40, size=10_000))
+        long_ago = folder.stat().st_mtime - 2 * eviction_order.IN_USE_S
+        os.utime(folder, (long_ago, long_ago))
+        keys = [derive_key(number) for number in range(7)]
+        for key in keys:
+            put(store, key, "0-end.1", random.randbytes(100_000))
+        assert len(store.find(keys)) == 7
+        assert found(store, 40)[::39] == [None, 39]
