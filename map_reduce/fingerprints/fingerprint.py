@@ -36,6 +36,8 @@ The present value is the one that 0.3.0 has stored.
 
 NAMED_PARTS_MAX = 3
 
+ITEMS_PART = "the items"
+
 _VALUES_PART = "the declared values"
 
 _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
@@ -111,7 +113,7 @@ def fingerprint_code(
 def _digest_code(walk: Walk, functions: Mapping[str, Any]) -> dict[str, bytes]:
     walk.add_roles(functions)
     process.add_patches(walk)
-    return _complete(walk) | process.digest_settings()
+    return complete_parts(walk) | process.digest_settings()
 
 
 def _digest_values(values: Any) -> dict[str, bytes]:
@@ -119,7 +121,7 @@ def _digest_values(values: Any) -> dict[str, bytes]:
         return {}
     walk = Walk()
     walk.add_part(_VALUES_PART, values)
-    parts = _complete(walk)
+    parts = complete_parts(walk)
     unknown = {name: part for name, part in parts.items() if UNKNOWN_PART in name}
     return {_VALUES_PART: combine_parts(parts), **unknown}
 
@@ -131,8 +133,8 @@ def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Finger
         with_code: whether the code of the classes in it counts, and the versions of their packages.
     """
     walk = (Walk if with_code else ContentWalk)(is_input=True)
-    walk.add_part("the items", items if isinstance(items, DataFrameRows) else list(items))
-    parts = _complete(walk) if with_code else walk.finish()
+    walk.add_part(ITEMS_PART, items if isinstance(items, DataFrameRows) else list(items))
+    parts = complete_parts(walk) if with_code else walk.finish()
     return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
 
 
@@ -164,7 +166,7 @@ def _enumerate(names: Sequence[str]) -> str:
     return shown[0] if len(shown) == 1 else f"{', '.join(shown[:-1])} and {shown[-1]}"
 
 
-def _complete(walk: Walk) -> dict[str, bytes]:
+def complete_parts(walk: Walk) -> dict[str, bytes]:
     """Return the parts of a walk, with those of the modules, packages and variables it has met."""
     modules = digest_modules(walk)
     return walk.finish() | modules | digest_packages(walk.packages) | process.digest_variables(walk)

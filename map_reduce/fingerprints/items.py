@@ -1,11 +1,57 @@
-"""Digests single items, by which the cache finds the answers of their calls."""
+"""Digests single items, by which the cache finds the answers of their calls.
+
+The fingerprint of an item has one part for its contents. Its other parts stand for the classes,
+modules and packages that it refers to, and take nearly all of the time. They are computed for the
+first item that refers to these definitions, and are remembered for the rest of the run.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import types
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple
 
-from map_reduce.fingerprints.fingerprint import fingerprint_items
+from map_reduce.fingerprints.copies import copy_item, digest_copied_parts
+from map_reduce.fingerprints.fingerprint import ITEMS_PART, complete_parts, fingerprint_items
+from map_reduce.fingerprints.plain import digest_short
+from map_reduce.fingerprints.values import digest_builtin
+from map_reduce.fingerprints.walk import UNKNOWN_PART, ContentWalk, Walk
+
+REMEMBERED_OBJECTS_MAX = 100_000
+"""A digester forgets all parts once it keeps so many objects alive for them."""
+
+
+class _Frame(NamedTuple):
+    """The text that ``combine_parts`` digests, before and after the digest of the contents."""
+
+    before: str
+    after: str
+
+    @classmethod
+    def of(cls, parts: dict[str, bytes]) -> _Frame:
+        entries = sorted(parts.items())
+        before = "".join(f"{entry!a}, " for entry in entries if entry[0] < ITEMS_PART)
+        after = "".join(f", {entry!a}" for entry in entries if entry[0] > ITEMS_PART)
+        return cls(f"[{before}({ITEMS_PART!a}, ", f"){after}]")
+
+    def digest(self, contents: bytes) -> bytes:
+        return digest_short(f"{self.before}{contents!r}{self.after}".encode())
+
+
+_NO_OTHER_PARTS = _Frame.of({})
+
+
+class _Remembered(NamedTuple):
+    """The other parts of items that refer to the same definitions.
+
+    Attributes:
+        reached: the objects that these parts have looked at, by ``id``.
+        frames: by those of the objects that the item has too, such as a member of an enumeration.
+            A walk looks into an object only once, so they affect the other parts.
+    """
+
+    reached: dict[int, Any]
+    frames: dict[Hashable, _Frame]
 
 
 class ItemDigester:
@@ -13,7 +59,8 @@ class ItemDigester:
 
     Args:
         with_code: whether the code of the classes in an item counts.
-        in_script: whether the items are the script's own, and not copies that a worker has got.
+        in_script: whether the items are the script's own. They then get the digests that their
+            copies have in a worker (``copies.py``).
 
     Attributes:
         tokens: those of the classes, markers and modules in all items so far.
@@ -23,9 +70,59 @@ class ItemDigester:
         self.tokens: set[tuple[str, str]] = set()
         self._with_code = with_code
         self._in_script = in_script
+        self._remembered: dict[Hashable, _Remembered] = {}
+        self._objects_count = 0
+        self._lookups: Walk | None = None
 
     def digest(self, values: Sequence[Any]) -> bytes:
         """Return the digest of an item and of the other values that decide its answer."""
-        fingerprint = fingerprint_items(values, with_code=self._with_code)
-        self.tokens.update(fingerprint.tokens)
-        return fingerprint.digest
+        values = list(values)
+        if (contents := digest_builtin(values)) is not None:
+            return _NO_OTHER_PARTS.digest(digest_short(b"part:" + contents))
+        if self._in_script:
+            values = copy_item(values)
+        if self._lookups is not None:
+            walk = self._make_walk()
+            walk.borrow_lookups(self._lookups)
+            parts = walk.digest_first_part(ITEMS_PART, values)
+            remembered = self._remembered.get(walk.summarize())
+            frame = remembered and remembered.frames.get(walk.list_known(remembered.reached))
+            if frame and parts.keys() == {ITEMS_PART}:
+                self.tokens.update(walk.list_tokens())
+                return frame.digest(parts[ITEMS_PART])
+        return self._digest_completely(values)
+
+    def _make_walk(self) -> Walk:
+        return (Walk if self._with_code else ContentWalk)(is_input=True)
+
+    def _digest_completely(self, values: list[Any]) -> bytes:
+        walk = self._make_walk()
+        walk.digest_first_part(ITEMS_PART, values)
+        summary, definitions = walk.summarize(), [*walk.definitions]
+        known, has_users_code = walk.list_known(), walk.has_more_parts
+        with walk.watch_lookups() as reached:
+            parts = complete_parts(walk) if self._with_code else walk.finish()
+        self.tokens.update(walk.list_tokens())
+        self._lookups = self._make_walk()
+        self._lookups.borrow_lookups(walk)
+        if self._in_script and not self._with_code:  # an answer can contain the item's classes
+            self.tokens.update(fingerprint_items(values).tokens)
+        if any(UNKNOWN_PART in name for name in parts):
+            return _Frame.of(parts).digest(parts.get(ITEMS_PART, b""))
+        contents = parts[ITEMS_PART]
+        if self._in_script and has_users_code:
+            parts = digest_copied_parts(values, with_code=self._with_code) or parts
+        frame = _Frame.of(parts)
+        if not any(type(one) is types.FunctionType and one.__closure__ for one in definitions):
+            reached |= {id(one): one for one in definitions}
+            remembered = self._add_objects(summary, reached)
+            remembered.frames[tuple(one for one in known if one[0] in remembered.reached)] = frame
+        return frame.digest(contents)
+
+    def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> _Remembered:
+        if self._objects_count > REMEMBERED_OBJECTS_MAX:
+            self._remembered, self._objects_count = {}, 0
+        remembered = self._remembered.setdefault(summary, _Remembered({}, {}))
+        self._objects_count += 1 + len(reached.keys() - remembered.reached.keys())
+        remembered.reached.update(reached)
+        return remembered

@@ -52,6 +52,11 @@ def digest_bytes(*pieces: Any) -> bytes:
     return digest_chunks(pieces)
 
 
+def digest_short(data: bytes) -> bytes:
+    """Return the same as :func:`digest_bytes` for one buffer, with less overhead."""
+    return hashlib.sha256(data).digest()[:DIGEST_BYTES]
+
+
 def digest_chunks(pieces: Iterable[Any]) -> bytes:
     """Return the digest of a stream. It is SHA-256, for which processors have instructions."""
     hasher = hashlib.sha256()
@@ -62,7 +67,7 @@ def digest_chunks(pieces: Iterable[Any]) -> bytes:
 
 def digest_literal(value: Any) -> bytes:
     """Return the digest of a little data whose ``repr`` is complete, and equal in all processes."""
-    return digest_bytes(ascii(value).encode())
+    return digest_short(ascii(value).encode())
 
 
 def digest_plain(value: Any, refuses: Callable[[bytes], object] | None = None) -> bytes | None:

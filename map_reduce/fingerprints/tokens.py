@@ -31,10 +31,12 @@ class TokenList:
 
     def find_name(self, value: Any) -> str | None:
         """Return where one of the user's modules, or a class in it, has this marker or class."""
-        kind: Any = type(value)
-        if kind is object or issubclass(kind, type) or markers.is_marker_class(kind):
-            return self._names.get(id(value))
-        return None
+        found = self._names.get(id(value)) if _can_have_name(value) else None
+        return None if found is None else found[0]
+
+    def borrow_names(self, other: TokenList) -> None:
+        """Use the names that another list has found, instead of searching all modules again."""
+        self._names = other._names
 
     def add_class(self, kind: type, place: str) -> None:
         """Add a class. ``place`` names it if no global variable does."""
@@ -58,15 +60,22 @@ class TokenList:
         return tuple(sorted(self._tokens.items()))
 
     @functools.cached_property
-    def _names(self) -> dict[int, str]:
+    def _names(self) -> dict[int, tuple[str, Any]]:
         """The names of objects by ``id``. Of several, the first in the module that was imported
-        first counts: names that are added later, such as a loop's variable, do not change it."""
+        first counts: names that are added later, such as a loop's variable, do not change it.
+        The objects are kept alive, so that no others get their ids."""
         own = [
             (name, module) for name, module in sys.modules.copy().items() if is_user_module(module)
         ]
-        names: dict[int, str] = {}
+        names: dict[int, tuple[str, Any]] = {}
         for module_name, module in sorted(own, key=lambda pair: pair[0] in MAIN_NAMES):
             for name, value in markers.iter_members(module):
-                if name.strip("_0123456789"):  # a notebook has its outputs in _ and _7
-                    names.setdefault(id(value), f"{module_name}:{name}")
+                # A notebook has its outputs in _ and _7.
+                if name.strip("_0123456789") and _can_have_name(value):
+                    names.setdefault(id(value), (f"{module_name}:{name}", value))
         return names
+
+
+def _can_have_name(value: Any) -> bool:
+    kind: Any = type(value)
+    return kind is object or issubclass(kind, type) or markers.is_marker_class(kind)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
 import enum
 import functools
@@ -15,10 +16,10 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain
+from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain, digest_short
 from map_reduce.job import Cache
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
@@ -45,6 +46,12 @@ SORTED_LEVELS = 2
 FirstSeen = tuple[str, int]
 """The part in which an object was met first, and its number there."""
 
+KnownObject = tuple[int, bytes, FirstSeen | None]
+"""The ``id`` of an object, its digest, and its place if its identity can matter."""
+
+BUILTIN_LEVELS = 5
+""":func:`digest_builtin` follows so many levels of containers. It does not notice shared ones."""
+
 _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
     str: lambda value: b"s" + value.encode("utf-8", "surrogatepass"),
     bytes: lambda value: b"b" + digest_bytes(value),
@@ -59,6 +66,18 @@ _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
 _DEFINITIONS = (type, types.FunctionType, types.ModuleType)
 
 _TYPE_PARAMETERS = ("TypeVar", "ParamSpec", "TypeVarTuple")
+
+
+class _WatchedDict(dict[int, Any]):
+    """Notes the keys that ``get`` is asked for."""
+
+    def __init__(self, entries: Mapping[int, Any]) -> None:
+        super().__init__(entries)
+        self.asked: set[int] = set()
+
+    def get(self, key: int, default: Any = None) -> Any:
+        self.asked.add(key)
+        return super().get(key, default)
 
 
 class ValueDigester:
@@ -76,6 +95,8 @@ class ValueDigester:
         self._secrets = secrets
         self.part = ""
         """The name of the part that is being digested."""
+        self.definitions: list[Any] = []
+        """The functions, classes and modules that were met, in this order."""
         self._numbers = itertools.count()
         self._known: dict[int, tuple[Any, bytes, FirstSeen | None]] = {}  # keeps the objects alive
         self._open: dict[int, int] = {}  # the objects that are being digested, and their depths
@@ -90,6 +111,19 @@ class ValueDigester:
     def _process_reducers(self) -> Mapping[type, Callable[[Any], Any]]:
         return process_object_reducers()
 
+    def list_known(self, among: Container[int] | None = None) -> tuple[KnownObject, ...]:
+        """Return the objects that were digested so far, or those that have one of these ids."""
+        known = self._known.items()
+        return tuple([(at, *one[1:]) for at, one in known if among is None or at in among])
+
+    @contextlib.contextmanager
+    def watch_lookups(self) -> Iterator[dict[int, Any]]:
+        """Yield a dict that afterwards has all objects that the block has met, by ``id``."""
+        self._known = watched = _WatchedDict(self._known)
+        met: dict[int, Any] = {}
+        yield met
+        met.update({at: watched[at][0] for at in watched.asked if at in watched})
+
     def begin_part(self, name: str) -> None:
         self.part, self._numbers = name, itertools.count()
 
@@ -101,12 +135,13 @@ class ValueDigester:
         """
         kind: Any = type(value)
         if (encode := _ATOMS.get(kind)) is not None:
-            return digest_bytes(encode(self.without_secrets(value) if self._secrets else value))
+            return digest_short(encode(self.without_secrets(value) if self._secrets else value))
         if (known := self._known.get(id(value))) is not None:
             if known[2] is not None:
                 self.note_shared(value, known[2])
             return known[1]
         if issubclass(kind, _DEFINITIONS):
+            self.definitions.append(value)
             digest = self.digest_all("definition", self.describe_definition(value))
             self._known[id(value)] = value, digest, None
             return digest
@@ -139,7 +174,7 @@ class ValueDigester:
 
     def digest_all(self, tag: str, values: Iterable[Any]) -> bytes:
         """Return one digest for these objects in their order."""
-        return digest_bytes(tag.encode(), b":", b"".join([*map(self.digest, values)]))
+        return digest_short(b"".join([tag.encode(), b":", *map(self.digest, values)]))
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         """Return what stands for a function, a class or a module."""
@@ -286,6 +321,50 @@ class ValueDigester:
         if (kind.__module__, kind.__name__) == ("pydantic._internal._decorators", "Decorator"):
             return kind, value.cls_var_name, value.func, value.info  # without the class's address
         return kind, make, arguments, state, [*(items or ())], [*(pairs or ())], fill
+
+
+def digest_builtin(value: Any, levels: int = BUILTIN_LEVELS) -> bytes | None:
+    """Return what a :class:`ValueDigester` returns for lists, tuples and dicts of numbers and
+    text, several times faster; None for other values."""
+    kind = type(value)
+    if not levels:
+        return None
+    if kind is list:
+        return _digest_builtins(b"list", value, levels)
+    if kind is tuple:
+        return _digest_builtins(b"tuple", value, levels)
+    if kind is not dict:
+        return None
+    if len(value) < FEW_ENTRIES and {*map(type, value)} == {str}:
+        keys = _digest_field_names(*value)
+    else:
+        keys = _digest_builtins(b"keys", [*value], levels)
+    values = keys and _digest_builtins(b"values", [*value.values()], levels)
+    return keys and values and digest_short(b"dict:" + keys + values)
+
+
+@functools.lru_cache(maxsize=256)
+def _digest_field_names(*names: str) -> bytes | None:
+    return _digest_builtins(b"keys", names, 1)
+
+
+def _digest_builtins(tag: bytes, values: Any, levels: int) -> bytes | None:
+    if len(values) >= FEW_ENTRIES:
+        digests = [tag, b" in batches:"]
+        for at in range(0, len(values), BATCH_ENTRIES):
+            if (digest := digest_plain(values[at : at + BATCH_ENTRIES])) is None:
+                return None
+            digests.append(digest)
+        return digest_short(b"".join(digests))
+    digests = [tag, b":"]
+    for value in values:
+        if (encode := _ATOMS.get(type(value))) is not None:
+            digests.append(digest_short(encode(value)))
+        elif (digest := digest_builtin(value, levels - 1)) is not None:
+            digests.append(digest)
+        else:
+            return None
+    return digest_short(b"".join(digests))
 
 
 def _describe_address(variable: str, secret: bytes) -> tuple[str, ...]:

@@ -11,8 +11,8 @@ import os
 import pickle
 import sys
 import types
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any
 
 from map_reduce.fingerprints.plain import digest_literal
@@ -94,10 +94,12 @@ class Walk(ValueDigester):
         self.words: set[str] = set()
         """The names and the strings in the user's code."""
         self.tokens = TokenList()
+        self.main: dict[str, Any] | None = None
+        """The script's namespace, if it is not that of the module ``__main__``."""
         self._is_input = is_input
         self._parts: dict[str, bytes] = {}
         self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
-        self._name_counts: Counter[str] = Counter()
+        self._name_counts: dict[str, int] = {}
         self._variables: dict[tuple[int, str], str] = {}
         self._patches: set[tuple[str, ...]] = set()
         self._shared: list[tuple[str, FirstSeen]] = []
@@ -135,17 +137,37 @@ class Walk(ValueDigester):
         else:
             self.packages.add(name)
 
+    def borrow_lookups(self, other: Walk) -> None:
+        """Use the tables that another walk has made of this process, instead of making them."""
+        self.tokens.borrow_names(other.tokens)
+        self._pickler, self._process_reducers = other._pickler, other._process_reducers
+
+    def digest_first_part(self, name: str, value: Any) -> Mapping[str, bytes]:
+        """Digest a value, but not yet the definitions that it refers to. Returns all parts."""
+        self._digest_part(name, lambda: (value,))
+        return self._parts
+
+    def summarize(self) -> Hashable:
+        """Return what the first part has left for the other parts to follow."""
+        return (*map(id, self.definitions), *self._shared, frozenset(self.words), *self.packages)
+
+    @property
+    def has_more_parts(self) -> bool:
+        return bool(self._todo)
+
+    def _digest_part(self, name: str, describe: Callable[[], Iterable[Any]]) -> None:
+        self.begin_part(name)
+        try:
+            self._parts[name] = self.digest_all("part", describe())
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
+            self.add_unknown(name, f"{type(error).__name__}: {str(error)[:100]}")
+
     def run(self) -> None:
         """Digest the parts that were added, and those that they refer to."""
         while self._todo:
-            name, describe = self._todo.popleft()
-            self.begin_part(name)
-            try:
-                self._parts[name] = self.digest_all("part", describe())
-            except MemoryError:
-                raise
-            except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
-                self.add_unknown(name, f"{type(error).__name__}: {str(error)[:100]}")
+            self._digest_part(*self._todo.popleft())
             if not self._todo and self._bases and "__subclasses__" in self.words:
                 subclasses: list[Any] = [type.__subclasses__(base) for base in self._bases]
                 self._bases = []
@@ -216,9 +238,11 @@ class Walk(ValueDigester):
         return (name,)
 
     def _make_name(self, name: str) -> str:
-        self._name_counts[name] += 1
-        count = self._name_counts[name]
+        count = self._name_counts[name] = self._name_counts.get(name, 0) + 1
         return f"`{name}`" if count == 1 else f"`{name}` (number {count})"
+
+    def _find_namespace(self, module: str) -> dict[str, Any]:
+        return self.main if self.main and module in MAIN_NAMES else _namespace_of(module)
 
     def _note_module(self, name: str) -> None:
         module = sys.modules.get(name)
@@ -230,7 +254,7 @@ class Walk(ValueDigester):
         yield from (type(kind), kind.__bases__, kind.__name__)
         if "_abc_impl" in vars(kind):  # the classes that were registered with it
             yield {reference() for reference in abc._get_dump(kind)[0]}  # type: ignore[attr-defined]
-        yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
+        yield from self._describe_annotations(kind, self._find_namespace(kind.__module__))
         for name, value in [*vars(kind).items()]:
             if name not in _DERIVED_ATTRIBUTES and not name.startswith("__struct_"):
                 yield from (name, value)
@@ -288,7 +312,7 @@ class Walk(ValueDigester):
                     self.add_import(name)
         if not _NAMESPACE_ATTRIBUTES.isdisjoint(code.co_names):
             self._add_whole(namespace)
-            self._add_whole(_namespace_of("__main__"))
+            self._add_whole(self._find_namespace("__main__"))
         if {"sys", "modules"} <= {*code.co_names}:
             self._add_whole(namespace)
             if ("__name__",) not in facts.paths:

@@ -1,4 +1,4 @@
-"""Lets a worker load pickles of an earlier run as if this run had made them.
+"""Lets a process load pickles of an earlier run as if this run had made them.
 
 Pickles refer to the script's classes and markers by random tokens, and to the user's modules by
 their files. An alias leads from an earlier token to the present one. Such pickles also have the
@@ -9,10 +9,14 @@ and only until this run's definition arrives, for example with items.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.process_state import PROCESS
+
+
+_TEMPORARY: ContextVar[Mapping[str, str] | None] = ContextVar("aliases", default=None)
 
 
 def adopt_tokens(earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]) -> None:
@@ -20,18 +24,37 @@ def adopt_tokens(earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str
 
     Call it in a worker after the job's functions are loaded, and before the earlier pickles are.
     """
+    PROCESS.aliases.update(find_aliases(earlier, current))
+
+
+def load_with_aliases(load: Callable[[bytes], Any], data: bytes, aliases: Mapping[str, str]) -> Any:
+    """Load one pickle of an earlier run. The aliases hold for nothing else, because the script can
+    still use the earlier tokens itself, as a notebook does that has defined a class twice."""
+    previous = _TEMPORARY.set(aliases)
+    try:
+        return load(data)
+    finally:
+        _TEMPORARY.reset(previous)
+
+
+def find_aliases(
+    earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]
+) -> dict[str, str]:
+    """Return this run's tokens, by the earlier tokens that have the same names."""
+    aliases: dict[str, str] = {}
     tokens: dict[str, set[str]] = {}
     for name, token in current:
         tokens.setdefault(name, set()).add(token)
     in_use = {token for _, token in current}
     for name, token in earlier:
         if token not in in_use and len(tokens.get(name, ())) == 1:
-            (PROCESS.aliases[token],) = tokens[name]
+            (aliases[token],) = tokens[name]
+    return aliases
 
 
 def resolve(token: str) -> str:
     """Return this run's token for a token of any run."""
-    return PROCESS.aliases.get(token, token)
+    return (_TEMPORARY.get() or PROCESS.aliases).get(token, token)
 
 
 def track_class(token: str, make: Callable[[], Any]) -> Any:

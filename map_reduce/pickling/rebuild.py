@@ -199,7 +199,9 @@ def load_singleton(name: str, kind: type) -> Any:
     main = vars(PROCESS.main if PROCESS.is_worker else sys.modules["__main__"])
     value = main.get(name)
     if type(value) is not kind:
-        value = main[name] = object.__new__(kind)
+        value = object.__new__(kind)
+        if PROCESS.is_worker or name not in main:  # a result must not replace the script's own
+            main[name] = value
     return value
 
 
@@ -343,7 +345,12 @@ def fill_class(cls: type, fields: tuple[Any, ...]) -> type:
 
 
 def find_or_define(
-    module_name: str, file: str | None, qualname: str, definition: bytes | None
+    module_name: str,
+    file: str | None,
+    qualname: str,
+    definition: bytes | None,
+    *,
+    load: Callable[[bytes], Any] = pickle.loads,
 ) -> Any:
     """Return a module's object if this process has or finds the same module, with the same file;
     otherwise load the object from its definition.
@@ -366,7 +373,7 @@ def find_or_define(
                 PROCESS.from_items[id(value)] = value
                 setattr(owner, name, value)  # so that plain pickle finds it
             return value
-    return pickle.loads(definition)
+    return load(definition)
 
 
 def _lacks_state(module_name: str, value: Any) -> bool:

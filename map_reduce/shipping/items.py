@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
 from map_reduce.errors import InputTypeError, shown
-from map_reduce.pickling import classes, cloudpickle_internals, markers, rebuild
+from map_reduce.pickling import aliases, classes, cloudpickle_internals, markers, rebuild
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import DataPickler, ValuePickler, dump_bytes
 from map_reduce.readers.frames import DataFrameRows
@@ -28,6 +28,11 @@ _CLASS_FACTORIES = (
     classes.make_enum,
     rebuild.make_struct,
 )
+
+
+def is_class_factory(target: Any) -> bool:
+    """Whether pickles call this to make a class. Its last argument but one is the class's token."""
+    return any(target is factory for factory in _CLASS_FACTORIES)
 
 
 class _MarkingPickler(ValuePickler):
@@ -122,14 +127,16 @@ class _ClassPreservingUnpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         target = super().find_class(module, name)
-        if target in _CLASS_FACTORIES or name in ("_make_skeleton_class", "_make_skeleton_enum"):
+        if target is rebuild.find_or_define:
+            return functools.partial(target, load=unpickle)
+        if is_class_factory(target) or name in ("_make_skeleton_class", "_make_skeleton_enum"):
             return functools.partial(self._find_or_make, target)
         if target in (rebuild.begin_class, rebuild.fill_class) or name == "_class_setstate":
             return functools.partial(self._fill, target)
         return target
 
     def _find_or_make(self, make: Any, *arguments: Any) -> type:
-        known: type | None = cloudpickle_internals.find_tracked(arguments[-2])
+        known: type | None = cloudpickle_internals.find_tracked(aliases.resolve(arguments[-2]))
         if known is None:
             return make(*arguments)  # type: ignore[no-any-return]
         self._known.add(known)  # another one would register with its installed base classes

@@ -32,6 +32,8 @@ ColumnPath = tuple[Any, ...]
 
 def list_other_forms(item: Any) -> Iterator[Any]:
     """Yield equal items whose Decimals have other places, beginning with the most likely."""
+    if not _can_have_decimals(item):
+        return
     columns: defaultdict[ColumnPath, list[Decimal]] = defaultdict(list)
     _replace_decimals(item, lambda column, value: columns[column].append(value))
     if not columns:
@@ -43,6 +45,19 @@ def list_other_forms(item: Any) -> Iterator[Any]:
     for form in dict.fromkeys(tried):
         if any(places is not None for places in form):
             yield _with_places(item, dict(zip(choices, form, strict=True)))
+
+
+def _can_have_decimals(item: Any) -> bool:
+    """Search an item without copying it. Most items have no Decimals."""
+    parts, seen = [item], set()
+    for part in parts:  # the list grows
+        kind = type(part)
+        if kind is Decimal:
+            return True
+        if (kind is dict or kind is list or kind is tuple) and id(part) not in seen:
+            seen.add(id(part))
+            parts += part.values() if kind is dict else part
+    return False
 
 
 def _list_places(values: list[Decimal]) -> list[int | None]:

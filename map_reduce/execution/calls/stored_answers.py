@@ -15,7 +15,7 @@ from map_reduce.execution.calls.other_forms import list_other_forms
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.answers import AnswerKey, FindAnswers, StoredAnswer
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.pickling.aliases import adopt_tokens
+from map_reduce.pickling.aliases import find_aliases, load_with_aliases
 from map_reduce.util.secret_values import reveal
 
 log = logging.getLogger(__name__)
@@ -58,12 +58,12 @@ class AnswerLookup:
         self._digester = digester
         self._tokens = tokens
         self._unpickle = unpickle
-        self._adopted: ObjectTokens = ()
+        self._aliases: dict[ObjectTokens, dict[str, str]] = {}
 
     def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
         """Return the answer to each question, or None if its item needs a call. To bound the
         memory, only the first questions may be answered, but always at least one."""
-        self._adopted = ()  # new items can have brought new tokens
+        self._aliases = {}  # new items can have brought new tokens
         stored = self._find([question.key for question in questions])
         found = [self._load(one.key, own) for one, own in zip(questions, stored, strict=False)]
         others = [
@@ -85,11 +85,12 @@ class AnswerLookup:
     def _load(self, key: AnswerKey, stored: StoredAnswer | None) -> FoundAnswer | None:
         """Unpickle an answer. If that fails, or a secret in it was replaced, try the next one."""
         while stored is not None and len(key.rejected) < REJECTED_MAX:
-            if stored.tokens != self._adopted:
-                adopt_tokens(stored.tokens, (*self._tokens, *self._digester.tokens))
-                self._adopted = stored.tokens
+            if (aliases := self._aliases.get(stored.tokens)) is None:
+                current = *self._tokens, *self._digester.tokens
+                aliases = self._aliases[stored.tokens] = find_aliases(stored.tokens, current)
             try:
-                return FoundAnswer(self._unpickle(reveal(stored.pickled)), stored)
+                result = load_with_aliases(self._unpickle, reveal(stored.pickled), aliases)
+                return FoundAnswer(result, stored)
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  user classes can raise anything

@@ -1,0 +1,184 @@
+"""The script and real workers agree on the digests of items, and on the classes in answers."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+SHAPES = """
+import dataclasses, enum, os
+NOTHING = object()
+
+class Base:
+    def area(self): return §
+
+@dataclasses.dataclass(frozen=True)
+class Box:
+    side: int
+    def unit(self): return os.environ.get("SHAPE_UNIT"), NOTHING, §
+
+class Side(enum.Enum):
+    LEFT = 1
+
+class Broken(Exception): pass
+
+UNIT = Box(1)
+def double(x): return 2 * x
+"""
+
+DEFINITIONS = """
+import collections, dataclasses, datetime, decimal, enum, functools, os, pathlib, pickle, sys
+import typing, uuid, msgspec, shapes
+from map_reduce import Cache, Options, ServerInterface
+from map_reduce.fingerprints import fingerprint_code, fingerprint_items
+from map_reduce.fingerprints.items import ItemDigester
+
+RATE, DELETED = §, object()
+
+class Colour(enum.Enum):
+    RED = 1
+    BLUE = 2
+
+@dataclasses.dataclass
+class Point:
+    x: int
+    colour: "Colour" = Colour.RED
+    tags: list = dataclasses.field(default_factory=list)
+    def rate(self): return RATE, os.environ.get("SHAPE_UNIT"), §
+
+class Pair(typing.NamedTuple):
+    left: int
+    right: Point
+
+class Row(msgspec.Struct):
+    x: int
+
+class Missing: pass
+class Refused(Exception): pass
+class Text(str): pass
+class Square(shapes.Base): pass
+MISSING = Missing()
+"""
+
+DIGESTS = """
+import importlib.util, numpy, pandas
+
+if importlib.util.find_spec("pydantic"):
+    from pydantic import BaseModel
+else:
+    BaseModel = msgspec.Struct
+
+class Model(BaseModel):
+    x: int
+    colour: Colour = Colour.RED
+
+class Counted:
+    made = 0
+    def __init__(self): Counted.made += 1
+    @functools.cached_property
+    def size(self): return 1
+
+class Forgetful:
+    def __init__(self): self.kept, self.scratch = 1, os.getpid()
+    def __getstate__(self): return {"kept": self.kept}
+    def __setstate__(self, state): vars(self).update(state, scratch=None)
+
+@dataclasses.dataclass(slots=True, frozen=True)
+class Slim:
+    x: int
+
+def helper(x): return x * RATE
+
+NAMED, used = Point(7), Counted()
+used.size
+grid = numpy.arange(12.0).reshape(3, 4)
+numpy.save("grid.npy", grid)
+frame = pandas.DataFrame({"a": [1, 2, 3], "b": [*"xyz"], "c": [0.5, 1.5, 2.5]})
+ITEMS = [
+    "text", {"a": [1, None]}, (1, Point(1)), Point(1), Point(2, Colour.BLUE), NAMED, Colour.RED,
+    Pair(1, Point(3)), Row(1), Model(x=1), Model(x=2), Counted(), used, Forgetful(), Slim(1),
+    Text("a"), Square(), Refused("no"), DELETED, MISSING, Missing(), Point, helper,
+    functools.partial(helper, 1), shapes.Box(2), shapes.UNIT, shapes.NOTHING, shapes.Side.LEFT,
+    {"a", "b", 3}, {Slim(1), Slim(2)}, collections.defaultdict(lambda: RATE, a=1),
+    collections.Counter("aab"), decimal.Decimal("1.50"), datetime.date(2020, 1, 2),
+    pathlib.Path("a/b"), uuid.UUID(int=5), range(3), bytearray(b"a"), [Point(n) for n in range(20)],
+    grid, grid.T, grid[:, ::2], grid.T[::2], grid[0, 0], numpy.load("grid.npy", mmap_mode="r"),
+    frame, frame[::2], frame.iloc[1], frame["a"], next(frame.itertuples()),
+]
+
+def digest(item):
+    if item is DELETED or item is MISSING or item is shapes.NOTHING: pass
+    return [fingerprint_items([item], with_code=one).digest for one in (True, False)]
+
+fingerprint_code({"map": digest}, Cache())
+digesters = [ItemDigester(with_code=one, in_script=True) for one in (True, False)]
+own = [[[one.digest([item]) for one in digesters] for item in ITEMS] for _ in range(2)]
+assert own[0] == own[1]
+assert shapes.Base.__subclasses__() == [Square]
+with ServerInterface("embedded") as server:
+    of_workers = list(server.map(digest, ITEMS, retry=1))
+wrong = [(item, a[0] == b[0], a[1] == b[1]) for item, a, b in zip(ITEMS, own[0], of_workers) if a != b]
+assert not wrong, wrong
+"""
+
+ANSWERS = """
+from map_reduce.execution.calls.stored_answers import AnswerLookup, Question
+from map_reduce.messages.answers import AnswerKey, StoredAnswer
+from map_reduce.pickling import PROCESS, dumps
+from map_reduce.shipping.items import unpickle
+
+class OnlyInItems:
+    def rate(self): return §
+
+def ask(item):
+    own = Point(1), Colour.BLUE, Row(1), DELETED, MISSING, Refused("no"), Square()
+    theirs = shapes.Box(2), shapes.Side.LEFT, shapes.NOTHING, shapes.Broken(), shapes.double
+    return dumps((item, *own, *theirs))
+
+tokens = fingerprint_code({"map": ask}, Cache(version="1")).tokens
+digester = ItemDigester(with_code=False, in_script=True)
+digest = digester.digest([OnlyInItems()])
+if sys.argv[1] == "store":
+    with ServerInterface("embedded") as server:
+        [answer] = server.map(ask, [OnlyInItems()], retry=1)
+    pathlib.Path("../answer").write_bytes(pickle.dumps((answer, (*tokens, *digester.tokens))))
+    sys.exit()
+
+answer, earlier = pickle.loads(pathlib.Path("../answer").read_bytes())
+stored = StoredAnswer(1, answer, {}, False, earlier)
+kinds = Point, Colour, Row, Missing, Refused, Square, OnlyInItems, shapes.Box, shapes.Base
+before = [dict(vars(kind)) for kind in kinds]
+lookup = AnswerLookup(lambda keys: [stored], digester, tokens, unpickle)
+[found] = lookup.look_up([Question(AnswerKey(digest, b""), [])])
+item, point, colour, row, deleted, missing, refused, square, *theirs = found.result
+box, side, nothing, broken, double = theirs
+assert [*map(type, (item, point, row, refused, square, box, broken))] == [
+    OnlyInItems, Point, Row, Refused, Square, shapes.Box, shapes.Broken
+]
+assert colour is Colour.BLUE and deleted is DELETED and missing is MISSING
+assert side is shapes.Side.LEFT and nothing is shapes.NOTHING and double is shapes.double
+assert (item.rate(), point.rate()[::2], square.area(), RATE) == (2, (2, 2), 2, 2)
+assert before == [dict(vars(kind)) for kind in kinds]
+assert shapes.Base.__subclasses__() == [Square] and not PROCESS.aliases
+"""
+
+
+def run(folder, program, number, *arguments):
+    folder.mkdir()
+    (folder / "job.py").write_text((DEFINITIONS + program).replace("§", str(number)))
+    (folder / "shapes.py").write_text(SHAPES.replace("§", str(number)))
+    environment = {**os.environ, "SHAPE_UNIT": "cm"}
+    command = [sys.executable, "job.py", *arguments]
+    subprocess.run(command, cwd=folder, env=environment, check=True, timeout=120)
+
+
+def test_the_script_gets_the_digests_of_workers(tmp_path):
+    run(tmp_path / "project", DIGESTS, 1)
+
+
+def test_stored_answers_have_the_present_classes_after_a_move_and_an_edit(tmp_path):
+    run(tmp_path / "earlier", ANSWERS, 1, "store")
+    run(tmp_path / "moved", ANSWERS, 2, "load")
