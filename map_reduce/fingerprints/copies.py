@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from map_reduce.fingerprints.fingerprint import ITEMS_PART, complete_parts
-from map_reduce.fingerprints.tokens import TokenList
+from map_reduce.fingerprints.tokens import TokenList, needs_identity
 from map_reduce.fingerprints.walk import UNKNOWN_PART, ContentWalk, Walk
 from map_reduce.pickling import markers, objects, rebuild
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_class
@@ -32,11 +32,16 @@ log = logging.getLogger(__name__)
 _DEFINITIONS = (type, types.FunctionType, types.ModuleType)
 
 
-def copy_item(values: list[Any]) -> list[Any]:
-    """Return an unpickled copy that has the same classes and functions. If there can be none,
-    return the values themselves: the error is reported when the item is sent."""
+def copy_item(values: list[Any], *, keeps_markers: bool = False) -> tuple[list[Any], bool]:
+    """Return an unpickled copy that has the same classes and functions, and whether markers were
+    copied too. If there can be no copy, return the values: sending them reports the error.
+
+    Args:
+        keeps_markers: whether all registered instances stay the same objects.
+    """
     file = io.BytesIO()
     pickler = _ContentPickler(file)
+    pickler.keeps_markers = keeps_markers
     try:
         pickler.dump(values)
         file.seek(0)
@@ -47,12 +52,14 @@ def copy_item(values: list[Any]) -> list[Any]:
         raise
     except Exception as error:  # noqa: BLE001  user classes can raise anything
         log.debug("an item cannot be copied: %r", error)
-        return values
-    return copy
+        return values, False
+    return copy, pickler.has_copied_markers
 
 
 class _ContentPickler(Pickler):
     links_memmaps = False
+    keeps_markers = False
+    has_copied_markers = False
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)
@@ -63,6 +70,15 @@ class _ContentPickler(Pickler):
             return None
         self.definitions.append(value)
         return len(self.definitions) - 1
+
+    def reducer_override(self, value: Any) -> Any:
+        # Sending any function registers all instances that the script has in global variables.
+        # A digest must not depend on whether that has happened yet.
+        is_instance = id(value) in markers.TOKENS and type(value) is not object
+        if is_instance and not self.keeps_markers and not needs_identity(value):
+            self.has_copied_markers = True
+            return objects.reduce_object(value)
+        return super().reducer_override(value)
 
 
 class _ContentUnpickler(pickle.Unpickler):

@@ -72,6 +72,7 @@ class ItemDigester:
         self._in_script = in_script
         self._remembered: dict[Hashable, _Remembered] = {}
         self._objects_count = 0
+        self._has_copied_markers = False
         self._lookups: Walk | None = None
 
     def digest(self, values: Sequence[Any]) -> bytes:
@@ -80,7 +81,18 @@ class ItemDigester:
         if (contents := digest_builtin(values)) is not None:
             return _NO_OTHER_PARTS.digest(digest_short(b"part:" + contents))
         if self._in_script:
-            values = copy_item(values)
+            values, has_copied_markers = copy_item(values)
+            self._has_copied_markers |= has_copied_markers
+        return self._digest_objects(values)
+
+    def list_other_digests(self, values: Sequence[Any]) -> list[bytes]:
+        """Return the digest that a worker computes if it gets the item after the functions, and
+        so knows the markers in it by their names; nothing if that makes no difference."""
+        if not self._has_copied_markers or not copy_item([*values])[1]:
+            return []
+        return [self._digest_objects(copy_item([*values], keeps_markers=True)[0])]
+
+    def _digest_objects(self, values: list[Any]) -> bytes:
         if self._lookups is not None:
             walk = self._make_walk()
             walk.borrow_lookups(self._lookups)

@@ -14,6 +14,8 @@ from map_reduce.pickling.process_settings import capture_settings
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.used_names import MISSING
 
+VARIABLE_PART = "the environment variable "
+
 _SETTINGS = {
     "digits": "the limit of digits",
     "decimal": "the decimal context",
@@ -63,7 +65,7 @@ def digest_variables(walk: Walk) -> dict[str, bytes]:
         for name, value in sorted(os.environ.items()):
             if name in walk.words or f"${name}" in texts or f"${{{name}}}" in texts:
                 variable = name, walk.without_secrets(value)
-                parts[f"the environment variable {name}"] = digest_literal(variable)
+                parts[f"{VARIABLE_PART}{name}"] = digest_literal(variable)
     if not _ARGUMENT_READERS.isdisjoint(walk.words):
         parts["the command line"] = digest_literal(sys.argv[1:])
     return parts

@@ -15,7 +15,6 @@ from typing import Any
 from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.process_state import PROCESS
 
-
 _TEMPORARY: ContextVar[Mapping[str, str] | None] = ContextVar("aliases", default=None)
 
 

@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.fingerprints import fingerprint_items, items
+from map_reduce import Cache
+from map_reduce.fingerprints import fingerprint_code, fingerprint_items, items
 from map_reduce.fingerprints.items import ItemDigester
 
 MARKER = object()
@@ -138,6 +139,24 @@ def test_items_that_cannot_be_compared_never_have_equal_digests(in_script):
     digester = ItemDigester(with_code=True, in_script=in_script)
     for item in (object(), (number for number in range(3))):
         assert digester.digest([item]) != digester.digest([item])
+
+
+class Model:
+    def __init__(self, name):
+        self.name = name
+
+
+SMALL, LEFT, RIGHT, ABSENT = Model("small"), Model("twin"), Model("twin"), Settings()
+
+
+def test_the_script_knows_instances_by_their_attributes_if_these_distinguish_them():
+    digester = ItemDigester(with_code=True, in_script=True)
+    before = digester.digest([SMALL])
+    fingerprint_code({"map": lambda item: item in (SMALL, LEFT, RIGHT, ABSENT)}, Cache())
+    assert digester.digest([SMALL]) == before == fingerprint_items([Model("small")]).digest
+    assert digester.list_other_digests([SMALL]) == [fingerprint_items([SMALL]).digest]
+    assert digester.digest([LEFT]) != digester.digest([RIGHT])
+    assert digester.digest([ABSENT]) != digester.digest([Settings()])
 
 
 def test_a_list_that_contains_itself():

@@ -104,23 +104,30 @@ ITEMS = [
     functools.partial(helper, 1), shapes.Box(2), shapes.UNIT, shapes.NOTHING, shapes.Side.LEFT,
     {"a", "b", 3}, {Slim(1), Slim(2)}, collections.defaultdict(lambda: RATE, a=1),
     collections.Counter("aab"), decimal.Decimal("1.50"), datetime.date(2020, 1, 2),
-    pathlib.Path("a/b"), uuid.UUID(int=5), range(3), bytearray(b"a"), [Point(n) for n in range(20)],
+    [pathlib.Path("a")], uuid.UUID(int=5), range(3), bytearray(b"a"), [*map(Point, range(20))],
     grid, grid.T, grid[:, ::2], grid.T[::2], grid[0, 0], numpy.load("grid.npy", mmap_mode="r"),
     frame, frame[::2], frame.iloc[1], frame["a"], next(frame.itertuples()),
 ]
 
 def digest(item):
-    if item is DELETED or item is MISSING or item is shapes.NOTHING: pass
+    assert item is not [DELETED, MISSING, used, shapes.NOTHING]  # workers get these markers
     return [fingerprint_items([item], with_code=one).digest for one in (True, False)]
 
 fingerprint_code({"map": digest}, Cache())
 digesters = [ItemDigester(with_code=one, in_script=True) for one in (True, False)]
 own = [[[one.digest([item]) for one in digesters] for item in ITEMS] for _ in range(2)]
 assert own[0] == own[1]
+first = [[one.digest([item]) for one in digesters] for item in (used, shapes.UNIT)]
 assert shapes.Base.__subclasses__() == [Square]
 with ServerInterface("embedded") as server:
-    of_workers = list(server.map(digest, ITEMS, retry=1))
-wrong = [(item, a[0] == b[0], a[1] == b[1]) for item, a, b in zip(ITEMS, own[0], of_workers) if a != b]
+    of_workers = server.read(ITEMS).map(digest, retry=1).collect()
+assert first == [[one.digest([item]) for one in digesters] for item in (used, shapes.UNIT)]
+wrong = [
+    item
+    for item, digests, expected in zip(ITEMS, own[0], of_workers, strict=True)
+    for digester, digest, theirs in zip(digesters, digests, expected)
+    if theirs not in (digest, *digester.list_other_digests([item]))
+]
 assert not wrong, wrong
 """
 

@@ -6,7 +6,7 @@ not on its limits, on its input, or on other steps.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import FunctionType
 from typing import Any, NamedTuple
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from map_reduce._version import PYTHON
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code import Fingerprinter
-from map_reduce.client.cache.code_warnings import CachedCode
+from map_reduce.client.cache.code_warnings import CachedCode, list_changed_parts, warn_of_new_start
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
 from map_reduce.client.cache.lookup import CacheLookup
@@ -23,10 +23,19 @@ from map_reduce.errors import ConfigError
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
 from map_reduce.fingerprints.names import FOLDER_PART
+from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
 from map_reduce.messages import derive_key
 
 STEP_NUMBERS = 64
 """Results are looked for under so many numbers of steps."""
+
+_VERSION_PART = "the version"
+
+_PARTS_BESIDE_VERSION = ("the version of Python", "the file ", "the folder ", "the declared values")
+"""How the parts begin that count under a version, and whose change brings no ``take_over``."""
+
+_NOTED_HERE: set[str] = set()
+"""The keys of the calls that this process has run."""
 
 
 class CachedCalls(NamedTuple):
@@ -53,6 +62,25 @@ class CachedCalls(NamedTuple):
         change = last and describe_change(last.parts, FeedRun.of(self._feed).parts)
         return f"{self.name} differs from its last run: {change}" if change else ""
 
+    def warn_if_starting_over(self, store: CacheStore, job_name: str) -> None:
+        """Warn if these calls have no stored answers, while those of the job's last run are still
+        in the cache. Call this before :meth:`note_run`."""
+        last = load_last_run(store, job_name, self._feed)
+        if last is None or store.find([self.key]):
+            return
+        last_keys = last.keys or [self._derive_key(last)]
+        before, now = last.parts, FeedRun.of(self._feed).parts
+        is_sweep = not _NOTED_HERE.isdisjoint(last_keys)
+        if (changed := _list_surprises(before, now, is_sweep=is_sweep)) and store.find(last_keys):
+            warn_of_new_start(job_name, before, now, changed, _advise(now))
+
+    def _derive_key(self, last: FeedRun) -> str:
+        """Return the key that a run had if it differed only in the parts that are not declared."""
+        names = self.fingerprint.parts.keys()
+        digest = combine_parts({name: part for name, part in last.parts.items() if name in names})
+        declared = self.fingerprint.digest[len(digest) :]
+        return _key(self.fingerprint._replace(digest=digest + declared))
+
     def find_last_results(self, store: CacheStore, job_name: str) -> Iterator[Namesake]:
         """Yield the results of the job's last run, if it had these functions and this version."""
         parts, last = self.fingerprint.parts, load_last_run(store, job_name, self._feed)
@@ -60,14 +88,43 @@ class CachedCalls(NamedTuple):
             return
         if all(last.parts[part] == parts[part] for part in parts if part.startswith("the version")):
             digest = combine_parts({part: last.parts[part] for part in parts})
-            declared = self.fingerprint.digest[len(digest) :]
-            key = _key(self.fingerprint._replace(digest=digest + declared))
+            key = self._derive_key(last)
             has_moved = last.parts.get(FOLDER_PART) != parts.get(FOLDER_PART)
             yield Namesake(digest, [key], {FOLDER_PART: b""} if has_moved else {})
 
     def note_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
         """Remember the function, so that the next run can say what has changed."""
-        save_run(store, EntryOwner(job_id, job_name), self._feed, FeedRun.of(self._feed))
+        run = FeedRun.of(self._feed, [self.key])
+        _NOTED_HERE.add(self.key)
+        save_run(store, EntryOwner(job_id, job_name), self._feed, run)
+
+
+def _list_surprises(
+    before: Mapping[str, bytes], now: Mapping[str, bytes], *, is_sweep: bool
+) -> list[str]:
+    """Return the parts that have changed; none if the user wants other answers, or if another
+    warning gives the reason.
+
+    Args:
+        is_sweep: whether this process has made the last run too.
+    """
+    changed = list_changed_parts(before, now)
+    if _VERSION_PART in changed or any(UNKNOWN_PART in name for name in changed):
+        return []
+    if _VERSION_PART in now:
+        return [name for name in changed if name.startswith(_PARTS_BESIDE_VERSION)]
+    is_other_callable = any(name.startswith(ROLE_PART) for name in changed)
+    is_other_function = is_other_callable and before.keys() != now.keys()
+    return [] if is_other_function or (is_other_callable and is_sweep) else changed
+
+
+def _advise(parts: Mapping[str, bytes]) -> str:
+    if _VERSION_PART in parts:
+        return "If the stored answers are still right, stop this run and undo the change"
+    return (
+        "To use the stored answers, stop this run and undo the change. To keep answers over such "
+        'changes from then on, give the calls a version, such as version="1"'
+    )
 
 
 def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCalls:

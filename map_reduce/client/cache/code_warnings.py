@@ -8,7 +8,7 @@ stored nothing is replaced. Nothing that is reused depends on notes.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -17,6 +17,7 @@ from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.cache.last_run import load_note, save_note
 from map_reduce.fingerprints import Fingerprint, describe_change, describe_unknown
+from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import MADE_BY_NOTE
 from map_reduce.util.user_warnings import warn
@@ -65,6 +66,33 @@ def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCod
             f"{'; '.join(own)} since results were stored in the cache, but {version} is the same, "
             "so these results are still used. If you want new ones, change the version"
         )
+
+
+def list_changed_parts(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> list[str]:
+    """Return the names of the parts that differ, or that only one of two fingerprints has."""
+    return [name for name in {**now, **before} if before.get(name) != now.get(name)]
+
+
+def warn_of_new_start(
+    job_name: str,
+    before: Mapping[str, bytes],
+    now: Mapping[str, bytes],
+    changed: Sequence[str],
+    advice: str,
+) -> None:
+    """Warn that a run cannot use the results of its last run, because these parts have changed."""
+    change = describe_change(
+        *({name: parts[name] for name in changed if name in parts} for parts in (before, now))
+    )
+    if any(name.startswith(VARIABLE_PART) for name in changed):
+        advice += (
+            ". A variable counts only if the function's code names it. So if it does not affect "
+            "the results, let a library read it, as tempfile.gettempdir() reads TMPDIR"
+        )
+    warn(
+        f"{job_name} starts over: the cache has results of its last run, but {change} since then. "
+        f"{advice}"
+    )
 
 
 def sample_keys(keys: Sequence[str]) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import tempfile
 from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -29,19 +30,21 @@ Note = TypeVar("Note", bound=msgspec.Struct)
 
 class FeedRun(msgspec.Struct, frozen=True, array_like=True):
     """A feed in one run: the parts of its fingerprint, and the digests of each file's splits.
-    Other data than files counts as one file without a name."""
+    Other data than files counts as one file without a name. ``keys`` has some keys of its
+    results, unless 0.5.0 or an earlier release has noted the run."""
 
     parts: dict[str, bytes]
     files: dict[bytes, list[bytes]]
+    keys: list[str] = []
 
     @classmethod
-    def of(cls, feed: CachedFeed) -> FeedRun:
+    def of(cls, feed: CachedFeed, keys: Sequence[str] = ()) -> FeedRun:
         parts = {**feed.fingerprint.parts, "the way the input is read": feed.reading}
         files: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for content in filter(None, feed.contents):
             for name in content.files or ("",):
                 files[encode_name(name)].append(content.digest)
-        return cls(parts, dict(files))
+        return cls(parts, dict(files), [*keys])
 
 
 def encode_name(name: str) -> bytes:

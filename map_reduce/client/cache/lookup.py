@@ -7,7 +7,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce.cache.store import CacheStore, EntryOwner
-from map_reduce.client.cache.code_warnings import CachedCode, warn_of_code
+from map_reduce.client.cache.code_warnings import (
+    CachedCode,
+    list_changed_parts,
+    sample_keys,
+    warn_of_code,
+    warn_of_new_start,
+)
 from map_reduce.client.cache.feeds import (
     CachedFeed,
     choose_ranges,
@@ -18,6 +24,7 @@ from map_reduce.client.cache.feeds import (
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
 from map_reduce.client.cache.namesakes import Namesakes
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
+from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.job import Options
 from map_reduce.jobs.scheduling.partitioning import CELLS_MAX, partitions_for
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
@@ -119,7 +126,20 @@ class CacheLookup:
         warn_of_code(self.store, owner, codes)
         for found in use.feeds:
             if found.run != found.last_run:
+                self._warn_of_variables(found)
                 save_run(self.store, owner, found.feed, found.run)
+
+    def _warn_of_variables(self, found: FoundFeed) -> None:
+        """Warn if nothing is reused only because of environment variables. The user knows of other
+        changes, such as an edit, and the report names them."""
+        last, run = found.last_run, found.run
+        if last is None or any(split and split.ranges for split in found.cached.splits):
+            return
+        changed = list_changed_parts(last.parts, run.parts)
+        is_unnoticed = changed and all(name.startswith(VARIABLE_PART) for name in changed)
+        if is_unnoticed and self.store.find(last.keys):
+            advice = 'To keep results over such changes, pass Options(cache=Cache(version="1"))'
+            warn_of_new_start(self.job_name, last.parts, run.parts, changed, advice)
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()
@@ -152,4 +172,5 @@ class CacheLookup:
                 )
         cached = CachedInput(feed.stage, feed.input, tuple(splits), combiner=feed.combining.tag)
         last_run = load_last_run(self.store, self.job_name, feed)
-        return FoundFeed(feed, cached, FeedRun.of(feed), last_run, obstacles)
+        run = FeedRun.of(feed, sample_keys([split.key for split in filter(None, splits)]))
+        return FoundFeed(feed, cached, run, last_run, obstacles)

@@ -132,6 +132,7 @@ class PipelineCache:
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
+            calls.warn_if_starting_over(self._session.cache, self._job_name)
             calls.note_run(self._session.cache, self._job_name, job_id)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
         return CachePlan(

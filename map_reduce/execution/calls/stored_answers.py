@@ -67,15 +67,19 @@ class AnswerLookup:
         stored = self._find([question.key for question in questions])
         found = [self._load(one.key, own) for one, own in zip(questions, stored, strict=False)]
         others = [
-            (place, replace(question.key, digest=self._digester.digest(form)))
+            (place, replace(question.key, digest=digest))
             for place, (question, answer) in enumerate(zip(questions, found, strict=False))
             if answer is None
-            for form in list_other_forms(question.values)
+            for digest in self._list_other_digests(question.values)
         ]
         keys = [key for _, key in others]
         for (place, key), own in zip(others, self._find_all(keys), strict=True):
             found[place] = found[place] or self._load(key, own)
         return found
+
+    def _list_other_digests(self, values: Sequence[Any]) -> Iterator[bytes]:
+        yield from self._digester.list_other_digests(values)
+        yield from map(self._digester.digest, list_other_forms(values))
 
     def _find_all(self, keys: Sequence[AnswerKey]) -> Iterator[StoredAnswer | None]:
         while keys:

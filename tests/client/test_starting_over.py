@@ -1,0 +1,65 @@
+"""A run that cannot use the answers of its last run says why."""
+
+import os
+import warnings
+from functools import partial
+
+import pytest
+
+from map_reduce import Cache, Options, ServerInterface
+from map_reduce.client.cache import calls
+from map_reduce.errors import MapReduceWarning
+
+pytestmark = pytest.mark.long
+
+
+def simulate(seed, scale=1):
+    return seed * scale if os.environ["SCRATCH_TOKEN"] else None
+
+
+def other(seed):
+    return seed
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface("embedded") as server:
+        yield server
+
+
+@pytest.fixture
+def warnings_of(server, monkeypatch, request):
+    def run(function, scratch="first-secret-value", **limits):
+        monkeypatch.setenv("SCRATCH_TOKEN", scratch)
+        options = Options(cache=Cache(values=request.node.name))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", MapReduceWarning)
+            steps = server.read([1, 2], options=options).map(function, **limits)
+            steps.start(name=request.node.name).result()
+        return [str(one.message) for one in caught if one.category is MapReduceWarning]
+
+    return run
+
+
+@pytest.mark.parametrize("limits", [{"retry": 1}, {}], ids=["calls", "no calls"])
+def test_a_changed_variable_is_named_without_its_value(warnings_of, limits):
+    assert warnings_of(simulate, **limits) == []
+    [text] = warnings_of(simulate, "second-secret-value", **limits)
+    assert "starts over" in text
+    assert "the environment variable SCRATCH_TOKEN has changed" in text
+    assert "version=" in text
+    assert "secret-value" not in text
+    assert warnings_of(simulate, **limits) == []
+
+
+def test_other_functions_and_versions_are_no_surprise(warnings_of):
+    for function, version in (simulate, None), (other, None), (other, "1"), (other, "2"):
+        assert warnings_of(function, retry=1, version=version) == []
+
+
+def test_other_arguments_are_named_unless_one_script_goes_through_them(warnings_of, monkeypatch):
+    for scale in 1, 2:
+        assert warnings_of(partial(simulate, scale=scale), retry=1) == []
+    monkeypatch.setattr(calls, "_NOTED_HERE", set())
+    [text] = warnings_of(partial(simulate, scale=3), retry=1)
+    assert "the argument function 1 has changed" in text
