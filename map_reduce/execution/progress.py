@@ -9,7 +9,7 @@ count.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from operator import length_hint
 from pathlib import Path
 from queue import SimpleQueue
@@ -23,6 +23,7 @@ from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
+    from map_reduce.messages.answers import AnswerKey
 
 SPLIT_REDUCE_S_MIN = 0.2
 """Keys that take less time together are not worth several tasks."""
@@ -87,7 +88,8 @@ class ProgressTracker:
             process.
         allowance: the latest one that the master has sent after the attempt's order.
         call_status: returns the status of the attempt's calls; None until they have begun.
-        inbox: gets the items of a lane, with their files.
+        ask_for_answers: sends the node a lookup of stored answers.
+        inbox: gets the items of a lane with their files, or the parts of the reply to a lookup.
         is_stopped: whether the process only cleans up before its end, so no call may begin.
         is_preempted: whether another job needs the slot, so that records are to be given back.
         has_told_origin: whether the job's functions have asked where a record comes from.
@@ -108,6 +110,7 @@ class ProgressTracker:
         self.open_journal: Path | None = None
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
         self.call_status: Callable[[], CallStatus | None] = return_none
+        self.ask_for_answers: Callable[[Sequence[AnswerKey]], None] = lambda keys: None
         self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.is_stopped = False
         self.is_preempted = False

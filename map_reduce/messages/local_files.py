@@ -42,8 +42,9 @@ class LocalInput(NamedTuple):
     whether anybody will check the digest of the attempt's results. ``side_inputs`` are in the order
     of those in the attempt's order. ``entries``: one for each entry of the cache that the order
     lists; None if it could not be fetched, or belongs to another attempt. ``journals``: the
-    outcomes of calls that earlier attempts have made for its split. ``cached_calls``: a folder with
-    those that the cache has for its function. ``gaps``: the blocks that are left out of the split
+    outcomes of calls that earlier attempts have made for its split. ``has_answers``: whether the
+    cache has answers of its function, which it can ask its node for.
+    ``gaps``: the blocks that are left out of the split
     and the side inputs, in order.
     """
 
@@ -54,7 +55,7 @@ class LocalInput(NamedTuple):
     side_inputs: tuple[Path, ...] = ()
     entries: tuple[LocalEntry | None, ...] = ()
     journals: tuple[Path, ...] = ()
-    cached_calls: Path | None = None
+    has_answers: bool = False
     gaps: tuple[LocalGap, ...] = ()
 
 

@@ -80,7 +80,10 @@ def store_stage(cache: CacheStore, blocks: RingBlocks, scratch: Path, stage: End
 
 
 def lazy_journals(
-    blocks: RingBlocks, list_blocks: Callable[[str], Iterable[BlockRef]], cache: CacheStore
+    blocks: RingBlocks,
+    list_blocks: Callable[[str], Iterable[BlockRef]],
+    cache: CacheStore,
+    scratch: Path,
 ) -> Callable[[], CallJournals]:
     """Return a function that returns the node's journals of calls."""
 
@@ -88,7 +91,7 @@ def lazy_journals(
     def open_journals() -> CallJournals:
         from map_reduce.jobs.executor.call_journals import CallJournals  # late: as above
 
-        return CallJournals(blocks, list_blocks, cache)
+        return CallJournals(blocks, list_blocks, cache, scratch)
 
     return open_journals
 

@@ -310,10 +310,10 @@ def _build_cache(
     base: NodeBase, local: NodeResources, ring: RingParts, delete: Callable[[EndedJob], None]
 ) -> CacheParts:
     """A script's node uses its user's folder, and all others the ring or a shared folder."""
-    config = base.config
+    config, scratch = base.config, local.scratch.path
     if base.is_embedded:
         cache = LazyCache(partial(open_folder_cache, config))
-        journals = lazy_journals(ring.blocks, partial(list_blocks, local.store), cache)
+        journals = lazy_journals(ring.blocks, partial(list_blocks, local.store), cache, scratch)
         return CacheParts(cache, journals, None)
     from map_reduce.cache.ring_requests import CacheRequests  # late: not for a script's node
     from map_reduce.cache.ring_service import CacheService
@@ -334,7 +334,8 @@ def _build_cache(
         cache = LazyCache(partial(open_folder_cache, config, folder))
     else:
         cache = LazyCache(lambda: open_ring_cache(*reach, replicas=replicas, limit_mb=limit_mb))
-    return CacheParts(cache, lazy_journals(ring.blocks, requests.find_journals, cache), service)
+    journals = lazy_journals(ring.blocks, requests.find_journals, cache, scratch)
+    return CacheParts(cache, journals, service)
 
 
 def _build_executor(

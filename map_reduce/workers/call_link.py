@@ -1,11 +1,11 @@
-"""Carries allowances from a node to one attempt, and the status of its calls back. The link of a
-lane also carries its items and their answers."""
+"""Carries allowances and stored answers from a node to one attempt, and the status of its calls
+back. The link of a lane also carries its items and their answers."""
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -20,9 +20,13 @@ class CallLink:
 
     Args:
         now_s: monotonic seconds.
+
+    Attributes:
+        reply_parts: the parts of the reply to a lookup that the worker does not have yet.
     """
 
     def __init__(self, allowance: Allowance, now_s: Callable[[], float]) -> None:
+        self.reply_parts: deque[bytes] = deque()
         self._now_s = now_s
         self._lock = threading.Lock()
         self._allowance = allowance
@@ -40,6 +44,12 @@ class CallLink:
             if (on_change := self._on_change) is None:  # no worker knows an earlier one
                 self._status = CallStatus(allowance)
         if on_change is not None:
+            on_change()
+
+    def reply(self, parts: Iterable[bytes]) -> None:
+        """Pass on the reply to the worker's lookup of stored answers."""
+        self.reply_parts.extend(parts)
+        if (on_change := self._on_change) is not None:
             on_change()
 
     def connect(self, on_change: Callable[[], None]) -> None:

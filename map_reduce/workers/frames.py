@@ -17,6 +17,7 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 
 from map_reduce.errors import ProtocolError
+from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import EntryName
 from map_reduce.messages.calls import Allowance, CallStatus
@@ -89,6 +90,13 @@ class FeedItems(_Frame, frozen=True):
     files: tuple[Path, ...] = ()
 
 
+class LookupReply(_Frame, frozen=True):
+    """A part of the reply to LookUp (``execution/calls/answer_channel.py``)."""
+
+    number: int
+    data: bytes
+
+
 class Ready(_Frame, frozen=True):
     """The process has imported everything and is ready for an attempt."""
 
@@ -133,6 +141,13 @@ class Answered(_Frame, frozen=True):
     number: int  # the number in Run
     answers: LaneAnswers
     written: int = 0  # see Report
+
+
+class LookUp(_Frame, frozen=True):
+    """The running attempt asks for stored answers. It has one such request at a time."""
+
+    number: int  # the number in Run
+    keys: tuple[AnswerKey, ...]
 
 
 class SetUpBegan(_Frame, frozen=True):
@@ -193,9 +208,9 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Preempt | SetAllowance | FeedItems | CleanUp
+ToWorker = Run | Recall | Preempt | SetAllowance | FeedItems | LookupReply | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
-_AboutAttempt = Report | GaveBack | EntryMade | Answered | Recalled | Ended
+_AboutAttempt = Report | GaveBack | EntryMade | Answered | LookUp | Recalled | Ended
 FromWorker = _AboutValues | _AboutAttempt | Ready | Imported
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 

@@ -5,6 +5,7 @@ import msgspec
 from map_reduce.execution.calls import used_answers
 from map_reduce.execution.calls.journal import JournalIndex
 from map_reduce.jobs.scheduling.tally import JobTally
+from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.tally import AnswerIds, Tally
 
 
@@ -36,8 +37,8 @@ def test_equal_rows_of_earlier_releases_get_different_ids_that_every_worker_agre
         path.write_bytes(msgspec.msgpack.encode([[], [row, row]]))
 
     def read_ids(paths):
-        index = JournalIndex(paths, ())
-        ids = {index.find_by_content(b"digest", b"origin", n).answer_id for n in range(4)}
+        index = JournalIndex(paths)
+        ids = {index.find_item(AnswerKey(b"digest", b"origin", n)).answer_id for n in range(4)}
         index.close()
         return ids
 

@@ -6,12 +6,15 @@ not on its limits, on its input, or on other steps.
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple
 
 from map_reduce._version import PYTHON
+from map_reduce.cache.answers.merging import merge_small_files
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code import Fingerprinter
 from map_reduce.client.cache.code_warnings import CachedCode, list_changed_parts, warn_of_new_start
@@ -93,10 +96,13 @@ class CachedCalls(NamedTuple):
             yield Namesake(digest, [key], {FOLDER_PART: b""} if has_moved else {})
 
     def note_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
-        """Remember the function, so that the next run can say what has changed."""
-        run = FeedRun.of(self._feed, [self.key])
+        """Remember the function, so that the next run can say what has changed, and merge the
+        small files that earlier runs have left."""
+        owner = EntryOwner(job_id, job_name)
         _NOTED_HERE.add(self.key)
-        save_run(store, EntryOwner(job_id, job_name), self._feed, run)
+        save_run(store, owner, self._feed, FeedRun.of(self._feed, [self.key]))
+        with tempfile.TemporaryDirectory(prefix="map-reduce-") as scratch:
+            merge_small_files(store, self.key, owner, Path(scratch))
 
 
 def _list_surprises(

@@ -8,7 +8,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
+from map_reduce.execution.calls.answer_channel import AnswerChannel
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
@@ -36,6 +38,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.calls.pacing import Pacer
 from map_reduce.execution.calls.pieces import PieceCutter
 from map_reduce.execution.calls.printing import divert_streams, write_printed
+from map_reduce.execution.calls.read_ahead import RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.used_answers import UsedAnswers
 from map_reduce.execution.error_text import format_error
@@ -60,18 +63,21 @@ counted from 0, the calls that were in flight at the last crash are made one at 
 LOOK_BACK_RECORDS = 1000
 """If a task begins among the records of one origin, it counts so many of those before it."""
 
+GROUP_RECORDS_MIN, GROUP_RECORDS_MAX = 32, 1024
+"""Records are looked up in groups. The first is small, so that the calls begin soon."""
+
+GROUP_BYTES_MAX = 4 << 20
+"""A group ends when its records, or their stored answers, have this size."""
+
 
 class _StageState(threading.local):
     """What the thread that runs attempts keeps from one attempt of a stage to the next."""
 
     stage: tuple[str, int] | None = None
-    cached_calls: JournalIndex | None = None
 
     def enter(self, stage: tuple[str, int], *, is_serial: bool) -> None:
         if stage != self.stage:
-            if self.cached_calls is not None:
-                self.cached_calls.close()
-            self.stage, self.cached_calls = stage, None
+            self.stage = stage
             self.invoker = Invoker(is_serial=is_serial)
             self.pacer = Pacer()
 
@@ -136,13 +142,24 @@ class AttemptCalls:
 
                 seeder, function = self._managed.seeder, self._managed.function
                 stack.enter_context(seeding.watching_concurrent_calls(seeder, function))
-            earlier = self._open_journals(stack)
+            journals = None
+            if self._local.journals:
+                journals = stack.enter_context(closing(JournalIndex(self._local.journals)))
+            thread = stack.enter_context(ThreadPoolExecutor(1, "read-ahead"))
+            channel = stack.enter_context(closing(AnswerChannel(self._tracker)))
+            earlier = EarlierCalls(
+                self._managed,
+                journals,
+                channel.find if self._local.has_answers else None,
+                self._calls.tokens,
+                has_cache=bool(self._calls.limits.cache_key),
+            )
             dispatcher, loop = self._create_dispatcher(), get_event_loop()
             self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
             self._buffer.on_room = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
             stack.enter_context(providing_origins(self._tell_origin))
-            run = dispatcher.run(self._read_records(earlier), partial(self._restore, earlier))
+            run = dispatcher.run(self._restore_groups(earlier), thread, self._needs_call)
             # In a new context, since that of this thread stops the clock of the map loop.
             ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, run, loop)
             ended.add_done_callback(lambda _: self._buffer.fail(ended.exception() or EOFError()))
@@ -153,17 +170,6 @@ class AttemptCalls:
             except UserCodeFailure as failure:
                 self._mark_if_final(failure)
                 raise
-
-    def _open_journals(self, stack: ExitStack) -> EarlierCalls:
-        tokens, folder = self._calls.tokens, self._local.cached_calls
-        if folder is not None and _state.cached_calls is None:
-            _state.cached_calls = JournalIndex(sorted(folder.iterdir()), tokens)
-        of_attempts = None
-        if self._local.journals:
-            of_attempts = JournalIndex(self._local.journals, tokens)
-            stack.callback(of_attempts.close)
-        has_cache = bool(self._calls.limits.cache_key)
-        return EarlierCalls(self._managed, of_attempts, _state.cached_calls, has_cache=has_cache)
 
     def _create_dispatcher(self) -> Dispatcher:
         order = self._order
@@ -183,8 +189,37 @@ class AttemptCalls:
         parts = _state.invoker, _state.pacer, journal, self._buffer
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
-    def _read_records(self, earlier: EarlierCalls) -> Iterator[RecordCall]:
-        """Yield the attempt's records. They are copies, so the map loop has unchanged ones."""
+    def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
+        """Yield the attempt's records, with the outcomes that they have had before."""
+        for records in self._read_groups():
+            group, size_bytes = [], 0
+            for call in earlier.restore(records):
+                if call.number >= self._records.start:
+                    group.append(call)
+                    size_bytes += call.size_bytes
+                if size_bytes >= GROUP_BYTES_MAX:
+                    yield group
+                    group, size_bytes = [], 0
+            if group:
+                yield group
+
+    def _read_groups(self) -> Iterator[deque[RecordCall]]:
+        group: deque[RecordCall] = deque()
+        length, start_bytes = GROUP_RECORDS_MIN, 0
+        for call, bytes_in in self._read_records():
+            group.append(call)
+            if len(group) >= length or bytes_in - start_bytes >= GROUP_BYTES_MAX:
+                yield group
+                group, length, start_bytes = deque(), min(2 * length, GROUP_RECORDS_MAX), bytes_in
+        yield group
+
+    def _read_records(self) -> Iterator[tuple[RecordCall, int]]:
+        """Yield the attempt's records, each with the number of bytes that have been read. They are
+        copies, so the map loop has unchanged ones.
+
+        The records of an earlier task that have the origin of the first one come before it.
+        Otherwise an equal record of this task would take their answer in place of its own.
+        """
         work, skipping = self._work, self._order.skipping
         known_bad = {suspect.position for suspect in skipping.known} if skipping else set()
         look_back = LOOK_BACK_RECORDS if self._calls.limits.cache_key else 0
@@ -198,14 +233,13 @@ class AttemptCalls:
                 elif number not in known_bad:
                     origin = record_origin(work.split, batch, index)
                     while before:
-                        self._pass_over(earlier, origin, *before.popleft())
-                    yield self._create_call(number, origin, batch.values[index])
-
-    def _pass_over(self, earlier: EarlierCalls, origin: Origin, batch: Batch, index: int) -> None:
-        """Let a record of an earlier task take its answer, if it has this origin. Otherwise an
-        equal record of this task would take that answer in place of its own."""
-        if record_origin(self._work.split, batch, index) == origin:
-            earlier.restore(self._create_call(batch.positions[index], origin, batch.values[index]))
+                        passed, at = before.popleft()
+                        if record_origin(work.split, passed, at) == origin:
+                            call = self._create_call(
+                                passed.positions[at], origin, passed.values[at]
+                            )
+                            yield call, passed.bytes_in
+                    yield self._create_call(number, origin, batch.values[index]), batch.bytes_in
 
     def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
         kind = BatchCall if self._managed.per_item else RecordCall
@@ -216,17 +250,16 @@ class AttemptCalls:
                 call.set_seeds = partial(seeder.prepare, self._managed.function, record.place)
         return call
 
-    def _restore(self, earlier: EarlierCalls, call: RecordCall) -> bool:
-        """Give a record the outcome that an earlier attempt or run has had, if there is one."""
-        if earlier.restore(call):
-            return True
+    def _needs_call(self, call: RecordCall) -> bool:
+        if call.is_restored:
+            return False
         if self._managed.is_dry:
             call.result, call.is_restored = NotCalled(call.item), True
-            return True
+            return False
         self._serial_calls -= 1
         if not self._serial_calls:
             self._buffer.ahead_from = call.number + 1
-        return False
+        return True
 
     def _take_result(self) -> Any:
         """Return what the function has returned for the map loop's record, or raise its error."""

@@ -84,5 +84,5 @@ class BatchCall(RecordCall):
         if self.missing:  # one row is enough to show them
             self.missing[0].printed = self.printed
         rows = [row for part in self.missing for row in part.to_rows()]
-        self.size_bytes += sum(part.size_bytes for part in self.parts)
+        self.size_bytes += sum(part.size_bytes for part in self.missing)
         return rows

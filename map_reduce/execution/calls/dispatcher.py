@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from concurrent.futures import Executor
 from typing import NamedTuple
 
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
@@ -17,6 +18,7 @@ from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
 from map_reduce.execution.calls.pacing import Pacer
+from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.calls import Allowance
@@ -75,24 +77,27 @@ class Dispatcher(CallRunner):
         self._buffer.fail(error)
 
     async def run(
-        self, records: Iterator[RecordCall], restore: Callable[[RecordCall], bool]
+        self, groups: RecordGroups, thread: Executor, needs_call: Callable[[RecordCall], bool]
     ) -> None:
-        """Work until :meth:`end` is called. ``restore`` takes an outcome from a journal, if it can.
+        """Work until :meth:`end` is called.
+
+        Args:
+            thread: advances ``groups``.
+            needs_call: is asked once for each record, when it is admitted.
 
         Raises:
             MapReduceError, OSError: the records cannot be read, or a journal cannot be written.
         """
-        upcoming, flushed_s = next(records, None), time.monotonic()
+        records, flushed_s = ReadAhead(groups, thread, self.wake), time.monotonic()
         try:
             while not self._is_ending:
                 self._allowance = self._tracker.allowance or self._allowance
-                if upcoming is not None:
-                    self._follow_preemption(upcoming)
+                self._follow_preemption(records.peek())
                 for _ in range(RECORDS_PER_ROUND):
-                    if upcoming is None or not self._can_admit(upcoming):
+                    if (upcoming := records.peek()) is None or not self._can_admit(upcoming):
                         break
-                    self._admit(upcoming, restore)
-                    upcoming = next(records, None)
+                    records.advance()
+                    self._admit(upcoming, needs_call)
                 else:
                     self.wake()
                 is_due = time.monotonic() - flushed_s >= self._rules.journal_s
@@ -105,12 +110,15 @@ class Dispatcher(CallRunner):
             while self._in_flight and time.monotonic() < deadline_s:
                 await self._await_change()
         finally:
+            records.close()
             for task in self._admitted:
                 task.cancel()
             self._journal.flush()
 
-    def _follow_preemption(self, upcoming: RecordCall) -> None:
+    def _follow_preemption(self, upcoming: RecordCall | None) -> None:
         """Stop admitting records ahead of the map loop, or begin that again."""
+        if upcoming is None:
+            return
         buffer, window = self._buffer, self._tracker.window
         if self._tracker.is_preempted:
             buffer.is_draining = True
@@ -119,14 +127,18 @@ class Dispatcher(CallRunner):
             buffer.is_draining = not window.keep_before(math.inf)
 
     def _can_admit(self, call: RecordCall) -> bool:
-        return self._is_admitting and self._has_share and self._buffer.has_room_for(call.number)
+        if not self._is_admitting:
+            return False
+        if call.is_restored:  # it needs no share, and can run ahead even if calls cannot
+            return not self._buffer.is_closed or self._buffer.has_room_for(call.number)
+        return self._has_share and self._buffer.has_room_for(call.number)
 
-    def _admit(self, call: RecordCall, restore: Callable[[RecordCall], bool]) -> None:
+    def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
-        if restore(call):
-            self._deliver(call)
-        else:
+        if needs_call(call):
             self._begin(call)
+        else:
+            self._deliver(call)
 
     def _deliver(self, call: RecordCall) -> None:
         for row in call.to_rows():

@@ -1,103 +1,157 @@
-"""Finds the outcomes that earlier attempts and earlier runs have had for a record."""
+"""Finds the outcomes that earlier attempts and earlier runs have had for records."""
 
 from __future__ import annotations
 
-from collections import Counter
+import pickle
+from collections import deque
 from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.journal import JournalIndex
-from map_reduce.execution.calls.other_forms import list_other_forms
 from map_reduce.execution.calls.outcomes import RecordCall
-from map_reduce.fingerprints.fingerprint import fingerprint_items
+from map_reduce.execution.calls.stored_answers import AnswerLookup, FoundAnswer, Question
+from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.messages.answers import AnswerKey, FindAnswers
+from map_reduce.messages.base import ObjectTokens
+
+QUESTIONS_MAX = 2048
+"""The number of items in one lookup."""
+
+
+class _Search(NamedTuple):
+    """The search for the outcome of a record.
+
+    Attributes:
+        values: those from which its digest was made.
+        occurrences: counts the equal items from its origin, by their digests.
+        missing: the record, or the items of its batch, if no earlier attempt has their outcomes.
+        by_item: whether the items of its batch are looked up singly.
+    """
+
+    call: RecordCall
+    values: list[Any]
+    occurrences: dict[bytes, int]
+    missing: list[RecordCall]
+    by_item: bool
 
 
 class EarlierCalls:
-    """The journals that one attempt can use.
+    """The journals and the stored answers that one attempt can use.
 
     A record is known by its content, the code of its classes, and the seed of its call, which
     depends on its place. Under a version, only its content and the seed of the job count.
 
     Args:
-        of_attempts: those of earlier attempts at its split.
-        of_runs: those in the cache.
+        journals: those of earlier attempts at its split.
+        find: finds the answers of earlier runs; None if the cache has none.
+        tokens: those of the job, which include those of its items.
         has_cache: whether the job has one, so that its records need digests.
     """
 
     def __init__(
         self,
         managed: ManagedFunction,
-        of_attempts: JournalIndex | None,
-        of_runs: JournalIndex | None,
+        journals: JournalIndex | None,
+        find: FindAnswers | None,
+        tokens: ObjectTokens,
         *,
         has_cache: bool,
     ) -> None:
         self._has_version = managed.has_version
         self._job_seed = None if managed.seeder is None else managed.seeder.seed
-        self._of_attempts = of_attempts
-        self._of_runs = of_runs
+        self._journals = journals
         self._has_cache = has_cache
+        self._digester = ItemDigester(with_code=not managed.has_version)
+        self._lookup: AnswerLookup | None = None
+        if find is not None:
+            # Its own digester keeps the tokens of this process from competing with the job's.
+            digester = ItemDigester(with_code=not managed.has_version)
+            self._lookup = AnswerLookup(find, digester, tokens, pickle.loads)
         self._origin: Origin | None = None
-        self._occurrences: Counter[bytes] = Counter()  # of equal records from that origin
+        self._occurrences: dict[bytes, int] = {}  # of equal records from that origin
 
-    def restore(self, call: RecordCall) -> bool:
-        """Give a record its earlier outcome, if it has one. Call this for each record in turn."""
+    def restore(self, calls: deque[RecordCall]) -> Iterator[RecordCall]:
+        """Take the attempt's next records out of ``calls``, and yield each with its earlier outcome
+        if it has one. Answers are fetched on the way, so they need not fit in memory together."""
+        questions: list[Question] = []
+        searches = deque(self._search_journals(call, questions) for call in calls)
+        calls.clear()
+        answers = self._look_up(questions)
+        while searches:
+            search = searches.popleft()
+            for missing in search.missing:
+                if (found := next(answers, None)) is not None:
+                    missing.take_answer(found)
+            if search.by_item:
+                self._complete_batch(search)
+            yield search.call
+
+    def _search_journals(self, call: RecordCall, questions: list[Question]) -> _Search:
+        """Take what earlier attempts have for a record, and add the questions for the rest."""
         seed = self._job_seed if self._has_version else call.seed
-        known_by = [call.item, seed] if call.seed else [call.item]
+        values = [call.item, seed] if call.seed else [call.item]
         if self._has_cache:
-            call.digest = self._digest(known_by)
+            call.digest = self._digester.digest(values)
         if self._origin != call.origin:
-            self._origin = call.origin
-            self._occurrences.clear()
-        row = self._of_attempts and self._of_attempts.find_by_number(call.number)
+            self._origin, self._occurrences = call.origin, {}
+        row = self._journals and self._journals.find_by_number(call.number)
         if self._has_cache and isinstance(call, BatchCall) and not (row and row.has_failed):
-            return self._restore_items(call, known_by)
-        occurrence = self._count(call)
-        if row and call.restore(row, is_cached=False):
-            return True
-        return self._restore_from_runs(call, known_by, occurrence)
+            missing = self._search_journals_by_item(call, questions)
+            return _Search(call, values, self._occurrences, missing, True)
+        occurrence = _count(self._occurrences, call.digest)
+        if (row and call.restore(row)) or self._lookup is None:
+            return _Search(call, values, self._occurrences, [], False)
+        questions.append(Question(AnswerKey(call.digest, call.origin_digest, occurrence), values))
+        return _Search(call, values, self._occurrences, [call], False)
 
-    def _restore_items(self, call: BatchCall, known_by: list[object]) -> bool:
-        """Give each item of a batch its earlier result. Returns whether all have one."""
-        missing = []
+    def _search_journals_by_item(
+        self, call: BatchCall, questions: list[Question]
+    ) -> list[RecordCall]:
+        """Do the same for each item of a batch. Returns those that still have no outcome."""
+        missing, origin = [], call.origin_digest
         for part in call.parts:
-            part_known_by = ["item of a batch", part.item, self._job_seed]
-            part.digest = self._digest(part_known_by)
-            occurrence = self._count(part)
-            if not (
-                self._restore_from(self._of_attempts, part, part.digest, occurrence)
-                or self._restore_from_runs(part, part_known_by, occurrence)
-            ):
+            values = ["item of a batch", part.item, self._job_seed]
+            part.digest = self._digester.digest(values)
+            key = AnswerKey(part.digest, origin, _count(self._occurrences, part.digest))
+            row = self._journals and self._journals.find_item(key)
+            if row and part.restore(row):
+                call.printed += part.printed
+            else:
                 missing.append(part)
-            call.printed += part.printed
-        whole = RecordCall(call.number, call.origin, call.item, call.digest)
-        if missing and self._restore_from_runs(whole, known_by, self._count(whole)):
-            return call.split_result(whole) or call.ask_for(missing)
-        return call.ask_for(missing)
+                questions.append(Question(key, values))
+        return missing
 
-    def _digest(self, known_by: list[object]) -> bytes:
-        return fingerprint_items(known_by, with_code=not self._has_version).digest
+    def _complete_batch(self, search: _Search) -> None:
+        """Leave only the missing items in a batch, unless a run without ``per_item`` has stored
+        an answer for all of it."""
+        call = search.call
+        assert isinstance(call, BatchCall)
+        missing = [part for part in search.missing if not part.is_restored]
+        if missing:
+            occurrence = _count(search.occurrences, call.digest)
+            key = AnswerKey(call.digest, call.origin_digest, occurrence)
+            if (found := next(self._look_up([Question(key, search.values)]), None)) is not None:
+                whole = RecordCall(call.number, call.origin, call.item, call.digest)
+                whole.take_answer(found)
+                call.is_restored = call.split_result(whole)
+                call.size_bytes += whole.size_bytes
+        call.size_bytes += sum(part.size_bytes for part in call.parts if part.is_restored)
+        call.is_restored = call.is_restored or call.ask_for(missing)
 
-    def _count(self, call: RecordCall) -> int:
-        """Return how many equal records from its origin have come before this one."""
-        self._occurrences[call.digest] += 1
-        return self._occurrences[call.digest] - 1
+    def _look_up(self, questions: list[Question]) -> Iterator[FoundAnswer | None]:
+        """Yield the answer to each question; nothing at all if the cache has no answers."""
+        first = 0
+        while self._lookup is not None and first < len(questions):
+            answers = self._lookup.look_up(questions[first : first + QUESTIONS_MAX])
+            first += len(answers)
+            yield from answers
 
-    def _list_keys(self, call: RecordCall, known_by: list[object]) -> Iterator[bytes]:
-        """Yield the digests under which the cache can have a record's answer, its own first."""
-        yield call.digest
-        yield from map(self._digest, list_other_forms(known_by))
 
-    def _restore_from_runs(self, call: RecordCall, known_by: list[object], occurrence: int) -> bool:
-        return self._of_runs is not None and any(
-            self._restore_from(self._of_runs, call, digest, occurrence)
-            for digest in self._list_keys(call, known_by)
-        )
-
-    def _restore_from(
-        self, index: JournalIndex | None, call: RecordCall, digest: bytes, occurrence: int
-    ) -> bool:
-        row = index and index.find_by_content(digest, call.origin_digest, occurrence)
-        return bool(row and call.restore(row, is_cached=index is self._of_runs))
+def _count(occurrences: dict[bytes, int], digest: bytes) -> int:
+    """Count an item, and return how many equal ones have come before it."""
+    before = occurrences.get(digest, 0)
+    occurrences[digest] = before + 1
+    return before

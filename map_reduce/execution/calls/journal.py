@@ -1,7 +1,7 @@
 """Writes the outcomes of calls to files, and finds them there again.
 
-A repeated attempt finds an outcome by the number of its record. A later run finds it in the cache
-by the content of the record, so other steps and the rest of the input can change.
+A repeated attempt finds an outcome by the number of its record. The node also copies successful
+calls into the cache, where a later run finds them (``stored_answers.py``).
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import BinaryIO
 import msgspec
 
 from map_reduce.errors import ConfigError
+from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.system.files import DELETABLE, discard_file, replace_file
 from map_reduce.util.secret_values import reveal
 
@@ -137,39 +137,24 @@ def _write(path: Path, journal: _JournalFile) -> str:
     return journal_name(min(numbers), max(numbers) + 1, os.urandom(8).hex())
 
 
-def copy_reusable_rows(path: Path, target: Path) -> bool:
-    """Copy the part of a journal that a later run uses: no failed call, and no printed line. These
-    often have a key in them. If no row is left, writes nothing and returns False.
-
-    Raises:
-        OSError, msgspec.DecodeError: the file cannot be read or written.
-    """
-    journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
-    rows = [msgspec.structs.replace(row, printed=[]) for row in journal.rows if not row.has_failed]
-    if rows:
-        target.write_bytes(msgspec.msgpack.encode(_JournalFile(journal.tokens, rows)))
-    return bool(rows)
-
-
 class JournalIndex:
-    """The rows of some journals, in a temporary database, since they need not fit in memory.
+    """The journals of earlier attempts, in a temporary database, as they need not fit in memory.
 
     Args:
         paths: the journals. One that cannot be read is left out.
-        tokens: those of this run.
 
     Raises:
         OSError: there is no room for the database.
     """
 
-    def __init__(self, paths: Iterable[Path], tokens: ObjectTokens) -> None:
+    def __init__(self, paths: Iterable[Path]) -> None:
         self._database = database = sqlite3.connect("", check_same_thread=False)
         try:
             database.execute(
                 "CREATE TABLE calls (number, digest, origin, is_reusable, is_free, row)"
             )
             for path in paths:
-                database.executemany("INSERT INTO calls VALUES (?,?,?,?,?,?)", _read(path, tokens))
+                database.executemany("INSERT INTO calls VALUES (?,?,?,?,?,?)", _read(path))
             database.execute("CREATE INDEX by_number ON calls (number)")
             database.execute("CREATE INDEX by_origin ON calls (digest, origin) WHERE is_reusable")
             database.execute("CREATE INDEX by_digest ON calls (digest) WHERE is_free")
@@ -180,13 +165,12 @@ class JournalIndex:
     def find_by_number(self, number: int) -> JournalRow | None:
         return self._select("number = ?", (number, 0))
 
-    def find_by_content(self, digest: bytes, origin: bytes, occurrence: int) -> JournalRow | None:
-        """Return a successful call for an equal record. Equal records can have different results,
-        so one from the same origin is preferred: the first, second, … of those."""
+    def find_item(self, key: AnswerKey) -> JournalRow | None:
+        """Return a successful call for an item of a batch, which has no number of its own."""
         own = self._select(
-            "is_reusable AND digest = ? AND origin = ?", (digest, origin, occurrence)
+            "is_reusable AND digest = ? AND origin = ?", (key.digest, key.origin, key.occurrence)
         )
-        return own or self._select("is_free AND digest = ?", (digest, 0))
+        return own or self._select("is_free AND digest = ?", (key.digest, 0))
 
     def _select(self, condition: str, values: tuple[object, ...]) -> JournalRow | None:
         query = f"SELECT row FROM calls WHERE {condition} LIMIT 1 OFFSET ?"
@@ -197,12 +181,11 @@ class JournalIndex:
         self._database.close()
 
 
-def _read(path: Path, tokens: ObjectTokens) -> Iterable[tuple[object, ...]]:
+def _read(path: Path) -> Iterable[tuple[object, ...]]:
     try:
         journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
     except (OSError, *NOT_DECODABLE):  # its records are called again
         return
-    adopt_tokens(journal.tokens, tokens)
     for index, row in enumerate(sorted(journal.rows, key=lambda row: row.number)):
         is_free = not (row.has_failed or row.needs_origin)
         answer_id = row.answer_id or make_answer_id(f"{path.name} {index}".encode())

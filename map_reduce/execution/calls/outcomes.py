@@ -7,7 +7,7 @@ import os
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.counters import Origin
 from map_reduce.errors import CounterError, FunctionError
@@ -20,6 +20,9 @@ from map_reduce.pickling import dumps
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
+
+if TYPE_CHECKING:
+    from map_reduce.execution.calls.stored_answers import FoundAnswer
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +39,7 @@ class RecordCall:
         digest: of the record, if the job has a cache.
         needs_origin: whether the function has asked for the record's origin.
         is_cached: whether the outcome is from an earlier run.
-        is_restored: whether it is from any journal.
+        is_restored: whether it is from an earlier run or attempt, so that no call is needed.
         answer_id: that of its row in a journal; 0 if it has none.
         seed: decides its random numbers, if the job has a seed.
         set_seeds: seeds the generators for it, if no other call runs beside it.
@@ -92,7 +95,7 @@ class RecordCall:
         self.answer_id = make_answer_id(os.urandom(16))
         return [JournalRow(*identity, *outcome, self.answer_id)]
 
-    def restore(self, row: JournalRow, *, is_cached: bool) -> bool:
+    def restore(self, row: JournalRow) -> bool:
         """Take the outcome from a journal. Returns False if it does not unpickle."""
         try:
             outcome = pickle.loads(row.pickled)
@@ -100,14 +103,19 @@ class RecordCall:
             log.info("the stored outcome of a call does not unpickle: %r", error)
             return False
         self.result, self.error = (None, outcome) if row.has_failed else (outcome, None)
-        self.counters, self.is_cached, self.is_restored = row.counters, is_cached, True
+        self.counters, self.is_restored = row.counters, True
         self.needs_origin, self.answer_id = row.needs_origin, row.answer_id
         self.size_bytes += len(row.pickled)
-        if not is_cached:  # the node leaves out the lines that an earlier attempt has shown
-            self.printed = [
-                (name, text.decode(errors="surrogatepass")) for name, text in row.printed
-            ]
+        # The node leaves out the lines that an earlier attempt has shown.
+        self.printed = [(name, text.decode(errors="surrogatepass")) for name, text in row.printed]
         return True
+
+    def take_answer(self, found: FoundAnswer) -> None:
+        """Take the outcome from the cache."""
+        self.result, stored = found
+        self.counters, self.is_cached, self.is_restored = stored.counters, True, True
+        self.needs_origin, self.answer_id = stored.needs_origin, stored.id
+        self.size_bytes += len(stored.pickled)
 
 
 def _pickle_result(result: Any) -> bytes:

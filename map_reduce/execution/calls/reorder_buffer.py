@@ -19,7 +19,8 @@ class ReorderBuffer:
         ahead_from: calls for this record and later ones can run before the map loop needs them.
         is_draining: whether none can any more, since the attempt gives its records back.
         is_awaited: whether the map loop waits.
-        on_room: called when a record may have got room.
+        on_room: called when a record has got room that it needs at once. The event loop notices
+            other room at its next round.
     """
 
     def __init__(self, ahead_from: float) -> None:
@@ -68,8 +69,9 @@ class ReorderBuffer:
         """Wait for the outcome of a record. Raises the error of :meth:`fail`."""
         with self._changed:
             is_held_back = self.is_closed or self._needed < self.ahead_from
+            begins_ahead = self._needed < self.ahead_from <= number
             self._needed = number
-            if is_held_back:
+            if begins_ahead or (is_held_back and number not in self._calls):
                 self.on_room()
             while number not in self._calls:
                 if self._error is not None:

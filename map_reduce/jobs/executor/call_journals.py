@@ -7,7 +7,6 @@ successful calls there.
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -15,12 +14,13 @@ from map_reduce.blocks.disk_store import digest_of_file
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.calls.journal import close_journal, copy_reusable_rows
+from map_reduce.execution.calls.journal import close_journal
+from map_reduce.jobs.executor.stage_answers import StageAnswers
 from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.entry_names import journal_records
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
-from map_reduce.system.files import discard_file, replace_file
+from map_reduce.system.files import discard_file
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +30,7 @@ class CallJournals:
 
     Args:
         list_blocks: returns the blocks in the ring whose names have a prefix.
+        scratch: a folder for files on their way into the cache.
     """
 
     def __init__(
@@ -37,16 +38,22 @@ class CallJournals:
         blocks: RingBlocks,
         list_blocks: Callable[[str], Iterable[BlockRef]],
         cache: CacheStore,
+        scratch: Path,
     ) -> None:
         self._blocks = blocks
         self._list_blocks = list_blocks
         self._cache = cache
-        self._cache_lock = threading.Lock()
+        self._scratch = scratch
+
+    def open_answers(self, job_id: str, calls: CallWork) -> StageAnswers:
+        """Return the cached answers of a stage, without reading any yet."""
+        owner = EntryOwner(job_id, calls.label)
+        return StageAnswers(self._cache, calls.limits.cache_key, owner, self._scratch)
 
     def put(
         self,
         attempt: AttemptId,
-        calls: CallWork,
+        answers: StageAnswers | None,
         is_wanted: Callable[[], bool],
         name: str,
         path: Path,
@@ -56,10 +63,8 @@ class CallJournals:
         if name == OPEN_JOURNAL_FILE and not (name := _close(path)):
             discard_file(path)
             return
-        if calls.limits.cache_key:  # first, since a ring that is ending keeps a block waiting
-            self._put_in_cache(
-                calls.limits.cache_key, name, path, EntryOwner(attempt.job_id, calls.label)
-            )
+        if answers is not None:  # first, since a ring that is ending keeps a block waiting
+            answers.add_journal(path)
         try:
             ref = BlockRef(
                 names.journals(attempt) + name, path.stat().st_size, digest_of_file(path)
@@ -69,15 +74,6 @@ class CallJournals:
         except (MapReduceError, OSError) as error:
             log.info("a journal of %s was not stored: %s", attempt, error)
         discard_file(path)
-
-    def _put_in_cache(self, key: str, name: str, path: Path, owner: EntryOwner) -> None:
-        entry = path.with_name(f"{path.name}.entry")
-        try:
-            if copy_reusable_rows(path, entry):
-                self._cache.put(key, name, entry, owner)
-        except (OSError, *NOT_DECODABLE) as error:
-            log.info("a journal was not cached: %s", error)
-            discard_file(entry)
 
     def fetch(self, attempt: AttemptId, work: MapWork, folder: Path) -> tuple[Path, ...]:
         """Fetch the journals that earlier attempts have written about this one's records."""
@@ -91,17 +87,6 @@ class CallJournals:
                 except MapReduceError as error:
                     log.info("the journal %s cannot be read: %s", ref.name, error)
         return tuple(paths)
-
-    def fetch_cached(self, key: str, folder: Path) -> Path:
-        """Fetch the cache's journals of a function into a folder, once for all attempts."""
-        with self._cache_lock:
-            if not folder.exists():
-                unfinished = folder.with_suffix(".new")
-                unfinished.mkdir(parents=True, exist_ok=True)
-                for entry in self._cache.find([key]).get(key, ()):
-                    self._cache.fetch(entry, unfinished / entry.name)
-                replace_file(unfinished, folder)
-        return folder
 
 
 def _close(path: Path) -> str:

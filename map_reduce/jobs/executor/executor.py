@@ -78,6 +78,7 @@ if TYPE_CHECKING:
     from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.jobs.executor.entry_uploads import EntryUploads
     from map_reduce.jobs.executor.restored import RestoredJobs
+    from map_reduce.jobs.executor.stage_answers import StageAnswers
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +155,8 @@ class Executor:
         self._totals = observers.totals
         self._alone = settings.alone
         self._fetcher = fetching(self._is_wanted)
-        self._lock = threading.Lock()  # guards the state, and the uploads of journals
+        self._lock = threading.Lock()  # guards the state, the uploads of journals, and the answers
+        self._answers: dict[tuple[str, int], StageAnswers] = {}  # by job and stage
         self._uploads: WeakValueDictionary[AttemptId, EntryUploads] = WeakValueDictionary()
         self._state = ExecutorState(
             now_s=clock.now_s,
@@ -262,7 +264,10 @@ class Executor:
         """Stop the job's attempts and delete what this node keeps for it."""
         with self._lock:
             self._state.end_job(job_id)
+            ended = [self._answers.pop(key) for key in list(self._answers) if key[0] == job_id]
         self._pool.stop(job_id)
+        for answers in ended:
+            self._driver.start(ThreadGroup.STORERS, as_steps(answers.close))
         if self._restored is not None:
             self._restored.forget(job_id)
         self._outputs.delete_job(job_id, blocks=blocks)
@@ -334,17 +339,32 @@ class Executor:
             self._await_journals()  # of a run that was cancelled a moment ago
         try:
             local = yield from self._fetcher.fetch(order)
+            if (answers := self._open_answers(order)) is not None:
+                local = local._replace(has_answers=answers.has_any())
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             yield from self._finish(
                 order, fetch_failure(self._me.member.address, order, error), None
             )
             return
         if self._is_wanted(order):
-            self._submit(order, local)
+            self._submit(order, local, answers)
         else:
             self._fetcher.forget(order.attempt)
 
-    def _submit(self, order: StartAttempt, local: LocalInput) -> None:
+    def _open_answers(self, order: StartAttempt) -> StageAnswers | None:
+        """Return the cached answers of an attempt's stage, if it makes calls and has a cache."""
+        calls = order.work.calls if isinstance(order.work, MapWork) else None
+        if calls is None or not calls.limits.cache_key or self._journals is None:
+            return None
+        journals, stage = self._journals(), (order.attempt.job_id, order.attempt.stage)
+        with self._lock:
+            if stage not in self._answers and self._state.is_wanted(order):
+                self._answers[stage] = journals.open_answers(order.attempt.job_id, calls)
+            return self._answers.get(stage)
+
+    def _submit(
+        self, order: StartAttempt, local: LocalInput, answers: StageAnswers | None = None
+    ) -> None:
         files: AttemptFiles | None = None
 
         def ended(outcome: Outcome, output: OutputData) -> None:
@@ -366,7 +386,12 @@ class Executor:
             assignment = Assignment(order, local, ended, gave_back, wrote)
             with self._lock:
                 assignment.calls = self._state.call_links.get(order.attempt)
-            put = self._entry_storer(order)
+            if answers is not None and assignment.calls is not None:
+                look_up = partial(answers.look_up, assignment.calls)
+                assignment.look_up = lambda keys: self._driver.start(
+                    ThreadGroup.FETCHERS, as_steps(partial(look_up, keys))
+                )
+            put = self._entry_storer(order, answers)
             if put is not None or order.skipping is not None:
                 from map_reduce.jobs.executor import attempt_files
 
@@ -388,7 +413,9 @@ class Executor:
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
 
-    def _entry_storer(self, order: StartAttempt) -> Callable[[str, Path], object] | None:
+    def _entry_storer(
+        self, order: StartAttempt, answers: StageAnswers | None
+    ) -> Callable[[str, Path], object] | None:
         """Return what stores the files that an attempt hands over while it runs, if it has any."""
         work, store = order.work, self._cache
         if not isinstance(work, MapWork):
@@ -397,7 +424,7 @@ class Executor:
             if self._journals is None:
                 return lambda name, path: discard_file(path)
             return partial(
-                self._journals().put, order.attempt, work.calls, partial(self._is_wanted, order)
+                self._journals().put, order.attempt, answers, partial(self._is_wanted, order)
             )
         if work.cache is None or store is None:
             return None
@@ -478,6 +505,8 @@ class Executor:
             self._state.orders.clear()
         self._fetcher.close()
         self._driver.close()
+        while self._answers:
+            self._answers.popitem()[1].close()
         self._reporter.close()
 
 

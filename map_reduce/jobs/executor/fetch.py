@@ -238,17 +238,14 @@ class NodeInputFetcher:
         return path
 
     def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
-        """Add the outcomes of calls that earlier attempts and earlier runs have made."""
+        """Add the outcomes of calls that earlier attempts have made."""
         work, attempt = order.work, order.attempt
         if not isinstance(work, MapWork) or work.calls is None or self._journals is None:
             return local
-        journals, folder = self._journals(), self._make_folder(order)
-        if work.calls.is_repeat:
-            local = local._replace(journals=journals.fetch(attempt, work, folder))
-        if key := work.calls.limits.cache_key:
-            shared = self._job_folder(attempt.job_id) / f"calls-of-{attempt.stage}"
-            local = local._replace(cached_calls=journals.fetch_cached(key, shared))
-        return local
+        if not work.calls.is_repeat:
+            return local
+        folder = self._make_folder(order)
+        return local._replace(journals=self._journals().fetch(attempt, work, folder))
 
     def _fetch_entries(self, order: StartAttempt) -> Iterator[LocalEntry | None]:
         """Yield each entry of the cache that begins within the attempt's records. Small ones stay

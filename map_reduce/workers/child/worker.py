@@ -84,6 +84,8 @@ from map_reduce.workers.frames import (
     FromWorker,
     GaveBack,
     Imported,
+    LookUp,
+    LookupReply,
     Preempt,
     Ready,
     Recall,
@@ -225,6 +227,7 @@ class WorkerProcess:
         tracker.on_restart = partial(self._output.mark, RESTARTED)
         tracker.on_piece = self._output.mark_piece
         tracker.on_entry = partial(self._hand_over_entry, run)
+        tracker.ask_for_answers = lambda keys: self._connection.send(LookUp(run.number, (*keys,)))
         tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None
         outcome: Outcome
@@ -379,7 +382,8 @@ class WorkerProcess:
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-                    if not isinstance(message, SetAllowance | FeedItems):  # they come at any pace
+                    # These come at any pace.
+                    if not isinstance(message, SetAllowance | FeedItems | LookupReply):
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
@@ -399,6 +403,9 @@ class WorkerProcess:
         elif isinstance(message, FeedItems):
             if (fed := self._trackers.get(message.number)) is not None:
                 fed.inbox.put((message.feed, message.files))
+        elif isinstance(message, LookupReply):
+            if (asking := self._trackers.get(message.number)) is not None:
+                asking.inbox.put(message.data)
         elif isinstance(message, CleanUp):
             self._begin_clean_up()
         elif isinstance(message, Preempt):

@@ -42,6 +42,8 @@ from map_reduce.workers.frames import (
     FeedItems,
     FromWorker,
     GaveBack,
+    LookUp,
+    LookupReply,
     Preempt,
     Recall,
     Recalled,
@@ -292,6 +294,8 @@ class Slot:
             self._send_allowance(task)
             while isinstance(task.calls, LaneLink) and task.calls.feeds:
                 worker.send(FeedItems(task.number, *task.calls.feeds.popleft()))
+            while task.calls is not None and task.calls.reply_parts:
+                worker.send(LookupReply(task.number, task.calls.reply_parts.popleft()))
             if task.is_preempted != is_preempted:
                 is_preempted = not is_preempted
                 worker.send(Preempt(task.number, is_preempted))
@@ -325,6 +329,8 @@ class Slot:
             elif isinstance(message, Answered) and isinstance(task.calls, LaneLink):
                 self._read_output(task, message.written)
                 task.calls.on_answers(message.answers)
+            elif isinstance(message, LookUp):
+                task.look_up(message.keys)
             elif isinstance(message, SetUpFailed):
                 return self._fail_set_up(task, message), None
             elif isinstance(message, Recalled):
