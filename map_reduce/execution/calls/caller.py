@@ -48,9 +48,10 @@ class CallRunner:
         self._invoker = invoker
         self._pacer = pacer
         self._allowance = allowance, time.monotonic()
-        self._admitted: set[asyncio.Task[None]] = set()
+        self._admitted: dict[RecordCall, asyncio.Task[None]] = {}
         self._in_flight = self._waiting = self._started = self._retried = 0
         self._changed = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
         self._is_ending = False
 
     def status(self) -> CallStatus:
@@ -93,23 +94,40 @@ class CallRunner:
     def _has_share(self) -> bool:
         return len(self._admitted) < self._allowance[0].calls
 
-    async def _await_change(self) -> None:
-        timer = asyncio.get_running_loop().call_later(CHECK_S, self.wake)
-        await asyncio.sleep(0)  # an event that is set would let no other task run
+    async def _await_change(self, timeout_s: float = CHECK_S) -> None:
+        """Let the calls run until :meth:`wake` is called, or for at most this time."""
+        loop = asyncio.get_running_loop()
+        due_s = loop.time() + timeout_s
+        if self._timer is None or due_s < self._timer.when():  # quick calls share one timer
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = loop.call_at(due_s, self._end_wait)
+        if self._changed.is_set():
+            await asyncio.sleep(0)  # an event that is set would let no other task run
         await self._changed.wait()
         self._changed.clear()
-        timer.cancel()
+
+    def _end_wait(self) -> None:
+        self._timer = None
+        self.wake()
 
     def _begin(self, call: RecordCall) -> None:
-        task = asyncio.ensure_future(self._complete(call))
-        self._admitted.add(task)
-        task.add_done_callback(self._release)
+        self._admitted[call] = asyncio.get_running_loop().create_task(self._serve(call))
 
-    def _release(self, task: asyncio.Task[None]) -> None:
-        self._admitted.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+    def _cancel_calls(self) -> None:
+        for task in self._admitted.values():
+            task.cancel()
+
+    async def _serve(self, call: RecordCall) -> None:
+        try:
+            await self._complete(call)
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:  # noqa: BLE001  Retry(on=…) can raise anything
             self._fail(error)
-        self.wake()
+        finally:
+            del self._admitted[call]
+            self.wake()
 
     async def _complete(self, call: RecordCall) -> None:
         """Call the function for a record until it has an outcome."""

@@ -111,8 +111,7 @@ class Dispatcher(CallRunner):
                 await self._await_change()
         finally:
             records.close()
-            for task in self._admitted:
-                task.cancel()
+            self._cancel_calls()
             self._journal.flush()
 
     def _follow_preemption(self, upcoming: RecordCall | None) -> None:
