@@ -4,7 +4,7 @@
     ledger.py      which items lack an outcome
     scheduler.py   the nodes, and the attempts on them        lender.py   runs them in its pool
       batches.py     batches of items, for any free slot  ──▶ board.py    shows the loop as a job
-      lanes.py       single items, under limits for calls
+      lanes.py       single items, under limits for calls    journals.py stores the answers
 
 ``messages/loops.py`` has what they tell each other.
 """

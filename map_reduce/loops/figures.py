@@ -30,6 +30,11 @@ class LoopFigures:
         self.attempts += 1
         self.failed += has_failed
 
+    def count_item(self) -> None:
+        """Count an item of a lane that has its outcome."""
+        self.attempts += 1
+        self._counted += 1
+
     def add_lane_time(self, counts: Counts) -> None:
         self._sums["user_s"] += counts.user_s
         self._sums["wall_s"] += counts.wall_s

@@ -11,13 +11,15 @@ limits as the attempts of a job's stage do (``jobs/scheduling/call_shares.py``).
 4. A crash cannot be traced while calls run side by side. So an item that has met two crashes goes
    to a *careful* lane, which gets one item at a time.
 5. If no lane suits the first item that waits, the others end for lack of items, and make room.
+6. With a cache, an answer that a dead worker has left in its journal goes to the next lane with its
+   item, and takes the place of the call.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import chain, islice
 from operator import attrgetter
 
@@ -43,6 +45,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.lanes import FeedLane, LaneAnswers, LaneItem
 from map_reduce.messages.loops import BatchEnded, LaneStatus, NewsItem
 from map_reduce.messages.orders import AllowCalls
+from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
 
@@ -51,6 +54,12 @@ CRASHES_UNTRACED = 2
 AHEAD_S, AHEAD_ROUND_TRIPS = 0.02, 3
 """A lane has the items for this time and so many round trips."""
 
+AHEAD_BYTES_MAX = 4 << 20
+"""But these items and their results take no more than about this."""
+
+SIZE_MEMORY = 0.99
+"""The size of a large item or result counts so much less with each later one."""
+
 FEED_ITEMS_MAX = 256
 """Of one order."""
 
@@ -58,6 +67,10 @@ PACE_S = 0.5
 """About the time over which the pace of answers and calls is measured."""
 
 _UNTRACED = (WorkerDiedError.__name__, TaskTimeoutError.__name__)
+
+
+def _follow_size(known_bytes: float, size_bytes: int) -> float:
+    return max(known_bytes * SIZE_MEMORY, size_bytes)
 
 
 class _OpenLane(msgspec.Struct, eq=False):
@@ -98,6 +111,9 @@ class LaneScheduler(LoopScheduler):
         self._lanes_opened = 0
         self._tokens: ObjectTokens = ()
         self._crashes: Counter[int] = Counter()  # that the items of these batches have met
+        self._rescued: dict[int, bytes] = {}  # for the items of these batches
+        self._item_bytes = self._result_bytes = 0.0
+        self._is_ending = False
         self._streak, self._streak_since_s = FailureStreak(), 0.0
         self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
 
@@ -118,10 +134,16 @@ class LaneScheduler(LoopScheduler):
     def has_cache(self) -> bool:
         return bool(self._limits.cache_key)
 
+    @property
+    def has_calls_to_await(self) -> bool:
+        return any(lane.items for lane in self._lanes.values())
+
     def add(self, *batches: LoopBatch) -> None:
         super().add(*batches)
-        if batches:
-            self._tokens = batches[-1].tokens
+        for batch in batches:
+            split, self._tokens = batch.split, batch.tokens
+            size = len(split.data) if isinstance(split, InlineItems) else split.ref.size_bytes
+            self._item_bytes = _follow_size(self._item_bytes, size)
 
     def note_news(self, member: Member, news: NewsItem) -> None:
         assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded)
@@ -147,25 +169,31 @@ class LaneScheduler(LoopScheduler):
         for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
             self._on_status(lane, lane.status)
         self._rebalance()
-        if self.ledger.peek() is None:
+        if self.ledger.peek() is None and not self._is_ending:
             if any(lane.takes_items and not lane.items for lane in lanes):
                 self._recall()
             elif (task := self._find_waiting()) is not None:
                 self._open_lanes(task)
 
+    def end_calls(self) -> None:
+        self._is_ending = True
+        for id_, lane in self._lanes.items():
+            self._order(lane.attempt.node, FeedLane(id_, (), ends=True))
+
     def _assign(self) -> None:
         feeds: dict[_OpenLane, list[LaneItem]] = {}
-        while (task := self.ledger.peek()) is not None:
+        rooms = {lane: self._count_room(lane) for lane in self._lanes.values() if lane.takes_items}
+        while not self._is_ending and (task := self.ledger.peek()) is not None:
             if task.known_bad:
                 self._leave_out(task, task.known_bad[0])
                 continue
-            if (lane := self._choose_lane(task)) is None:
+            if (lane := self._choose_lane(task, rooms)) is None:
                 self._open_lanes(task)
                 break
             self.ledger.pop()
-            batch = self.ledger.batches[task.index]
+            batch, rescued = self.ledger.batches[task.index], self._rescued.get(task.index, b"")
             lane.items[batch.split.first_index] = task
-            item = LaneItem(batch.split, len(task.endings), batch.digest)
+            item = LaneItem(batch.split, len(task.endings), batch.digest, rescued)
             feeds.setdefault(lane, []).append(item)
         for lane, items in feeds.items():
             for first in range(0, len(items), FEED_ITEMS_MAX):
@@ -174,12 +202,12 @@ class LaneScheduler(LoopScheduler):
                 lane.tokens = self._tokens
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, some, tokens=tokens))
 
-    def _choose_lane(self, task: MapTask) -> _OpenLane | None:
+    def _choose_lane(self, task: MapTask, rooms: Mapping[_OpenLane, int]) -> _OpenLane | None:
         is_suspect = self._is_suspect(task)
         lanes = [
             lane
-            for lane in self._lanes.values()
-            if lane.takes_items and lane.is_careful == is_suspect and self._has_room(lane)
+            for lane, room in rooms.items()
+            if len(lane.items) < room and lane.is_careful == is_suspect
         ]
         if task.avoid:
             nodes = self._choose_nodes(task)
@@ -189,12 +217,12 @@ class LaneScheduler(LoopScheduler):
     def _is_suspect(self, task: MapTask) -> bool:
         return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
 
-    def _has_room(self, lane: _OpenLane) -> bool:
-        room = 1 if lane.is_careful else 2 * max(1, lane.calls) + self._count_ahead(lane)
-        return len(lane.items) < room
+    def _count_room(self, lane: _OpenLane) -> int:
+        return 1 if lane.is_careful else 2 * max(1, lane.calls) + self._count_ahead(lane)
 
     def _count_ahead(self, lane: _OpenLane) -> int:
-        return int(lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * self.round_trip_s))
+        in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * self.round_trip_s)
+        return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))
 
     def _find_waiting(self) -> MapTask | None:
         """Return an item that would begin sooner if there was a further lane."""
@@ -220,7 +248,7 @@ class LaneScheduler(LoopScheduler):
             self._reserve()
             total = None if budget is None else budget.begin(id_, openings)
             allowance = self._shares.begin(id_, openings, now_s, total)
-            work = LaneWork(CallWork(self._limits, allowance))
+            work = LaneWork(CallWork(self._limits, allowance, label=self._terms.label))
             attempt = self._begin(id_, task, node, work, careful=is_careful)
             self._lanes[id_] = _OpenLane(
                 attempt, is_careful, CallStatus(allowance), allowance.calls
@@ -273,6 +301,9 @@ class LaneScheduler(LoopScheduler):
         self._count_calls(lane, news.counts.calls_started, news.counts.calls_retried)
         for number in news.given_back:
             self.ledger.put_back(lane.items.pop(number))
+        for rescued in news.rescued:
+            if (task := lane.items.get(rescued.number)) is not None:
+                self._rescued[task.index] = rescued.row
         for answer in news.answers:
             task, outcome = lane.items.pop(answer.number), answer.outcome
             if not self.ledger.is_open(task):
@@ -282,12 +313,16 @@ class LaneScheduler(LoopScheduler):
             else:
                 self._complete(task, outcome)
 
-    def _complete(self, task: MapTask, output: MapOutput) -> None:
+    def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
         self._crashes.pop(task.index, None)
-        self.figures.count_attempt(has_failed=False)
-        self.figures.add(output.counts)
-        self.ledger.complete(task, output)
-        if output.streak is None:
+        self._rescued.pop(task.index, None)
+        self.figures.count_item()
+        if isinstance(output, bytes):
+            self.ledger.complete_with(task, output)
+        else:
+            self.ledger.complete(task, output)
+        self._result_bytes = _follow_size(self._result_bytes, len(self.ledger.outcomes[-1].results))
+        if isinstance(output, bytes) or output.streak is None:
             self._streak = FailureStreak() if self._streak.failures else self._streak
             return
         known, now_s = self._streak, self._now_s()

@@ -131,15 +131,25 @@ class LoopLedger:
 
     def complete(self, task: MapTask, output: MapOutput) -> None:
         """Take the outcomes of all items of an open task."""
-        first, count = self.number_of(task), (task.end or 0) - task.first
         tally, part = output.tally, None if output.kept is None else output.kept.part
         results = b"" if part is None else part.inline
-        figures = output.counts.wall_s, tally.left_out, tally.skipped
-        self.outcomes.append(ItemOutcomes(first, first + count, results, *figures))
         self.count(tally, task.place)
+        self.complete_with(task, results, output.counts.wall_s, tally.left_out, tally.skipped)
+
+    def complete_with(
+        self,
+        task: MapTask,
+        results: bytes,
+        wall_s: float = 0.0,
+        left_out: Sequence[int] = (),
+        bad: Sequence[BadRecord] = (),
+    ) -> None:
+        """Do the same with the fields of :class:`ItemOutcomes`, and count no tally."""
+        first, count = self.number_of(task), (task.end or 0) - task.first
+        self.outcomes.append(ItemOutcomes(first, first + count, results, wall_s, left_out, bad))
         self.tasks_done += 1
         self.items_done += count
-        self.results += count - len(tally.left_out)
+        self.results += count - len(left_out)
         del self._open[task.place]
         self._missing[task.index] -= count
         if not self._missing[task.index]:

@@ -8,13 +8,14 @@ does not fit into an order or into news is in files.
 from __future__ import annotations
 
 import itertools
+import logging
 import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -23,12 +24,14 @@ from map_reduce.errors import MapReduceError, Refused
 from map_reduce.jobs.scheduling.job_failures import CANCELLED
 from map_reduce.loops.board import LoopBoard
 from map_reduce.messages import names
-from map_reduce.messages.base import Message, No
+from map_reduce.messages.base import Busy, Done, Message, No
+from map_reduce.messages.calls import CallWork
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
 from map_reduce.messages.loops import (
+    AwaitLoopAnswers,
     BatchEnded,
     BatchShortened,
     BatchWithdrawn,
@@ -63,11 +66,22 @@ from map_reduce.system.files import discard_file
 from map_reduce.workers.call_link import LaneLink
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
+if TYPE_CHECKING:
+    from map_reduce.cache.answers.writer import AnswerWriter
+    from map_reduce.loops.journals import LaneJournal, LoopJournals
+
+log = logging.getLogger(__name__)
+
 LOOPS_MAX = 4096
 """Of one node at a time. It remembers as many that have ended."""
 
 NEWS_BYTES_MAX = 1 << 20
 """An answer ends with the item of news that exceeds this."""
+
+STORE_HOLD_S, STORE_S_MAX = 1.0, 10.0
+"""How long a request of a script, and a node that closes, wait until answers are stored."""
+
+CLOSING, LEFT = "the node is closing", "its script has left the loop"
 
 
 class LenderHooks(NamedTuple):
@@ -79,6 +93,7 @@ class LenderHooks(NamedTuple):
         wrote: takes the lines that the attempts of a loop print.
         attempt_ended: takes the phase and the outcome of each attempt.
         loop_ended: takes the last state of a loop that was shown here, and whether to tell others.
+        open_writer: returns what stores the answers of the loop with this id and these calls.
     """
 
     on_news: Callable[[str], None]
@@ -86,6 +101,7 @@ class LenderHooks(NamedTuple):
     wrote: Callable[[str, Sequence[WrittenLine]], None]
     attempt_ended: Callable[[str, Outcome], None]
     loop_ended: Callable[[PastJob, bool], None]
+    open_writer: Callable[[str, CallWork], AnswerWriter]
 
 
 class _LentLoop:
@@ -100,6 +116,7 @@ class _LentLoop:
         self.refusal: No | None = None  # the answer to all requests, once an order has failed
         self.attempts: dict[AttemptId, LaneLink | None] = {}
         self.files: dict[str, Path] = {}
+        self.journals: LoopJournals | None = None  # once it has a lane with a cache
         self.received = 0
         self.news: deque[tuple[NewsItem, list[str]]] = deque()  # with the names of their results
 
@@ -121,10 +138,36 @@ class Lender:
         self._loops: dict[str, _LentLoop] = {}
         self._over: OrderedDict[str, LoopOver] = OrderedDict()
         self._file_numbers = itertools.count()
+        self._journals: list[LoopJournals] = []  # also of loops that have ended
+        self._is_closing = False
 
     def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
         """Return the handler of each request of a loop's script."""
-        return {OrderLoop: self._order, GetLoopNews: self._get_news, GetLoopData: self._get_data}
+        return {
+            OrderLoop: self._order,
+            GetLoopNews: self._get_news,
+            GetLoopData: self._get_data,
+            AwaitLoopAnswers: self._await_answers,
+        }
+
+    def stop_calls(self) -> None:
+        """Stop the loops that have a cache for good, and wait until their answers are stored."""
+        with self._lock:
+            self._is_closing = True
+            loops = [loop for loop in self._loops.values() if loop.journals is not None]
+            journals = [*self._journals]
+        for loop in loops:
+            with loop.ordering:
+                loop.refusal = No(CLOSING)
+                self._clear(loop)
+        if not _await_stored(journals, STORE_S_MAX):
+            log.warning("the last answers of a loop are not stored, and can be repeated")
+
+    def _await_answers(self, message: AwaitLoopAnswers) -> Message:
+        self.end(message.job_id, LEFT, tells_others=True)
+        with self._lock:
+            journals = [each for each in self._journals if each.job_id == message.job_id]
+        return Done() if _await_stored(journals, STORE_HOLD_S) else Busy()
 
     def has_news(self, message: GetLoopNews) -> bool:
         """Whether the answer is ready."""
@@ -190,7 +233,10 @@ class Lender:
         with self._lock:
             loop.attempts.clear()
             files, loop.files = [*loop.files.values()], {}
+            journals, loop.journals = loop.journals, None
         self._pool.stop(loop.job_id)
+        if journals is not None:
+            journals.close()
         for path in files:
             discard_file(path)
         self._hooks.on_news(loop.job_id)
@@ -252,7 +298,7 @@ class Lender:
             case ShowLoop():
                 self.board.show(loop.job_id, order)
             case EndLoop():
-                self.end(loop.job_id, "its script has left the loop", tells_others=True)
+                self.end(loop.job_id, LEFT, tells_others=True)
 
     def _new_path(self) -> Path:
         """Return a path for data. No name begins with another one."""
@@ -263,12 +309,16 @@ class Lender:
         id_, work, link, split = order.attempt, order.work, None, None
         if id_.job_id != loop.job_id or order.functions.ref is None:
             raise Refused(f"{id_} does not belong to this loop")
+        journals, journal = None, None
         if isinstance(work, LaneWork):
+            if work.calls.limits.cache_key:
+                journals = self._get_journals(loop, work.calls)
+                journal = journals.open_lane(id_)
             link = LaneLink(
                 work.calls.allowance,
                 time.monotonic,
                 lambda status: self._add_news(loop, LaneStatus(id_, status)),
-                partial(self._on_answers, loop),
+                partial(self._on_answers, loop, journal),
             )
         elif not (isinstance(work, MapWork) and isinstance(work.split, InlineItems | BlockItems)):
             raise Refused(f"{id_} has no items")
@@ -278,11 +328,26 @@ class Lender:
         local = LocalInput(_find_file(loop, order.functions.ref), split, (), False, sides)
         task = Assignment(order, local, partial(self._on_end, loop, id_), calls=link)
         task.wrote = partial(self._hooks.wrote, loop.job_id)
-        task.made_entry = partial(self._on_entry, loop, id_)
+        task.made_entry = partial(self._on_entry, loop, id_, journal)
+        if journals is not None:
+            task.supervised = journals.expecting
         task.gave_back = lambda rest: self._add_news(loop, BatchShortened(id_, rest))
         with self._lock:
             loop.attempts[id_] = link
         self._pool.submit(task)
+
+    def _get_journals(self, loop: _LentLoop, calls: CallWork) -> LoopJournals:
+        from map_reduce.loops.journals import LoopJournals  # late: few loops have a cache
+
+        with self._lock:
+            if self._is_closing:
+                raise Refused(CLOSING)
+            if loop.journals is None:
+                open_writer = partial(self._hooks.open_writer, loop.job_id, calls)
+                loop.journals = LoopJournals(loop.job_id, open_writer)
+                self._journals = [each for each in self._journals if not each.stored.is_set()]
+                self._journals.append(loop.journals)
+            return loop.journals
 
     def _stop(self, loop: _LentLoop, order: StopAttempt) -> None:
         id_ = order.attempt
@@ -295,12 +360,17 @@ class Lender:
         else:
             self._pool.stop(*astuple(id_))
 
-    def _on_entry(self, loop: _LentLoop, id_: AttemptId, name: str, path: Path) -> None:
-        """Keep the large result of a lane's item. Nobody reads the records that are skipped."""
+    def _on_entry(
+        self, loop: _LentLoop, id_: AttemptId, journal: LaneJournal | None, name: str, path: Path
+    ) -> None:
+        """Take a lane's journal, or the large result of an item, which is named by its number.
+        Nobody reads the records that are skipped."""
         if name == BAD_RECORDS_FILE:
             discard_file(path)
-        else:
+        elif journal is None or name.isdigit():
             self._keep(loop, f"item-{id_.task}-{name}", path)
+        elif (news := journal.take(name, path, is_stopped=id_ not in loop.attempts)) is not None:
+            self._add_news(loop, news)
 
     def _keep(self, loop: _LentLoop, name: str, path: Path) -> None:
         with self._lock:
@@ -309,7 +379,9 @@ class Lender:
                 return
         discard_file(path)
 
-    def _on_answers(self, loop: _LentLoop, news: LaneAnswers) -> None:
+    def _on_answers(self, loop: _LentLoop, journal: LaneJournal | None, news: LaneAnswers) -> None:
+        if journal is not None:
+            journal.note(news)
         answers, kept = [*news.answers], []
         for place, answer in enumerate(answers):
             if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
@@ -366,6 +438,11 @@ class Lender:
                 return LoopData(file.read(max(0, min(message.length_bytes, left_bytes))))
         except OSError as error:
             return No(f"the results cannot be read: {error}")
+
+
+def _await_stored(journals: Sequence[LoopJournals], timeout_s: float) -> bool:
+    deadline_s = time.monotonic() + timeout_s
+    return all(each.stored.wait(max(0.0, deadline_s - time.monotonic())) for each in journals)
 
 
 def get_results_block(output: MapOutput) -> BlockRef | None:

@@ -41,6 +41,7 @@ class LoopTerms(NamedTuple):
         lease_s: of an allowance; infinite if no worker can be cut off from the script.
         length: the number of items, if it is known.
         workers_max: how many batches can run at a time on all nodes together; None: no limit.
+        label: names the stored answers for people.
     """
 
     job_id: str
@@ -49,6 +50,7 @@ class LoopTerms(NamedTuple):
     lease_s: float = math.inf
     length: int | None = None
     workers_max: int | None = None
+    label: str = ""
 
 
 class LoopScheduler:
@@ -91,6 +93,15 @@ class LoopScheduler:
     def has_cache(self) -> bool:
         """Whether the answers are stored."""
         return False
+
+    @property
+    def has_calls_to_await(self) -> bool:
+        """After :meth:`end_calls`, whether calls can still be in flight."""
+        return False
+
+    def end_calls(self) -> None:
+        """Let no further call begin. Only a loop with a cache needs that before it finishes."""
+        raise NotImplementedError
 
     def able(self, readers_only: bool = False) -> list[NodeState]:
         return [*self.nodes.values()]

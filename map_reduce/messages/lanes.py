@@ -1,6 +1,6 @@
 """Describes what flows to and from a *lane*: an attempt that makes the calls of a loop with limits.
 
-A lane keeps its worker for as long as its script sends items, and answers each item by itself.
+A lane keeps its worker for as long as its script sends items, and answers each item separately.
 """
 
 import msgspec
@@ -17,11 +17,13 @@ class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         failures: how many earlier attempts at it have failed.
         digest: under which its answer is stored, if the loop has a cache.
+        rescued: the row of a :class:`RescuedAnswer`, which takes the place of its call.
     """
 
     split: InlineItems | BlockItems
     failures: Count = 0
     digest: bytes = b""
+    rescued: bytes = b""
 
 
 class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -30,19 +32,33 @@ class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
     Attributes:
         recalls: whether to give back first those that have not begun.
         tokens: are stored with the answers from now on; None if the lane has the latest ones.
+        ends: whether to begin no further call, and to end after those in flight.
     """
 
     lane: AttemptId
     items: tuple[LaneItem, ...]
     recalls: bool = False
     tokens: ObjectTokens | None = None
+    ends: bool = False
+
+
+ItemOutcome = bytes | MapOutput | Failed
+"""A small result as the pickle of ``([], [result])``; a large result or a skipped item; or a
+failure."""
 
 
 class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The outcome of the item with this number."""
 
     number: Count
-    outcome: MapOutput | Failed
+    outcome: ItemOutcome
+
+
+class RescuedAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The encoded row that a worker has written to its journal, but has not sent before it died."""
+
+    number: Count
+    row: bytes
 
 
 class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -54,6 +70,7 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
         is_closing: whether it takes no further items.
         counts: the time since its previous message, and all its calls so far. A loop can end before
             its lanes do.
+        rescued: what its node has found after its death. The end of the lane follows.
     """
 
     lane: AttemptId
@@ -62,3 +79,4 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tally: Tally = Tally()
     is_closing: bool = False
     counts: Counts = Counts()
+    rescued: tuple[RescuedAnswer, ...] = ()

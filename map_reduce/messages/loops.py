@@ -134,5 +134,11 @@ class GetLoopData(ClientRequest, frozen=True):
     length_bytes: Count
 
 
+class AwaitLoopAnswers(ClientRequest, frozen=True):
+    """End a loop, and wait a moment until the node has stored its answers. -> Done, Busy"""
+
+    job_id: str
+
+
 class LoopData(Response, frozen=True):
     data: bytes

@@ -40,6 +40,7 @@ BULK: tuple[type[Message], ...] = (
     ReadCached,
     OrderLoop,
     GetLoopData,
+    AwaitLoopAnswers,
 )
 """Requests on the bulk plane, where they cannot delay others."""
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.jobs.executor.work_totals import WorkCounter
 from map_reduce.jobs.history.store import History
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.loops.lender import Lender, LenderHooks
+from map_reduce.messages.calls import CallWork
 from map_reduce.messages.history import PastJob
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.status_file import current_command
@@ -17,6 +18,10 @@ from map_reduce.server.worker_pool import NodeWorkers
 from map_reduce.system.machine import find_gpus
 from map_reduce.util.scratch import ScratchFolder
 from map_reduce.util.user_folders import history_folder
+
+if TYPE_CHECKING:
+    from map_reduce.cache.answers.writer import AnswerWriter
+    from map_reduce.cache.store import CacheStore
 
 
 class LendingParts(NamedTuple):
@@ -42,7 +47,11 @@ class RingHooks(NamedTuple):
 
 
 def open_lending(
-    config: NodeConfig, workers: NodeWorkers, changes: ChangeListeners, ring: RingHooks | None
+    config: NodeConfig,
+    workers: NodeWorkers,
+    changes: ChangeListeners,
+    ring: RingHooks | None,
+    get_cache: Callable[[], CacheStore],
 ) -> LendingParts:
     """Make these parts. ``ring`` is None for a node in a script."""
     history = _open_history(config, workers.scratch, alone=ring is None)
@@ -54,8 +63,17 @@ def open_lending(
         if ring is not None and tells_others:
             ring.announce(job.job_id, line)
 
+    def open_writer(job_id: str, calls: CallWork) -> AnswerWriter:
+        from map_reduce.cache.answers.writer import AnswerWriter  # late: few loops have a cache
+        from map_reduce.cache.store import EntryOwner
+
+        owner = EntryOwner(job_id, calls.label)
+        return AnswerWriter(get_cache(), calls.limits.cache_key, owner, workers.scratch.path)
+
     refusal = str if ring is None else ring.refusal
-    hooks = LenderHooks(changes.note, refusal, printed.add, done.attempt_ended, note_end)
+    hooks = LenderHooks(
+        changes.note, refusal, printed.add, done.attempt_ended, note_end, open_writer
+    )
     gpus, folder = len(find_gpus(config.gpus)), workers.scratch.path / "fetched"
     return LendingParts(Lender(workers.pool, gpus, folder, hooks), history, printed, done, changes)
 

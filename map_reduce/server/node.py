@@ -277,6 +277,7 @@ class Node:
 
     def stop_calls(self) -> None:
         """Stop the calls of this node's workers, and return when their answers are stored."""
+        self._lender.stop_calls()
         self._parts.executor.attempts.stop_calls()
 
     @property

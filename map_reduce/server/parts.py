@@ -76,6 +76,7 @@ from map_reduce.util.scratch import ScratchFolder
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``build_parts``
     from map_reduce.blocks.repair import BlockRepair
     from map_reduce.cache.ring_service import CacheService
+    from map_reduce.cache.store import CacheStore
     from map_reduce.jobs.executor.call_journals import CallJournals
     from map_reduce.ring.service import RingService
     from map_reduce.server.clustered import ClusterServices
@@ -208,9 +209,11 @@ def build_parts(
     def announce(job_id: str, past: bytes) -> None:
         masters.broadcast(EndJob(job_id, blocks=True, past=past))
 
-    local = _open_resources(base, transport, handler, workers, lending, announce)
+    local = _open_resources(
+        base, transport, handler, workers, lending, announce, lambda: cache.store
+    )
     ring = _build_ring(base, local, lambda nodes: masters.nodes_changed(nodes))
-    cache = _build_cache(base, local, ring, lambda group: repair.blocks.ended(group))
+    cache: CacheParts = _build_cache(base, local, ring, lambda group: repair.blocks.ended(group))
     executor = _build_executor(
         base, local, ring, cache, lambda job_id: repair.blocks.deletions.is_over(job_id)
     )
@@ -227,6 +230,7 @@ def _open_resources(
     workers: NodeWorkers | None,
     lending: LendingParts | None,
     announce: Callable[[str, bytes], None],
+    get_cache: Callable[[], CacheStore],
 ) -> NodeResources:
     config, closers = base.config, base.closers
     address = transport.listen(Address(config.host, config.port))
@@ -249,7 +253,7 @@ def _open_resources(
     room = DiskSpaceMonitor(folders, config.disk_keep_mb)
     if lending is None:
         ring = None if base.is_embedded else RingHooks(room.refusal, announce)
-        lending = open_lending(config, workers, base.changes, ring)
+        lending = open_lending(config, workers, base.changes, ring, get_cache)
         closers.callback(lending.history.close)
     return NodeResources(peers, scratch, pool, remote_workers, store, lending, replica, room)
 

@@ -55,7 +55,9 @@ class ScriptNode:
 
                 config = resolve_data_folder(config)
             self.config = config
-            self.lending = open_lending(config, workers, ChangeListeners(), None)
+            self.lending = open_lending(
+                config, workers, ChangeListeners(), None, lambda: self.whole.cache
+            )
             closers.callback(self.lending.history.close)
             closers.callback(self._close_node)
             self._loop_answers = self.lending.lender.answers()
@@ -88,9 +90,8 @@ class ScriptNode:
         return (self._node or self.whole).handle(request)
 
     def stop_calls(self) -> None:
-        """Stop the calls of jobs, and return when their answers are stored."""
-        if self._node is not None:
-            self._node.stop_calls()
+        """Stop the calls of jobs and loops, and return when their answers are stored."""
+        (self._node or self.lending.lender).stop_calls()
 
     def _create_node(self) -> Node:
         if self._is_closed:

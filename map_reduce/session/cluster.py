@@ -205,7 +205,7 @@ class Session:
 
     @property
     def cache(self) -> CacheStore:
-        """The cache that this cluster's jobs use.
+        """The cache that this cluster's jobs use, with the answers of all loops that have ended.
 
         Raises:
             ConfigError: the workers are those of another engine.
@@ -216,6 +216,7 @@ class Session:
                 "Spark or an executor. Leave out Options(cache=...), or run the job without that "
                 "engine: in this script, or on a ring (`map-reduce cluster`)"
             )
+        self._await_closing_loops()
         return self.ring_cache if self._node is None else self._node.whole.cache
 
     @cached_property
@@ -462,10 +463,13 @@ class Session:
     def settle(self) -> None:
         """Return when the nodes have executed all posted requests. Call this before asking for
         jobs."""
+        self._await_closing_loops()
+        self._read_posted()
+
+    def _await_closing_loops(self) -> None:
         for loop in [*self.loops]:
             if loop.is_closing:
                 loop.wait()
-        self._read_posted()
 
     def _close_loops(self) -> None:
         for loop in [*self.loops]:

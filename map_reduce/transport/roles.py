@@ -17,6 +17,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.messages import (
+    AwaitLoopAnswers,
     BlockRef,
     CancelJob,
     CheckFunctions,
@@ -39,7 +40,7 @@ WARN_DAYS = 14
 
 _ABOUT_A_JOB = (
     *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob),
-    *(OrderLoop, GetLoopNews, GetLoopData),
+    *(OrderLoop, GetLoopNews, GetLoopData, AwaitLoopAnswers),
 )
 
 

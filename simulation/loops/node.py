@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from map_reduce.errors import BadPairError, MapError, WorkerDiedError
 from map_reduce.messages.calls import CallStatus
-from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers
+from map_reduce.messages.lanes import FeedLane, ItemAnswer, ItemOutcome, LaneAnswers
 from map_reduce.messages.loops import (
     BatchEnded,
     BatchShortened,
@@ -257,7 +257,7 @@ class SimulatedLane(_BorrowedSlot):
         if flaw == CRASHES:
             self.crash()
             return
-        outcome: MapOutput | Failed = _output([number], [number] if flaw else [])
+        outcome: ItemOutcome = _output([number], [number]) if flaw else f"{number} ".encode()
         if flaw and self.order.skipping is None:
             failure = _failure(BadPairError if flaw == UNPICKLABLE else MapError, number)
             outcome, self._is_closing = Failed(failure, False), True

@@ -4,7 +4,7 @@ import pytest
 from loop_story import A, B, LoopStory, failed_at
 
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
-from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers
+from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
 from map_reduce.messages.loops import BatchEnded, LaneStatus
 from map_reduce.messages.orders import AllowCalls
 from map_reduce.messages.tally import Tally
@@ -199,3 +199,34 @@ def test_the_limit_on_calls_does_not_replace_the_error_of_an_item():
     story.scheduler.note_news(A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),)))
     lane.report(admitted=1, waiting=1, wanted=1, started=2)
     assert story.ledger.failure.message == "at item 1"
+
+
+def test_an_answer_from_the_journal_of_a_dead_worker_goes_to_the_next_lane():
+    story, lane = begin({A: 1}, 2, 2)
+    lane.say(is_closing=True, rescued=(RescuedAnswer(1, b"row"),))
+    lane.end(CRASH)
+    (successor := lanes_of(story)[1]).begin()
+    assert [item.rescued for item in successor.feeds[0].items] == [b"", b"row"]
+
+
+def test_a_loop_that_ends_waits_for_its_calls_and_begins_no_others():
+    story, lane = begin({A: 1}, 9, 1)
+    story.scheduler.end_calls()
+    assert [order.ends for _, order in story.act()] == [True]
+    lane.say(given_back=(1,), is_closing=True)
+    assert story.scheduler.has_calls_to_await
+    lane.answer(0)
+    assert not story.scheduler.has_calls_to_await
+    lane.end()
+    story.tick(0.1)
+    assert (len(lanes_of(story)), lane.fed) == (1, [0, 1])
+
+
+@pytest.mark.parametrize(("result_bytes", "is_far"), [(10, True), (1 << 20, False)])
+def test_quick_items_are_sent_far_ahead_unless_their_results_are_large(result_bytes, is_far):
+    story, lane = begin({A: 1}, 200, 1)
+    for number in range(20):
+        lane.answer(number, bytes(result_bytes))
+    story.tick(0.001)
+    assert (len(lane.fed) > 100) == (story.scheduler.batches_wanted > 100) == is_far
+    assert is_far or len(lane.fed) <= 20 + 2 + 4

@@ -1,21 +1,27 @@
 """A node's lender, with a pool that runs nothing."""
 
+import shutil
 import threading
 
 import pytest
 from msgspec.structs import replace
+from waiting import eventually
 
 from map_reduce.client.items.needs import CodeBytes, ItemNeeds
 from map_reduce.client.items.state import LoopIdentity, describe_loop
+from map_reduce.execution.calls.journal import JournalRow, JournalWriter
 from map_reduce.loops import lender as lender_module
 from map_reduce.loops.batches import BatchScheduler
+from map_reduce.loops.journals import RESCUED_BYTES_MAX
 from map_reduce.loops.lender import Lender, LenderHooks
 from map_reduce.loops.scheduler import NO_MASTER, LoopTerms
-from map_reduce.messages.base import No
+from map_reduce.messages.base import Busy, Done, No
 from map_reduce.messages.calls import Allowance, CallLimits, CallWork
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, LaneItem
+from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.loops import (
+    AwaitLoopAnswers,
     BatchEnded,
     BatchWithdrawn,
     DropData,
@@ -75,15 +81,33 @@ class FakePool:
         pass
 
 
+class FakeWriter:
+    def __init__(self):
+        self.stored, self.can_store = [], threading.Event()
+        self.can_store.set()
+
+    def add(self, tokens, rows):
+        self.can_store.wait()
+        self.stored += (row.number for row in rows)
+
+    def add_journal(self, path):
+        self.stored.append(path.read_bytes())
+
+    def close(self):
+        pass
+
+
 class FakeNode:
     def __init__(self, folder):
         self.folder, self.pool, self.history, self.refusal = folder, FakePool(), [], str
+        self.writer = FakeWriter()
         hooks = LenderHooks(
             on_news=lambda job_id: None,
             refusal=lambda: self.refusal(),
             wrote=lambda job_id, lines: None,
             attempt_ended=lambda phase, outcome: None,
             loop_ended=lambda job, tells_others: self.history.append(job),
+            open_writer=lambda job_id, calls: self.writer,
         )
         self.lender = Lender(self.pool, 1, folder, hooks)
 
@@ -272,3 +296,42 @@ def test_a_refusal_is_repeated_if_its_answer_was_lost(node):
     node.refusal = str
     assert node.order(1, PutData("items", b"items")) == node.news() == refusal
     assert node.order(0, PUT_CODE, link=2) == ROOM
+
+
+CACHED_LANE = LaneWork(CallWork(CallLimits(2, cache_key="key"), Allowance()))
+
+
+def leave_open_journal(node, task, *sizes):
+    """Hand over what a worker has left: a row with a result of each size."""
+    journal = JournalWriter(node.folder / "journal", (), lambda *_: None, node.folder / "open")
+    for number, size in enumerate(sizes):
+        journal.add(JournalRow(number, b"", b"", False, False, bytes(size), {}, []))
+    shutil.copy(node.folder / "open", node.folder / "left")
+    journal.flush()
+    task.made_entry(OPEN_JOURNAL_FILE, node.folder / "left")
+
+
+def test_the_end_of_a_loop_is_confirmed_when_its_last_answers_are_stored(node, monkeypatch):
+    monkeypatch.setattr(lender_module, "STORE_HOLD_S", 0.01)
+    node.order(0, PUT_CODE, start(0, CACHED_LANE))
+    [task] = node.pool.tasks
+    node.writer.can_store.clear()
+    with task.supervised():
+        task.made_entry("0-1-name", node.write_results())
+        assert node.ask(AwaitLoopAnswers(JOB)) == Busy()
+        leave_open_journal(node, task, 1, 2 * RESCUED_BYTES_MAX)
+    assert node.ask(AwaitLoopAnswers(JOB)) == Busy()
+    node.writer.can_store.set()
+    eventually(lambda: node.ask(AwaitLoopAnswers(JOB)) == Done())
+    assert node.writer.stored == [b"results", 0, 1]
+
+
+def test_unsent_answers_of_a_dead_worker_reach_the_script_or_are_not_stored(node):
+    node.order(0, PUT_CODE, start(0, CACHED_LANE))
+    [task] = node.pool.tasks
+    task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, b"sent"),)))
+    leave_open_journal(node, task, 1, 2 * RESCUED_BYTES_MAX, 1)
+    assert [answer.number for answer in node.news().news[1].rescued] == [2]
+    node.lender.stop_calls()
+    assert (node.writer.stored, node.tasks) == ([0, 2], [])
+    assert "closing" in node.order(0, PUT_CODE, start(1, CACHED_LANE), link=2).reason

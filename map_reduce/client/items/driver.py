@@ -10,6 +10,7 @@ never interrupts it, and calls go on while the body of the user's loop runs.
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import threading
 import time
@@ -38,6 +39,8 @@ from map_reduce.session.cluster import Session
 if TYPE_CHECKING:
     from map_reduce.client.items.ring_watch import RingWatch
 
+log = logging.getLogger(__name__)
+
 TICK_S, SHOW_S = 0.1, 0.5
 
 FIRST_LINKS = 16
@@ -48,6 +51,12 @@ SILENT_ROUNDS_MAX = 5
 
 END_S_MAX = 3.0
 """How long a script waits until the nodes know that a loop is over."""
+
+SETTLE_S_MAX = 2.0
+"""How long a loop with a cache that fails waits for its other calls, so that these are stored."""
+
+STORE_S_MAX = 30.0
+"""How long a script waits until the nodes have stored the answers of a loop that is over."""
 
 
 class RunNews(NamedTuple):
@@ -98,6 +107,7 @@ class LoopDriver:
         self._ticked_s, self._shown_s = time.monotonic(), -math.inf
         self._told = RunNews()
         self._ending: tuple[str, Failure | None] | None = None
+        self._has_given_up = False
         self._thread = threading.Thread(target=self._run, name="map-reduce-loop", daemon=True)
         session.loops.add(self)
         self._thread.start()
@@ -111,9 +121,10 @@ class LoopDriver:
         self.call_soon(partial(self._end, phase, failure))
 
     def wait(self) -> None:
-        """After :meth:`close`, wait until the nodes know that."""
+        """After :meth:`close`, wait until the nodes know that, and have stored the answers."""
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
-            self._thread.join(END_S_MAX + 1)
+            storing_s = SETTLE_S_MAX + STORE_S_MAX if self._scheduler.has_cache else 0
+            self._thread.join(END_S_MAX + storing_s + 1)
 
     def note_room(self, link: NodeLink, room: LoopRoom) -> None:
         self.call_soon(partial(self._on_room, link, room))
@@ -130,6 +141,8 @@ class LoopDriver:
             while self._ending is None:
                 self._act()
                 self._handle_events()
+            if self._ending[0] == "failed" and self._scheduler.has_cache:
+                self._await_calls()
         except BaseException as error:  # noqa: BLE001  the loop's thread raises it
             self._give_up(error)
         try:
@@ -153,6 +166,15 @@ class LoopDriver:
             )
         own = [Member(session.entries[0], 0)]
         self._set_members(own if session.is_embedded else session.last_members)
+
+    def _await_calls(self) -> None:
+        deadline_s = time.monotonic() + SETTLE_S_MAX
+        self._scheduler.end_calls()
+        while self._scheduler.has_calls_to_await and time.monotonic() < deadline_s:
+            if self._has_given_up:
+                return
+            self._act()
+            self._handle_events()
 
     def _handle_events(self) -> None:
         with suppress(Empty):
@@ -267,6 +289,7 @@ class LoopDriver:
         return state.job
 
     def _give_up(self, error: BaseException) -> None:
+        self._has_given_up = True
         self.news.put(error)
         kind = type(error) if isinstance(error, MapReduceError) else MapReduceError
         self._end("failed", Failure(kind.__name__, str(error)))
@@ -283,7 +306,18 @@ class LoopDriver:
         job = self._show(*self._ending)
         for link in self._links.values():
             link.close(ends_loop=True)
-        self.last_state.put(job)
+        if not self._scheduler.has_cache:
+            self.last_state.put(job)
         deadline_s = time.monotonic() + END_S_MAX
         for link in self._links.values():
             link.join(deadline_s)
+        if self._scheduler.has_cache:
+            self._await_storing()
+            self.last_state.put(job)
+
+    def _await_storing(self) -> None:
+        deadline_s = time.monotonic() + STORE_S_MAX
+        for member, link in self._links.items():
+            if not link.await_storing(deadline_s):
+                text = "node %s may not have stored the last answers of %s, so they can be repeated"
+                log.warning(text, member, self._identity.name)

@@ -6,6 +6,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -16,11 +17,12 @@ from map_reduce.client.items.needs import SharedBytes
 from map_reduce.errors import ClusterError, NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.loops.lender import get_results_block
 from map_reduce.messages import names
-from map_reduce.messages.base import AMOUNT_MAX, Message
+from map_reduce.messages.base import AMOUNT_MAX, Busy, Done, Message
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import NoJob
-from map_reduce.messages.lanes import FeedLane, LaneAnswers
+from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers
 from map_reduce.messages.loops import (
+    AwaitLoopAnswers,
     BatchEnded,
     DropData,
     EndLoop,
@@ -145,6 +147,16 @@ class NodeLink:
     def join(self, deadline_s: float) -> None:
         """After :meth:`close`, wait until the node has got the orders, or until that time."""
 
+    def await_storing(self, deadline_s: float) -> bool:
+        """After :meth:`close`, wait until the node has stored the loop's answers, or until that
+        time. Returns whether it has confirmed that."""
+        with suppress(ClusterError):
+            while not self.is_silent:
+                reply = self._send(AwaitLoopAnswers(self._job_id))
+                if not isinstance(reply, Busy) or time.monotonic() >= deadline_s:
+                    return isinstance(reply, Done)
+        return False
+
     def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
         reply = self._send(message)
         self.is_silent = False
@@ -186,10 +198,15 @@ class NodeLink:
             if isinstance(item, BatchEnded):
                 news[place] = BatchEnded(item.attempt, self._with_results(item.outcome))
             elif isinstance(item, LaneAnswers):
-                answers = (replace(a, outcome=self._with_results(a.outcome)) for a in item.answers)
+                answers = map(self._with_result, item.answers)
                 news[place] = replace(item, answers=tuple(answers))
         self._received += len(news)
         return news
+
+    def _with_result(self, answer: ItemAnswer) -> ItemAnswer:
+        if isinstance(answer.outcome, MapOutput):
+            return ItemAnswer(answer.number, self._with_results(answer.outcome))
+        return answer
 
     def _with_results(self, outcome: _Outcome) -> _Outcome:
         if not isinstance(outcome, MapOutput) or (ref := get_results_block(outcome)) is None:

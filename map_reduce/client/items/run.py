@@ -91,9 +91,13 @@ class LoopRun:
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
         terms = LoopTerms(
-            self.id, rules, session.cluster.attempts_max, lease_s, length, workers_max
+            self.id, rules, session.cluster.attempts_max, lease_s, length, workers_max, job.name
         )
         self._scheduler = _create_scheduler(terms, limits)
+        if session.is_embedded and self._scheduler.has_cache:
+            from map_reduce.client import termination  # late: few loops have a cache
+
+            termination.keep_answers_at_sigterm(session)
         self.latest = RunNews(batches_wanted=self._scheduler.batches_wanted)
         owner, title = session.certificate_name or user_name(), make_title(job.name, ())
         assert isinstance(job.map, LoopFunction)
@@ -192,18 +196,21 @@ class LoopRun:
         return values
 
     def fail(self, failure: Failure) -> Exception:
-        """End the loop as failed, and return the exception for that."""
+        """End the loop as failed, and return the exception for that. With a cache, the calls in
+        flight get a moment to end first."""
         from map_reduce.client.failures import to_exception
 
         self._end("failed", failure)
         return to_exception(failure)
 
     def finish(self) -> PastJob | None:
-        """End the loop as done, and return its last state; None if it has ended before."""
+        """End the loop as done, and return its last state; None if it has ended before.
+        Like :meth:`fail`, this waits until the answers are stored."""
         return self._end("done", None)
 
     def close(self) -> None:
-        """End the loop as cancelled, unless it has ended. This never waits."""
+        """End the loop as cancelled, unless it has ended. This never waits, but the next use
+        of the cache and the script's exit wait until the answers are stored."""
         self._driver.close()
 
     def _end(self, phase: str, failure: Failure | None) -> PastJob | None:

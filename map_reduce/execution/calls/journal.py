@@ -111,18 +111,25 @@ def close_journal(path: Path) -> str:
     Raises:
         OSError, msgspec.DecodeError: the file cannot be read or written.
     """
-    data, frames = memoryview(path.read_bytes()), []
-    while (end := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")) <= len(data):
-        frames.append(data[_LENGTH_BYTES:end])
-        data = data[end:]
-    if len(frames) < 2:
+    tokens, rows = read_open_journal(path)
+    if not rows:
         return ""
-    tokens = msgpack_decoder(ObjectTokens).decode(frames[0])
-    rows = [*map(msgpack_decoder(JournalRow).decode, frames[1:])]
     # A process that cleans up can still write to it. On Windows, it would also keep the name.
     replace_file(path, written := path.with_name(f"{path.name}.{os.urandom(4).hex()}"))
     discard_file(written)
     return _write(path, _JournalFile(tokens, rows))
+
+
+def read_open_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
+    """Return the tokens and the whole rows of an open journal. Raises as :func:`close_journal`."""
+    data, frames = memoryview(path.read_bytes()), []
+    while (end := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")) <= len(data):
+        frames.append(data[_LENGTH_BYTES:end])
+        data = data[end:]
+    if not frames:
+        return (), []
+    tokens = msgpack_decoder(ObjectTokens).decode(frames[0])
+    return tokens, [*map(msgpack_decoder(JournalRow).decode, frames[1:])]
 
 
 def _frame(value: object) -> bytes:

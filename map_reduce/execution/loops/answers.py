@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,11 +19,22 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.reduce.output_writer import INLINE_BYTES_MAX
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.calls import FailureStreak
-from map_reduce.messages.lanes import LaneItem
+from map_reduce.messages.identifiers import UNCHECKED
+from map_reduce.messages.lanes import ItemOutcome, LaneItem
+from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.tally import Tally
-from map_reduce.messages.work import AttemptId, Counts, Failed, KeptOutput, MapOutput, StartAttempt
+from map_reduce.messages.work import (
+    AttemptId,
+    Counts,
+    Failed,
+    KeptOutput,
+    MapOutput,
+    OutputPart,
+    StartAttempt,
+)
 
 _ONE_RESULT, _NO_RESULT = Counts(records_in=1, records_out=1), Counts(records_in=1)
 
@@ -60,8 +70,9 @@ class ItemAnswerer:
         self._output = output
         self._tracker = tracker
         self._node = node
+        self._writer = ItemWriter(output, digests=False)
 
-    def conclude(self, fed: FedItem, call: RecordCall) -> MapOutput | Failed:
+    def conclude(self, fed: FedItem, call: RecordCall) -> ItemOutcome:
         """Return an item's result, its failure, or that it is skipped. Raises OSError."""
         if call.error is not None:
             failure = self._point_at(fed).step_failure(
@@ -82,13 +93,13 @@ class ItemAnswerer:
     def describe_unreadable(self, fed: FedItem, error: MapReduceError) -> Failed:
         return to_failed_outcome(error, self._name_attempt(fed), self._node)
 
-    def _store(self, fed: FedItem, result: object) -> MapOutput:
-        with closing(ItemWriter(self._output, digests=False)) as writer:
-            writer.keys.append(None)
-            writer.values.append(result)
-            part = writer.finish()
-        if part.ref is not None:
-            self._tracker.on_entry(str(fed.number), self._output)
+    def _store(self, fed: FedItem, result: object) -> bytes | MapOutput:
+        data = self._writer.encode_part([None], [result])
+        if len(data) <= INLINE_BYTES_MAX:
+            return data
+        self._output.write_bytes(data)
+        self._tracker.on_entry(str(fed.number), self._output)
+        part = OutputPart(1, b"", BlockRef("", len(data), UNCHECKED))
         return MapOutput("", (), _ONE_RESULT, kept=KeptOutput(part))
 
     def _point_at(self, fed: FedItem) -> SplitCursor:

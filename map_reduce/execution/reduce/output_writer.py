@@ -92,7 +92,7 @@ class ResultWriter:
         first = 0
         while first < len(keys):
             last = first + count_that_fits(values, first, PART_RECORDS_MAX)
-            self._write(keys[first:last], values[first:last])
+            self._append(self.encode_part(keys[first:last], values[first:last]))
             first = last
         self.records += len(keys)
         keys.clear()
@@ -106,14 +106,14 @@ class ResultWriter:
             self._append(data)
             self.records += records
 
-    def _write(self, keys: list[Any], values: list[Any]) -> None:
+    def encode_part(self, keys: list[Any], values: list[Any]) -> bytes:
+        """Return the bytes of a part without writing them. Raises as :meth:`flush`."""
         try:
-            data = self._encode(keys, values)
+            return self._encode(keys, values)
         except MemoryError:
             raise
         except Exception as error:  # a user's __reduce__ can raise anything
             raise self._explain_unpicklable(keys, values, error) from error
-        self._append(data)
 
     def _explain_unpicklable(
         self, keys: list[Any], values: list[Any], error: Exception

@@ -1,0 +1,166 @@
+"""Collects what a lane has to tell its node, and sends the answers of quick calls in groups.
+
+With a cache, a successful call is in the journal before it is sent. So whatever the script has
+received is also stored. And a journal is handed over only when its answers were sent, so after a
+crash the node finds all others in the open journal (``loops/journals.py``).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from pathlib import Path
+
+from map_reduce.execution.calls.journal import JournalWriter
+from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.calls.printing import write_printed
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.lanes import ItemAnswer, ItemOutcome, LaneAnswers
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import AttemptId, Counts, Failed
+from map_reduce.pickling import PROCESS
+from map_reduce.util.user_warnings import warnings_so_far
+
+GROUP_S = 0.005
+"""An answer waits for others until the previous message is this old."""
+
+GROUP_BYTES = 256 << 10
+"""A message ends with the result that exceeds this."""
+
+JOURNAL_S, JOURNAL_BYTES_MAX = 1.5, 16 << 20
+"""A journal is handed over after this time, so that no answer stays unstored for two seconds."""
+
+
+class LaneOutbox:
+    """The news of one lane. Use it in one thread, and outside the context of any call.
+
+    Args:
+        journal_path: where journals are written; None if the loop has no cache.
+        thread_counters: those of the threads that the calls have started.
+
+    Attributes:
+        is_closing: whether the lane takes no further items.
+        tokens: are stored with the answers that are added from now on.
+    """
+
+    def __init__(
+        self,
+        lane: AttemptId,
+        tracker: ProgressTracker,
+        journal_path: Path | None,
+        thread_counters: dict[str, int],
+        send: Callable[[LaneAnswers], None],
+    ) -> None:
+        self.is_closing = self._was_closing = False
+        self.tokens: ObjectTokens = ()
+        self._lane = lane
+        self._tracker = tracker
+        self._journal_path = journal_path
+        self._thread_counters = thread_counters
+        self._send = send
+        self._journal: JournalWriter | None = None  # while it has rows
+        self._journal_tokens, self._journal_due_s = self.tokens, math.inf
+        self._has_ended: OrderedDict[RecordCall, bool] = OrderedDict()  # until they have printed
+        self._answers: list[ItemAnswer] = []
+        self._given_back: list[int] = []
+        self._counters: Counter[str] = Counter()
+        self._size_bytes, self._is_urgent = 0, False
+        self._told_cpu_s, self._told_s = time.process_time(), time.monotonic()
+
+    @property
+    def has_answers(self) -> bool:
+        return bool(self._answers)
+
+    @property
+    def wait_s(self) -> float:
+        """How soon :meth:`send_if_due` has something to do."""
+        if self._is_urgent or self.is_closing != self._was_closing:
+            return 0.0
+        due_s = self._told_s + GROUP_S if self._answers else math.inf
+        return min(due_s, self._journal_due_s) - time.monotonic()
+
+    def expect(self, call: RecordCall) -> None:
+        """Let the lines of this call be printed after those of all earlier ones."""
+        self._has_ended[call] = False
+
+    def give_back(self, number: int) -> None:
+        self._given_back.append(number)
+        self._is_urgent = True
+
+    def journal(self, call: RecordCall) -> None:
+        """Keep the result of a successful call for the cache. Raises OSError."""
+        if self._journal_path is None or call.error is not None:
+            return
+        for row in call.to_rows():
+            if self._journal_tokens != self.tokens:
+                self.flush()
+            if self._journal is None:
+                files = self._tracker.on_entry, self._tracker.open_journal
+                self._journal = JournalWriter(self._journal_path, self.tokens, *files)
+                self._journal_tokens = self.tokens
+                self._journal_due_s = time.monotonic() + JOURNAL_S
+            self._journal.add(row)
+            if self._journal.size_bytes >= JOURNAL_BYTES_MAX:
+                self._journal_due_s = -math.inf
+
+    def note_end(self, call: RecordCall, *, has_result: bool) -> None:
+        """Take the printed lines of a call that was expected, and the counters of its result."""
+        if has_result and call.counters:
+            self._counters.update(call.counters)
+        if call.printed:
+            self._has_ended[call] = True
+        else:  # or all calls would pile up behind one that hangs
+            del self._has_ended[call]
+
+    def add(self, number: int, outcome: ItemOutcome) -> None:
+        self._answers.append(ItemAnswer(number, outcome))
+        if isinstance(outcome, bytes):
+            self._size_bytes += len(outcome)
+        self._is_urgent |= not isinstance(outcome, bytes) or self._size_bytes > GROUP_BYTES
+        self.is_closing |= isinstance(outcome, Failed)
+
+    def send_if_due(self) -> None:
+        """Send the news and hand over the journal, each if its time has come. Raises OSError."""
+        if self.wait_s <= 0:
+            self.send()
+            if time.monotonic() >= self._journal_due_s:
+                self.flush()
+
+    def flush(self) -> None:
+        """Send the news, and hand over the journal. Raises OSError."""
+        self.send()
+        journal, self._journal, self._journal_due_s = self._journal, None, math.inf
+        if journal is not None:
+            journal.flush()
+
+    def send(self) -> None:
+        """Send the news, if there are any."""
+        if not (self._answers or self._given_back or self.is_closing != self._was_closing):
+            return
+        while next(iter(self._has_ended.values()), False):
+            write_printed(self._has_ended.popitem(last=False)[0].printed)
+        PROCESS.write_memmaps()
+        for watch in PROCESS.draw_watches:
+            watch()
+        while self._thread_counters:
+            self._counters.update(dict([self._thread_counters.popitem()]))
+        tally = Tally(tuple(sorted(self._counters.items())), warnings=warnings_so_far())
+        news = tuple(self._answers), tuple(self._given_back)
+        self._answers, self._given_back, self._counters = [], [], Counter()
+        self._size_bytes, self._is_urgent, self._was_closing = 0, False, self.is_closing
+        self._send(LaneAnswers(self._lane, *news, tally, self.is_closing, self._take_counts()))
+
+    def _take_counts(self) -> Counts:
+        status, cpu_s, now_s = self._tracker.call_status(), time.process_time(), time.monotonic()
+        assert status is not None
+        counts = Counts(
+            user_s=cpu_s - self._told_cpu_s,
+            wall_s=now_s - self._told_s,
+            calls_started=status.started,
+            calls_retried=status.retried,
+        )
+        self._told_cpu_s, self._told_s = cpu_s, now_s
+        return counts
