@@ -12,7 +12,7 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from random_programs import draw_program, reads_saved_parquet
-from release_runs import COSTS, Difference
+from release_runs import COSTS, UPGRADED_RUN, Difference
 from releases import FOURTH
 
 _FAMILIES = (
@@ -32,7 +32,8 @@ class Accepted(NamedTuple):
     Attributes:
         words: a part of the row about it, in the changelog's section of that version.
         rule: says whether a difference is of this kind.
-        restores: the commit of a release. The new result must also be exactly that release's.
+        restores: the commit of a release. The new result must also be that release's. Only the
+            Decimals in a Parquet file can have more zeros.
     """
 
     version: str
@@ -117,6 +118,24 @@ def follows_reading_back(difference: Difference) -> bool:
     return reads_saved_parquet(_lines_before(difference))
 
 
+def _calculates_with_saved_table(difference: Difference, column: str = "") -> bool:
+    pattern = rf'Parquet\("out/\d+/saved(.|\n)*map_batches.*{column}'
+    return bool(re.search(pattern, _lines_before(difference)))
+
+
+def is_type_of_a_calculation(difference: Difference) -> bool:
+    """The type of a frame's new column follows from the types that were read back."""
+    column = _column_of_type(difference)
+    return bool(column) and _calculates_with_saved_table(difference, rf'\("?{column}\b(?!"\])')
+
+
+def pays_for_corrected_rows(difference: Difference) -> bool:
+    """Rows whose narrow numbers had overflowed or were rounded are other items for the cache."""
+    is_narrow = re.search(r"pa\.(u?int(8|16|32)|float32)", _lines_before(difference))
+    is_upgrade = (difference.run, difference.subject) == (UPGRADED_RUN, "paid calls")
+    return is_upgrade and bool(is_narrow) and _calculates_with_saved_table(difference)
+
+
 def is_no_longer_text(difference: Difference) -> bool:
     is_untyped = (difference.old, difference.new) == ("string", "null")
     return is_untyped and _is_inferred_from_nothing(difference)
@@ -135,6 +154,8 @@ ACCEPTED = [
     Accepted("0.5.0", "Other Decimals are saved as", has_equal_numbers_in_parquet),
     Accepted("0.5.0", "They had no columns. They have the known ones", has_columns_without_rows),
     Accepted("0.6.0", "Parquet that `save` has written", follows_reading_back, restores=FOURTH),
+    Accepted("0.6.0", "Parquet that `save` has written", is_type_of_a_calculation, restores=FOURTH),
+    Accepted("0.6.0", "narrow numbers that could overflow", pays_for_corrected_rows),
     Accepted("0.6.0", "an inferred column without values", is_no_longer_text),
     Accepted("0.6.0", "Decimals without values in frames", is_empty_decimal_with_room),
 ]

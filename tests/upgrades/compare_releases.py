@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from accepted_differences import ACCEPTED, Accepted
+from accepted_differences import ACCEPTED, Accepted, has_equal_numbers_in_parquet
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import FIRST_RUN, Difference, Installation, Runs, find_differences, find_error
 from releases import FIFTH, FOURTH, ROOT, check_out
@@ -94,7 +94,10 @@ def accepts(accepted: Accepted, difference: Difference, earlier: dict[str, Runs]
     if accepted.restores is None:
         return True
     observations = earlier[accepted.restores].get((difference.seed, FIRST_RUN), {})
-    return difference.new is not None and observations.get(difference.label) == difference.new
+    if (restored := observations.get(difference.label)) is None:
+        return False
+    remainder = difference._replace(old=restored)
+    return remainder.old == remainder.new or has_equal_numbers_in_parquet(remainder)
 
 
 def describe_breaks(comparison: Comparison, new: str | None) -> str:

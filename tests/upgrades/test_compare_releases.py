@@ -87,35 +87,40 @@ def test_a_failure_shows_the_program_and_the_command_that_repeats_it():
     assert "x12.990\n" in text
 
 
-def has_lines(difference, pattern):
-    return re.search(pattern, draw_program(difference.seed), re.DOTALL)
+def list_calculated_ints(text):
+    return re.findall(r"""['"]int_\d+['"]: ?(-?\d+)""", text or "")
 
 
-def count_negative_results(text):
-    """Count them in the columns that frames have calculated from ints."""
-    return len(re.findall(r"""['"]int_\d+['"]: ?-""", text or ""))
+NINE_PLACES = re.compile(r"\.\d\d0{7}\b|0E-9")
+AFTER_SAVING = r'Parquet\("out/\d+/saved.*\n'
+DECIMALS = r'(to_rows|"net": Decimal)(.|\n)*'
 
-
+# For each break, a pattern for the programs that can have it, and a test for its difference.
 KNOWN_BREAKS = {
-    "nine places": lambda one: (
-        one.subject in ("items", "saved text") and re.search(r"\.\d\d0{7}\b|0E-9", one.new or "")
+    "nine places": (
+        DECIMALS + AFTER_SAVING,
+        lambda one: one.subject in ("items", "saved text") and NINE_PLACES.search(one.new or ""),
     ),
-    "Decimals that overflow in frames": lambda one: (
-        one.old is None and "Decimal precision out of range" in one.new
+    "Decimals that overflow in frames": (
+        DECIMALS + AFTER_SAVING + r'.*append_column\("decimal',
+        lambda one: one.old is None and "Decimal precision out of range" in one.new,
     ),
-    "narrow ints that overflow in frames": lambda one: (
-        count_negative_results(one.new) > count_negative_results(one.old)
+    "int32 that overflows in frames": (
+        r"string\(\), pa.int32\(\), pa.int32(.|\n)*" + AFTER_SAVING + ".*map_batches",
+        lambda one: one.old and list_calculated_ints(one.old) != list_calculated_ints(one.new),
     ),
-    "an empty column that is saved as text": lambda one: (
-        one.subject.endswith("in Parquet") and (one.old, one.new) == ("null", "string")
+    "an empty column that is saved as text": (
+        r'\[None(, None)*\](.|\n)*"infer"(.|\n)*show_parquet',
+        lambda one: "in Parquet" in one.subject and (one.old, one.new) == ("null", "string"),
     ),
-    "calls in each run after a sorted persist": lambda one: (
-        (one.run, one.subject) == (SECOND_RUN, "paid calls") and has_lines(one, r"sort.*persist")
+    "calls in each run after a sorted persist": (
+        r"sort.*\n.*persist(.|\n)*map\(ask\)",
+        lambda one: (one.run, one.subject) == (SECOND_RUN, "paid calls"),
     ),
-    "calls that are paid again after the upgrade": lambda one: (
-        (one.run, one.subject) == (UPGRADED_RUN, "paid calls") and has_lines(one, "saved.*ask")
+    "slow work that is repeated after an edit": (
+        "show_reuse",
+        lambda one: one.subject == "runs from the start",
     ),
-    "slow work that is repeated after an edit": lambda one: one.subject == "runs from the start",
 }
 
 
@@ -123,7 +128,18 @@ KNOWN_BREAKS = {
 @pytest.mark.posix
 @pytest.mark.timeout(1200)
 def test_random_programs_find_the_known_breaks_of_a_release(tmp_path):
-    """If the programs have changed and miss a break, draw its steps more often."""
-    [comparison] = compare(tmp_path, [FOURTH], FIFTH, range(60))
-    missed = [name for name, fits in KNOWN_BREAKS.items() if not any(map(fits, comparison.breaks))]
+    """To save time, only the first five programs with the steps of each break are run.
+
+    If the programs have changed and miss a break, draw its steps more often.
+    """
+    candidates = {
+        name: [seed for seed in range(300) if re.search(steps, draw_program(seed))][:5]
+        for name, (steps, _) in KNOWN_BREAKS.items()
+    }
+    [comparison] = compare(tmp_path, [FOURTH], FIFTH, sorted(set().union(*candidates.values())))
+    missed = [
+        name
+        for name, (_, fits) in KNOWN_BREAKS.items()
+        if not any(one.seed in candidates[name] and fits(one) for one in comparison.breaks)
+    ]
     assert missed == []
