@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from map_reduce.client.history.logs import LogLine
     from map_reduce.client.history.records import Skipped
     from map_reduce.client.results.bad_records import BadRecords
-    from map_reduce.execution.calls.used_answers import UsedAnswers
 
 log = logging.getLogger("map_reduce.client.handle")  # the name that users set levels for
 
@@ -362,11 +361,6 @@ class JobControl(StoredInput):
         """Warn only of subjects that the other jobs of a run have not put into ``told``."""
         told |= self._told
         self._told = told
-
-    def _add_answers_to(self, used: UsedAnswers) -> None:
-        """After the job's end, warn if it shares stored answers with earlier jobs of its run."""
-        if (answers := self._monitor.status(tally=True).tally.answers) is not None:
-            self._warn(used.add(answers.step, answers.ids))
 
     def _take_over_left_out(self) -> Tally:
         """Wait for the end, and return the tally. The caller warns of what was skipped."""

@@ -6,12 +6,10 @@ from collections import Counter
 
 from map_reduce.client.formatting import short_id
 from map_reduce.errors import shortened
-from map_reduce.messages import Tally
+from map_reduce.messages.tally import EQUAL_ITEM_ERROR, Tally
 
 EXAMPLE_CHARACTERS_MAX = 400
 
-_EQUAL_ITEM = "EqualItemError"
-"""The error of ``execution/pipeline/equal_items.py``, which only follows from another one."""
 
 _OPENINGS = {
     "records": "every record that was tried has failed: ",
@@ -46,14 +44,14 @@ def _count(tally: Tally) -> str:
     counts = ((tally.records_skipped, "bad record"), (tally.keys_skipped, "key"))
     parts = [f"{count:,} {noun}{'s' * (count > 1)}" for count, noun in counts if count]
     verb = "was" if tally.records_skipped + tally.keys_skipped == 1 else "were"
-    copies = dict(tally.errors).get(_EQUAL_ITEM)
+    copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
     equal = f" ({copies:,} as equal to a failed item)" if copies else ""
     return f"{' and '.join(parts)}{equal} {verb}"
 
 
 def _describe_most_frequent(tally: Tally) -> str:
     """Name the most frequent class of errors, with its most frequent text among those kept."""
-    causes = (error for error in tally.errors if error[0] != _EQUAL_ITEM)
+    causes = (error for error in tally.errors if error[0] != EQUAL_ITEM_ERROR)
     kind, count = next(causes, ("", 0))  # earlier releases stored none
     examples = [bad for bad in tally.skipped if (bad.kind or kind) == kind]
     times = "once" if count == 1 else f"{count:,} times"

@@ -64,6 +64,7 @@ class LoopLedger:
         outcomes: new ones, which the reader takes away.
         tally: the sum of all that count.
         items_reused: those of ``items_done`` whose results the script has found in the cache.
+        items_copied: those that have got the outcome of an equal item.
     """
 
     def __init__(self) -> None:
@@ -71,7 +72,7 @@ class LoopLedger:
         self.outcomes: list[ItemOutcomes] = []
         self.tally = JobTally()
         self.batches_added = self.tasks_done = self.items_done = self.results = 0
-        self.items_reused = 0
+        self.items_reused = self.items_copied = 0
         self._open: dict[TaskPlace, MapTask] = {}
         self._missing: dict[int, int] = {}  # how many items of each batch lack an outcome
         self._waiting: list[TaskPlace] = []  # a heap, which can have places that are done
@@ -161,6 +162,16 @@ class LoopLedger:
         self.items_done += count
         self.results += count
         self.count(Tally(tuple(sorted(counters.items()))))
+
+    def note_copies(self, count: int, skipped: Sequence[BadRecord]) -> None:
+        """Count items that have got the outcome of an equal item. Some of them can be skipped."""
+        self.items_done += count
+        self.items_copied += count
+        self.results += count - len(skipped)
+        if skipped:
+            errors = ((skipped[0].kind, len(skipped)),)
+            tally = Tally((), len(skipped), skipped=(skipped[0],), errors=errors)
+            self.count(tally, (self.batches_added, self.items_copied))
 
     def count(self, tally: Tally, place: TaskPlace = (0, 0)) -> None:
         """Add what user code has counted, skipped or warned of."""

@@ -28,6 +28,10 @@ DOUBTFUL_MAX = 200_000
 """Most doubtful records of a task: their identifiers must fit into a message."""
 
 
+EQUAL_ITEM_ERROR = "EqualItemError"
+"""The kind of a record that is skipped because an equal one has failed, with ``dedupe``."""
+
+
 class BadRecord(msgspec.Struct, frozen=True, array_like=True):
     """A record, or a key of a reduce, that was skipped. Long texts are cut.
 

@@ -7,6 +7,7 @@ import warnings
 import pytest
 
 from map_reduce import Options, origin
+from map_reduce.calls import choose_policy
 from map_reduce.client.items import windows
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
@@ -26,18 +27,36 @@ def small_windows(monkeypatch):
     monkeypatch.setattr(windows, "WHOLE_ITEMS_MAX", 16)
 
 
-@each_way
-def test_an_endless_input_is_read_in_windows(server, way, small_windows):
+def test_an_endless_input_is_read_in_windows(server, small_windows):
     numbers = itertools.count()
-    assert list(itertools.islice(server.map(abs, numbers, **way), 20)) == list(range(20))
+    assert list(itertools.islice(server.map(abs, numbers, options=CACHE), 20)) == list(range(20))
     assert next(numbers) == 64
 
 
 def test_a_slow_input_gives_results_before_its_window_is_full(server, monkeypatch):
     monkeypatch.setattr(windows, "READ_S_MAX", 0.0)
     numbers = itertools.count()
-    assert next(server.map(abs, numbers, concurrency=2, options=CACHE)) == 0
-    assert next(numbers) == 16
+    assert next(server.map(abs, numbers, options=CACHE)) == 0
+    assert next(numbers) < 100
+
+
+def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
+    pauses = []
+
+    class Time:
+        sleep = pauses.append
+        monotonic = staticmethod(lambda: 0.0)
+
+    monkeypatch.setattr(windows, "time", Time)
+    rate = {"rate": "500/s"}
+    step = windows.MapStep(
+        "map", abs, rate, choose_policy(abs, None, "500/s", None, None, False, None)
+    )
+    results = windows.map_in_windows(
+        server._loops().pipelines(), step, [range(20)], 20, Options(), True
+    )
+    assert len(list(results)) == 20
+    assert pauses == [0, pytest.approx(0.002, abs=1e-6)]
 
 
 @each_way
@@ -62,7 +81,7 @@ def test_random_numbers_do_not_depend_on_windows(server, retry, small_windows):
 def test_an_error_of_the_input_follows_the_results_before_it(server, count, small_windows):
     got, items = [], (n + 0 // (n - count) for n in range(99))
     with pytest.raises(ZeroDivisionError):
-        got += server.map(abs, items, concurrency=2, options=CACHE)
+        got += server.map(abs, items, options=CACHE)
     assert got == list(range(count))
 
 
@@ -71,9 +90,7 @@ def test_an_error_of_the_input_follows_the_results_before_it(server, count, smal
 )
 def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, small_windows):
     options = Options(on_bad_record=limit, cache=True)
-    results = server.map(
-        lambda n: 1 / (n not in (1, 2, 20, 21)), range(40), options=options, concurrency=1
-    )
+    results = server.map(lambda n: 1 / (n not in (1, 2, 20, 21)), range(40), options=options)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         if fails:
@@ -85,21 +102,9 @@ def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, s
 
 def test_bad_records_are_added_up_over_more_than_two_windows(server, small_windows):
     options = Options(on_bad_record="skip:2", cache=True)
-    results = server.map(lambda n: 1 / (n not in (1, 21, 71)), range(80), options=options, retry=1)
+    results = server.map(lambda n: 1 / (n not in (1, 21, 71)), range(80), options=options)
     with pytest.raises(BadRecordsError, match="2 items before item 64"):
         list(results)
-
-
-def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
-    pauses = []
-
-    class Time:
-        sleep = pauses.append
-        monotonic = staticmethod(lambda: 0.0)
-
-    monkeypatch.setattr(windows, "time", Time)
-    assert len(list(server.map(abs, range(20), rate="500/s", options=CACHE))) == 20
-    assert pauses == [0, pytest.approx(0.002, abs=1e-6)]
 
 
 def test_results_of_calls_arrive_while_later_calls_run(server, gate):

@@ -30,7 +30,10 @@ from map_reduce.errors import (
 WAYS = {
     "batches": {},
     "limits": {"concurrency": 4},
+    "retry": {"retry": 2},
     "cache": {"options": Options(cache=True)},
+    "cached calls": {"concurrency": 4, "options": Options(cache=True)},
+    "dedupe": {"dedupe": True},
 }
 each_way = pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
 
@@ -232,9 +235,10 @@ def test_arguments_are_checked_before_the_loop(server, arguments, keywords, erro
         server.map(*arguments, **keywords)
 
 
-def test_an_item_that_cannot_be_sent_fails_in_its_place(server):
+@pytest.mark.parametrize("way", ["batches", "limits", "cached calls", "dedupe"])
+def test_an_item_that_cannot_be_sent_fails_in_its_place(server, way):
     items = [*range(700), threading.Lock(), *range(50)]
-    got, error = results_before(InputTypeError, server.map(abs, items))
+    got, error = results_before(InputTypeError, server.map(abs, items, **WAYS[way]))
     assert got == list(range(700))
     assert "item 700 " in str(error)
 

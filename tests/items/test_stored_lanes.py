@@ -5,10 +5,10 @@ import pickle
 import time
 
 import pytest
-from map_reduce.cache.answers.reader import AnswerReader
 from waiting import eventually, hang
 
 from map_reduce import Options, ServerInterface
+from map_reduce.cache.answers.reader import AnswerReader
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import CallItem, LoopRun

@@ -10,7 +10,6 @@ from waiting import eventually, hang
 
 from map_reduce import Cache, Options, Retry, reducers
 from map_reduce.cli import main
-from map_reduce.client.items import windows
 from map_reduce.errors import CallLimitError
 
 SCRIPT = """
@@ -87,9 +86,7 @@ def test_the_limit_holds_across_the_rounds_of_take(read, calls):
 
 
 @pytest.mark.long
-def test_the_limit_holds_across_windows(server, calls, monkeypatch):
-    monkeypatch.setattr(windows, "FIRST_ITEMS", 1)
-    monkeypatch.setattr(windows, "ITEMS_MAX", 1)
+def test_the_limit_holds_in_a_loop_over_a_generator(server, calls):
     first = server._session.cluster.items_per_chunk * 2
     with pytest.raises(CallLimitError):
         list(

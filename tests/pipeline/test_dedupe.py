@@ -164,8 +164,6 @@ def test_the_results_of_batches_can_be_the_items(server):
 def test_wrong_uses_are_refused(server):
     with pytest.raises(ConfigError, match="True or False"):
         server.read(WORDS).map(len, dedupe="yes")
-    with pytest.raises(ConfigError, match=r"list\(items\)"):
-        server.map(len, iter(WORDS), dedupe=True)
 
 
 @pytest.mark.long

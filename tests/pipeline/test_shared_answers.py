@@ -7,7 +7,6 @@ from contextlib import contextmanager
 import pytest
 
 from map_reduce import Cache, Options
-from map_reduce.client.items import windows
 from map_reduce.errors import CallLimitError, MapReduceWarning
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:.*equal items")]
@@ -76,16 +75,12 @@ def test_stored_samples_of_one_origin_stay_different_in_several_tasks(read, cach
     assert len(set(first)) == 100
 
 
-def test_equal_items_in_different_windows_warn_once(server, cached, monkeypatch):
-    monkeypatch.setattr(windows, "FIRST_ITEMS", 1)
-    monkeypatch.setattr(windows, "ITEMS_MAX", 1)
-    monkeypatch.setattr(windows, "stable_chunks", _in_single_chunks(windows.stable_chunks))
+def test_equal_items_of_a_loop_warn_once_if_they_share_a_stored_answer(server, cached):
+    samples = [*server.map(ask, "aa", options=cached, retry=2)]
+    assert len(set(samples)) == 2
+    assert [*server.map(ask, iter("aa"), options=cached, retry=2)] == samples
     with one_warning():
-        assert len(set(server.map(ask, iter("aaa"), options=cached, retry=2))) == 1
-
-
-def _in_single_chunks(cut):
-    return lambda items, size: cut(items, 1)
+        assert set(server.map(ask, iter("aaaa"), options=cached, retry=2)) == set(samples)
 
 
 @pytest.mark.parametrize("per_item", [False, True])

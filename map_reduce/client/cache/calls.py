@@ -7,7 +7,7 @@ not on its limits, on its input, or on other steps.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import FunctionType
@@ -23,7 +23,9 @@ from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.namesakes import Namesake
 from map_reduce.errors import ConfigError
+from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
 from map_reduce.fingerprints.names import FOLDER_PART
 from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
@@ -39,6 +41,9 @@ _PARTS_BESIDE_VERSION = ("the version of Python", "the file ", "the folder ", "t
 
 _NOTED_HERE: set[str] = set()
 """The keys of the calls that this process has run."""
+
+LOOP_STAGE = 2
+"""The notes on the last run of a loop have this stage, in all releases."""
 
 
 class CachedCalls(NamedTuple):
@@ -133,6 +138,14 @@ def _advise(parts: Mapping[str, bytes]) -> str:
     )
 
 
+class _CallStep(NamedTuple):
+    stage: int
+    name: str
+    function: Any
+    version: str | None
+    label: StepLabel
+
+
 def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCalls:
     """Describe the calls of a job's map. Raises ConfigError for a missing dependency."""
 
@@ -145,7 +158,19 @@ def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCall
 
 def describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, CachedCalls]:
     """Describe the calls of a plan, by stage. Raises ConfigError for a missing dependency."""
-    return _choose_names(partial(_describe_steps, pipeline, lookup), lookup)
+    steps = [
+        _CallStep(number, stage.name, call.function, call.policy.version, call.label)
+        for number, stage in enumerate(pipeline.stages, 1)
+        if (call := stage.call) is not None
+    ]
+    return _choose_names(partial(_describe_steps, steps, lookup), lookup)
+
+
+def describe_loop(loop: LoopFunction, version: str | None, lookup: CacheLookup) -> CachedCalls:
+    """Describe the calls of a loop as those of a pipeline that reads its items and maps them.
+    Raises ConfigError for a missing dependency."""
+    step = _CallStep(LOOP_STAGE, lookup.job_name, loop.function, version, loop.label)
+    return _choose_names(partial(_describe_steps, [step], lookup), lookup)[LOOP_STAGE]
 
 
 def _choose_names(
@@ -159,15 +184,12 @@ def _choose_names(
     return describe() if any(chosen) else described
 
 
-def _describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, CachedCalls]:
+def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int, CachedCalls]:
     cache, store = lookup.cache, lookup.store
     fingerprinter = Fingerprinter(cache, lookup.names)
     described: dict[int, CachedCalls] = {}
     first_by_digest: dict[bytes, Fingerprint] = {}
-    for number, stage in enumerate(pipeline.stages, 1):
-        if (call := stage.call) is None:
-            continue
-        function, version = call.function, call.policy.version
+    for number, name, function, version, label in steps:
         fingerprint = fingerprinter.take_functions([function], version)
         first = first_by_digest.setdefault(fingerprint.digest, fingerprint)
         has_namesake = first.ignored != fingerprint.ignored
@@ -175,14 +197,14 @@ def _describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, Ca
         key = _key(fingerprint)
         if version is not None and has_namesake:
             raise ConfigError(
-                f"{call.label.text}: an earlier step has another function with the same name and "
+                f"{label.text}: an earlier step has another function with the same name and "
                 "version, so the cache would mix their results. Give them different versions"
             )
         if version is None and cache.version is not None and not has_own_name:
-            own = _key(fingerprint, call.label.number)
+            own = _key(fingerprint, label.number)
             key = own if has_namesake else _find_numbered_key(store, fingerprint, own)
-        step = "" if version is None else call.label.text
-        described[number] = CachedCalls(number, stage.name, fingerprint, key, step)
+        step = "" if version is None else label.text
+        described[number] = CachedCalls(number, name, fingerprint, key, step)
     return described
 
 

@@ -17,9 +17,12 @@ from map_reduce import maps
 from map_reduce.calls import CallPolicy, is_async
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
 from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
+from map_reduce.client.items.batch_feeder import BatchFeeder
+from map_reduce.client.items.call_feeder import CallFeeder
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.context import LoopContext, without_time_limit
-from map_reduce.client.items.map_loop import LoopItems, MapLoop, StartedRun
+from map_reduce.client.items.feeding import LoopInput
+from map_reduce.client.items.map_loop import MapLoop, StartedRun
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import LoopRun
 from map_reduce.client.pipeline import arguments
@@ -30,6 +33,7 @@ from map_reduce.execution.pipeline import spreading
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options
 from map_reduce.messages.calls import CallLimits
+from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.user_warnings import one_run, warnings_so_far
 
@@ -55,8 +59,7 @@ def map_items(
     options = arguments.check_pipeline_options(without_time_limit(options))
     policy = arguments.choose_step_policy("map", function, **limits)
     has_calls_on_engine = policy is not None and context.session.uses_engine
-    is_job = options.cache or maps.is_ready_made(function) or (policy is not None and policy.dedupe)
-    if is_job or has_calls_on_engine:
+    if has_calls_on_engine or (policy is None and (options.cache or maps.is_ready_made(function))):
         from map_reduce.client.items import windows
 
         step = windows.MapStep(name, function, limits, policy)
@@ -64,7 +67,8 @@ def map_items(
             context.pipelines(), step, iterables, length, options, ordered
         )
     label = StepLabel(1, f"step 1, {name} at {arguments.find_user_line()}")
-    loop = LoopFunction(function, label, None if policy is None else policy.retry)
+    retry, dedupes = (None, False) if policy is None else (policy.retry, policy.dedupe)
+    loop = LoopFunction(function, label, retry, dedupes=dedupes)
     if options.seed is not None:
         from map_reduce.client.pipeline.placing import create_first_seeder
 
@@ -72,8 +76,13 @@ def map_items(
     job = Job(loop, loop, None, name, options)
     iterators = [stable_items(iterable, singly=True) for iterable in iterables]
     items = iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
-    given = LoopItems(items, length, _must_start_singly(iterables, length), policy is not None)
-    start = partial(_start, context, job, loop, policy, length)
+    given = LoopInput(
+        items,
+        length,
+        start_singly=_must_start_singly(iterables, length),
+        can_change=not all(map(keeps_its_items, iterables)),
+    )
+    start = partial(_start, context.session, job, loop, policy, given)
     return MapLoop(context, job, given, start).results(ordered)
 
 
@@ -87,28 +96,40 @@ def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -
 
 
 def _start(
-    context: LoopContext,
-    job: Job,
-    loop: LoopFunction,
-    policy: CallPolicy | None,
-    length: int | None,
+    session: Session, job: Job, loop: LoopFunction, policy: CallPolicy | None, items: LoopInput
 ) -> StartedRun:
-    session, limits = context.session, None
     session.check_usable()
-    session.expect_work(length)  # workers start while the function is pickled
+    if not job.options.cache:  # with the cache, no item may need a worker
+        session.expect_work(items.length)  # workers start while the function is pickled
     with one_run():
-        if policy is not None:
+        if policy is not None and not job.options.cache:
             arguments.warn_of_unused_version(loop.label.text, policy)
-            most = policy.concurrency, policy.rate_per_s
-            limits = CallLimits(*most, calls_max=policy.calls_max, step=loop.label.text)
         try:
             code, avoided = pickle_code(session, job, loop.function)
         except FunctionError:
             _name_unpicklable(loop)
             raise
+        cache = None
+        if policy is not None and job.options.cache:
+            from map_reduce.client.items.loop_cache import LoopCache
+
+            cache = LoopCache(session, job, loop, policy)
         told = {subject for subject, _ in warnings_so_far()}
-    run = LoopRun(session, job, limits=limits, length=length, avoided=avoided)
-    return StartedRun(run, ItemNeeds(code), told)
+    start_run = partial(LoopRun, session, job, length=items.length, avoided=avoided)
+    if policy is None:
+        run = start_run()
+        return StartedRun(run, BatchFeeder(items, run, ItemNeeds(code)), told)
+    equal_items = None
+    if policy.dedupe:
+        from map_reduce.client.items.equal_items import EqualItems
+
+        equal_items = EqualItems()
+    key = "" if cache is None else cache.key
+    limits = CallLimits(
+        policy.concurrency, policy.rate_per_s, key, policy.calls_max, step=loop.label.text
+    )
+    run = start_run(limits=limits)
+    return StartedRun(run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items), told)
 
 
 def _name_unpicklable(loop: LoopFunction) -> None:

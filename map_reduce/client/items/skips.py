@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from map_reduce.client.items.feeding import Outcomes
 from map_reduce.job import Skip
 from map_reduce.jobs.scheduling.job_failures import BAD_NAMED_MAX, too_many_bad
-from map_reduce.loops.ledger import ItemOutcomes
-from map_reduce.messages.tally import BadRecord
+from map_reduce.messages.tally import EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.messages.work import Failure
 
 ASSUMED_ITEMS_MIN, ASSUMED_TIMES = 4096, 4
@@ -16,6 +16,9 @@ least this, and so many times that of the items so far."""
 class SkipLimit:
     """Applies ``on_bad_record`` to the outcomes of a loop, in the order in which it hands them out.
 
+    With ``dedupe``, a share holds separately for the items that failed and for those that are equal
+    to one of them.
+
     Attributes:
         length: the number of items, as soon as it is known.
     """
@@ -23,13 +26,18 @@ class SkipLimit:
     def __init__(self, skip: Skip, length: int | None) -> None:
         self.length = length
         self._skip = skip
-        self._items = self._skipped = 0
+        self._items = self._skipped = self._equal_skipped = 0
         self._examples: list[BadRecord] = []
 
-    def count(self, outcomes: ItemOutcomes) -> int | None:
+    def count(self, outcomes: Outcomes) -> int | None:
         """Count outcomes. If an item is too many, return how many of their results precede it."""
         before, self._items = self._skipped, self._items + outcomes.end - outcomes.first
-        self._skipped += len(outcomes.left_out)
+        if self._skip.share is not None and any(
+            bad.kind == EQUAL_ITEM_ERROR for bad in outcomes.bad
+        ):
+            before, self._equal_skipped = self._equal_skipped, self._equal_skipped + 1
+        else:
+            self._skipped += len(outcomes.left_out)
         self._examples += outcomes.bad[: BAD_NAMED_MAX - len(self._examples)]
         if not self.is_exceeded:
             return None
@@ -38,15 +46,15 @@ class SkipLimit:
 
     @property
     def is_exceeded(self) -> bool:
-        return self._skipped > self._count_allowed()
+        return max(self._skipped, self._equal_skipped) > self._count_allowed()
 
     def describe(self) -> Failure:
         """Return the failure of a loop whose limit is exceeded."""
         if self._skip.share is None:
             many = f"{self._skipped} records cannot be processed"
             return too_many_bad(f"{many}, and at most {self._skip.up_to} may be", self._examples)
-        total = self.length or self._items
-        part = f"{self._skipped} of {total} records ({100 * self._skipped / total:.3g} %)"
+        skipped, total = self._skipped + self._equal_skipped, self.length or self._items
+        part = f"{skipped} of {total} records ({100 * skipped / total:.3g} %)"
         allowed = f"at most {100 * self._skip.share:g} % may be"
         return too_many_bad(f"{part} cannot be processed, and {allowed}", self._examples)
 

@@ -50,7 +50,7 @@ def describe_loop(
     progress = _describe_progress(identity, scheduler, "failed" if failure else phase, now_s)
     figures = scheduler.figures.summarise(len(scheduler.nodes), scheduler.slots)
     if scheduler.has_cache:
-        needed, reused = ledger.items_done, ledger.items_reused
+        needed, reused = ledger.items_done - ledger.items_copied, ledger.items_reused
         figures = replace(figures, calls_needed=needed, calls_reused=reused)
     tally = replace(ledger.tally.shown(), steps=_list_steps(identity, ledger, figures.map_s.total))
     if tally.records_skipped and not ledger.results:

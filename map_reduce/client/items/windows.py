@@ -1,8 +1,8 @@
 """Runs ``server.map`` as successive jobs, each on a *window* of the items.
 
-The cache and ``dedupe`` need a job that knows its input from the start. So do limits for calls on
-an engine, where no message reaches a running attempt. A list of usual size is one window.
-Other inputs get a small one first, and then ever larger ones.
+A ready-made map needs a job, and so does the cache for a loop without limits on calls, which it
+stores in chunks. So do limits on an engine, where no message reaches a running attempt. A list of
+usual size is one window. Other inputs get a small one first, and then ever larger ones.
 
 All items are cut into the chunks that the cache knows (``inputs/stable/item_parts.py``), and a
 window is some of these. So the numbers of items and the keys of the cache do not depend on where
@@ -29,7 +29,6 @@ from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import BadRecordsError, ConfigError
-from map_reduce.execution.calls.used_answers import UsedAnswers
 from map_reduce.job import Options, Skip
 from map_reduce.messages import InlineItems
 
@@ -65,30 +64,24 @@ def map_in_windows(
     """Check the step at once, and return the results."""
     name, function, limits, policy = step
 
-    def build(data: ItemInput, options: Options, calls_spent: int = 0) -> collection.Pipeline[Any]:
+    def build(data: ItemInput, options: Options) -> collection.Pipeline[Any]:
         mapped = collection.read(runner, data, options).map(function, **limits)
-        last: Any = replace(mapped._step, name=name)
-        if calls_spent:
-            spent = replace(last.operation.policy, calls_spent=calls_spent)
-            last = replace(last, operation=replace(last.operation, policy=spent))
-        return collection.Pipeline(runner, last, options)
+        return collection.Pipeline(runner, replace(mapped._step, name=name), options)
 
-    def start(data: ItemInput, options: Options, calls_spent: int) -> PipelineHandle[Any]:
-        return build(data, options, calls_spent)._start_for_loop(name)
+    def start(data: ItemInput, options: Options) -> PipelineHandle[Any]:
+        return build(data, options)._start_for_loop(name)
 
     build(ItemInput((), keyed=False, length=length), options)
-    # Only the cache lets a job know the answers of an earlier one.
-    is_one_job = bool(policy and policy.dedupe and not options.cache)
+    is_one_job = bool(policy and policy.dedupe)  # no job knows the answers of an earlier one
     if is_one_job and not any(isinstance(iterable, Sized) for iterable in iterables):
         raise ConfigError(
-            f"{name}: dedupe=True needs all items at once, and these have no length; pass "
-            "list(items), or options=Options(cache=True)"
+            f"{name}: on Dask, Ray and Spark, dedupe=True needs all items at once, and these have "
+            "no length; pass list(items)"
         )
     rate_per_s = policy.rate_per_s if policy else 0.0
     loop = WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
     new_bar = partial(WindowBar, name, runner.show_progress, length)
-    # The cache knows calls by their items, and other results by their chunks. A longer list
-    # changes its last chunk, so chunks are as short as they can be.
+    # A longer list changes its last chunk in the cache, so these are as short as they can be.
     chunk_items = runner.session.cluster.items_per_chunk if policy else 1
     return loop.results(iterables, chunk_items, new_bar, ordered)
 
@@ -117,7 +110,7 @@ class WindowLoop:
     """Reads the windows, and hands out the results of their jobs.
 
     Args:
-        start: submits the job for some items, after so many calls that count against a limit.
+        start: submits the job for some items.
         length: the number of items, if it is known.
         rate_per_s: the limit for calls; 0 if there is none.
         is_one_job: whether all items are one window, whatever their size.
@@ -125,7 +118,7 @@ class WindowLoop:
 
     def __init__(
         self,
-        start: Callable[[ItemInput, Options, int], PipelineHandle[Any]],
+        start: Callable[[ItemInput, Options], PipelineHandle[Any]],
         options: Options,
         length: int | None,
         rate_per_s: float,
@@ -139,8 +132,7 @@ class WindowLoop:
         self._pause_s = 1 / rate_per_s if rate_per_s else 0.0
         self._input_error: Exception | None = None
         self._has_more = True
-        self._items_read = self._skipped = self._calls_spent = 0
-        self._answers = UsedAnswers()
+        self._items_read = self._skipped = 0
         self._told: set[str] = set()  # the subjects of the run's warnings
 
     def results(
@@ -208,13 +200,11 @@ class WindowLoop:
         if skip is not None and skip.share != 1 and not is_whole:
             options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
-        handle = self._start(data, options, self._calls_spent)
+        handle = self._start(data, options)
         handle._share_warnings(self._told)
         try:
             yield from handle._stream(handle._stream_parts(None, ordered, bar))
-            handle._add_answers_to(self._answers)
             self._skipped += handle.skipped_total
-            self._calls_spent += handle._calls_charged
         except BadRecordsError as error:
             if options is not self._options:
                 error.args = (

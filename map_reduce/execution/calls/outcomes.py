@@ -63,7 +63,7 @@ class RecordCall:
 
     @property
     def origin_digest(self) -> bytes:
-        return digest_of(repr(self.origin).encode("utf-8", "backslashreplace"))
+        return digest_origin(self.origin)
 
     def tell_origin(self) -> Origin:
         self.needs_origin = True
@@ -116,6 +116,10 @@ class RecordCall:
         self.counters, self.is_cached, self.is_restored = stored.counters, True, True
         self.needs_origin, self.answer_id = stored.needs_origin, stored.id
         self.size_bytes += len(stored.pickled)
+
+
+def digest_origin(origin: Origin) -> bytes:
+    return digest_of(repr(origin).encode("utf-8", "backslashreplace"))
 
 
 def _pickle_result(result: Any) -> bytes:

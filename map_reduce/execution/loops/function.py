@@ -18,6 +18,7 @@ class LoopFunction:
     Args:
         label: names it in messages.
         seeder: seeds each call, if the loop has a seed.
+        dedupes: whether equal items share a call.
     """
 
     def __init__(
@@ -26,11 +27,22 @@ class LoopFunction:
         label: StepLabel,
         retry: Retry | None = None,
         seeder: Seeder | None = None,
+        *,
+        dedupes: bool = False,
     ) -> None:
         self.function = function
         self.label = label
         self.retry = retry
         self.seeder = seeder
+        self.dedupes = dedupes
+
+    def find_place(self, number: int, item: Any) -> str:
+        """Return the place that decides the random numbers of an item's call."""
+        if not self.dedupes:
+            return place_of_item(number)
+        from map_reduce.execution.pipeline.equal_items import digest_item  # late: as below
+
+        return digest_item(item)
 
     def __call__(self, step: int, arguments: Any) -> Any:
         """Call the user's function, to replay a call that has failed."""

@@ -37,7 +37,7 @@ from map_reduce.execution.calls.printing import divert_streams
 from map_reduce.execution.error_text import format_error, format_value
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.answers import FedItem, ItemAnswerer
-from map_reduce.execution.loops.function import LoopFunction, place_of_item
+from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.outbox import LaneOutbox
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.task_view import TaskView
@@ -148,7 +148,9 @@ def _read_feed(
             yield fed, error
             continue
         if loop.seeder is not None and concurrency <= 1:
-            call.set_seeds = partial(loop.seeder.prepare, loop.function, place_of_item(number))
+            call.set_seeds = partial(
+                loop.seeder.prepare, loop.function, loop.find_place(number, call.item)
+            )
         if tracker.note is not None:  # such a lane gets one item at a time
             where = f"item {number}, in {loop.label.text}"
             tracker.note("map", number, where, format_value(call.item))

@@ -16,6 +16,8 @@ from map_reduce.execution.progress import RecordPlace
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.pickling import dumps
 
+EQUAL_ITEM_FAILED = "the call for an equal item has failed, and dedupe is on"
+
 
 class EqualItemError(Exception):
     """The call for an equal item has failed, so this one is skipped too."""
@@ -98,7 +100,7 @@ class TakeAnswer(plan.PlanFunction, frozen=True):
     def __call__(self, record: Any) -> list[Any]:
         (place, answer), item = record
         if answer is None:
-            raise EqualItemError("the call for an equal item has failed, and dedupe is on")
+            raise EqualItemError(EQUAL_ITEM_FAILED)
         result = pickle.loads(answer)
         if self.method == "flat_map":
             return result if place is None else [*placed_items.place_parts(place, result)]

@@ -1,0 +1,166 @@
+"""Sends the items of a loop with limits on calls to its lanes, unless they need no call.
+
+    input ──▶ digest ──▶ equal to an earlier item? ──▶ in the cache? ──▶ a lane
+                               │ (with dedupe)              │
+                               └────────▶ results ◀─────────┘
+
+So an item that has an answer never reaches a worker.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.client.items.feeding import LoopInput, Outcomes, ReusedResults
+from map_reduce.client.items.needs import ItemNeeds
+from map_reduce.client.items.run import CallItem, LoopRun
+from map_reduce.errors import InputTypeError
+from map_reduce.loops.ledger import ItemOutcomes
+
+if TYPE_CHECKING:
+    from map_reduce.client.items.equal_items import EqualItems
+    from map_reduce.client.items.loop_cache import LoopCache
+    from map_reduce.execution.calls.stored_answers import FoundAnswer, Question
+
+GROUP_ITEMS_MAX, GROUP_S_MAX = 1024, 0.02
+"""Items are looked up in groups. A digest reads all bytes of its item, so the time also bounds the
+memory of a group."""
+
+_ReadItem = tuple[int, Any, int, "Question | None"]
+"""The number of an item, the item, the number of the first equal item, and its question."""
+
+
+class CallFeeder:
+    """The ``Feeder`` of a loop with limits on calls.
+
+    Args:
+        cache: has the answers of earlier runs, if the loop uses the cache.
+        equal_items: lets equal items share a call, if the loop has ``dedupe``.
+    """
+
+    def __init__(
+        self,
+        items: LoopInput,
+        run: LoopRun,
+        needs: ItemNeeds,
+        cache: LoopCache | None,
+        equal_items: EqualItems | None,
+    ) -> None:
+        self._input = items
+        self._run = run
+        self._needs = needs
+        self._cache = cache
+        self._equal_items = equal_items
+        self._group: list[_ReadItem] = []
+        self._calls_saved = 0  # in the last group
+
+    def can_feed(self) -> bool:
+        if self._equal_items is not None and self._equal_items.is_full:
+            return False
+        return bool(self._input.has_more or self._group) and self._count_room() > 0
+
+    def feed(self) -> Iterable[Outcomes]:
+        group = self._group or self._read_group()
+        found: Sequence[FoundAnswer | None] = [None] * len(group)
+        if self._cache is not None and group:
+            found = self._cache.look_up([question for *_, question in group if question])
+        self._group = group[len(found) :]
+        calls, reused, copies = [], [], []
+        for (number, item, first, question), answer in zip(group, found, strict=False):
+            if self._equal_items is not None and self._equal_items.is_called(first):
+                copies += self._equal_items.copy(first, number)
+            elif answer is not None:
+                reused.append((number, first, answer))
+            else:
+                calls.append(CallItem(number, item, self._digest_to_store(question)))
+                if self._equal_items is not None:
+                    self._equal_items.note_call(first, number)
+        self._calls_saved = len(found) - len(calls)
+        self._send(calls)
+        return *self._reuse(reused), *self._count_copies(copies)
+
+    def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
+        if self._cache is not None:
+            self._cache.evictions.poll()
+        if self._equal_items is None:
+            return ()
+        return self._count_copies(self._equal_items.note(outcomes, self._run.unpickle(outcomes)))
+
+    def finish(self) -> None:
+        if self._cache is not None:
+            self._cache.evictions.check()
+
+    def close(self) -> None:
+        for part in filter(None, (self._cache, self._equal_items)):
+            part.close()
+
+    def _count_room(self) -> int:
+        return self._run.latest.batches_wanted - self._run.batches_in_flight
+
+    def _read_group(self) -> list[_ReadItem]:
+        items, cache, equal_items = self._input, self._cache, self._equal_items
+        size = min(max(self._count_room(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
+        if items.must_go_singly or (items.can_change and not (cache or equal_items)):
+            size = 1
+        group: list[_ReadItem] = []
+        deadline_s = time.monotonic() + GROUP_S_MAX
+        while len(group) < size and (read := items.read(1)):
+            [item], number = read, items.count - 1
+            first, place = (number, "") if equal_items is None else equal_items.find(item, number)
+            group.append((number, item, first, cache and cache.ask(item, first, place)))
+            if time.monotonic() > deadline_s:
+                break
+        return group
+
+    def _digest_to_store(self, question: Question | None) -> bytes:
+        if self._cache is None or question is None:
+            return b""
+        # An answer must never be stored for contents that its call has not seen.
+        return self._cache.digest_again(question) if self._input.can_change else question.key.digest
+
+    def _send(self, calls: Sequence[CallItem]) -> None:
+        """Send items up to the first that cannot be pickled, at which the input then ends."""
+        if not calls or calls[0].number >= self._input.count:
+            return
+        try:
+            self._run.add_calls(calls, self._needs, self._cache.tokens if self._cache else ())
+        except InputTypeError as error:
+            if half := len(calls) // 2:
+                self._send(calls[:half])
+                self._send(calls[half:])
+            else:
+                self._input.end_before(calls[0].number, error)
+                self._group = []
+
+    def _reuse(self, reused: Sequence[tuple[int, int, FoundAnswer]]) -> list[ReusedResults]:
+        """Count the items that have stored answers, and join those that are neighbours."""
+        counters: Counter[str] = Counter()
+        runs: list[list[tuple[int, FoundAnswer]]] = []
+        for number, first, answer in reused:
+            if number >= self._input.count:
+                break
+            if answer.stored.counters and number == first:
+                counters.update(answer.stored.counters)
+            if not runs or runs[-1][-1][0] != number - 1:
+                runs.append([])
+            runs[-1].append((number, answer))
+        if runs:
+            self._run.note_reused(sum(map(len, runs)), counters)
+        return [
+            ReusedResults(
+                run[0][0],
+                run[-1][0] + 1,
+                [answer.result for _, answer in run],
+                sum(len(answer.stored.pickled) for _, answer in run),
+            )
+            for run in runs
+        ]
+
+    def _count_copies(self, copies: Sequence[ItemOutcomes]) -> list[ItemOutcomes]:
+        copies = [copy for copy in copies if copy.first < self._input.count]
+        if copies:
+            self._run.note_copies(copies)
+        return copies

@@ -1,0 +1,181 @@
+"""A loop with limits on calls and the cache calls only the items that have no stored answer."""
+
+import itertools
+import random
+import uuid
+from dataclasses import dataclass
+from decimal import Decimal
+
+import pytest
+
+from map_reduce import Cache, Options, counter, origin
+from map_reduce.client.items import equal_items, map_loop
+from map_reduce.client.items.run import LoopRun
+from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
+
+
+@dataclass(frozen=True)
+class Review:
+    text: str
+
+
+def ask(item):
+    return uuid.uuid4().hex
+
+
+@pytest.fixture
+def cached():
+    return Options(cache=Cache(values=uuid.uuid4().hex))
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The numbers of the items that have gone to workers."""
+    numbers, add_calls = [], LoopRun.add_calls
+
+    def note_and_add(run, calls, *arguments):
+        numbers.extend(call.number for call in calls)
+        return add_calls(run, calls, *arguments)
+
+    monkeypatch.setattr(LoopRun, "add_calls", note_and_add)
+    return numbers
+
+
+@pytest.mark.parametrize("kind", [list, iter])
+def test_only_new_items_reach_a_worker(server, cached, sent, kind):
+    first = [*server.map(ask, kind(range(0, 600, 2)), concurrency=4, options=cached)]
+    sent.clear()
+    items = [*range(0, 300, 2), 7, *range(300, 600, 2), 9]
+    again = [*server.map(ask, kind(items), concurrency=4, options=cached)]
+    assert sent == [150, 301]
+    assert again[:150] + again[151:-1] == first
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [None, 1])
+@pytest.mark.parametrize("step", [{"retry": 2}, {"version": "1"}, {"dedupe": True}], ids=str)
+def test_loops_and_pipelines_find_each_others_answers(server, step, seed):
+    run = uuid.uuid4().hex
+    items, options = [run, Review(run), {run: Decimal("1.5")}], Options(cache=True, seed=seed)
+    of_loop = [*server.map(ask, items, options=options, **step)]
+    items += [(run, 1), Review(f"{run}!")]
+    of_pipeline = server.read(items, options=options).map(ask, **step).collect()
+    assert of_pipeline[:3] == of_loop
+    assert [*server.map(ask, items, options=options, calls_max=0, **step)] == of_pipeline
+
+
+@pytest.mark.long
+def test_stored_answers_keep_their_classes_and_their_counters(server, cached):
+    letters = counter("letters")
+
+    def review(text):
+        letters.add(len(text))
+        return Review(text)
+
+    for calls_max in (2, 0):
+        results = server.map(review, ["a", "bc"], calls_max=calls_max, options=cached)
+        assert [*results] == [Review("a"), Review("bc")]
+        assert server.record(server.history()[0].id).counters == {"letters": 3}
+
+
+@pytest.mark.long
+def test_an_answer_that_used_its_origin_is_not_reused_elsewhere(server, cached):
+    def locate(item):
+        return item, origin().number
+
+    assert [*server.map(locate, "ab", retry=2, options=cached)] == [("a", 0), ("b", 1)]
+    assert [*server.map(locate, "ba", retry=2, options=cached)] == [("b", 0), ("a", 1)]
+
+
+@pytest.mark.long
+def test_stored_answers_before_an_error_come_out_and_later_ones_do_not(server, cached):
+    def invert(number):
+        return 1 / number
+
+    assert [*server.map(invert, [1, 2, 4], retry=1, options=cached)] == [1, 0.5, 0.25]
+    for error, limit in (MapError, None), (CallLimitError, 0):
+        got = []
+        with pytest.raises(error):
+            got += server.map(invert, [1, 2, 0, 4], retry=1, calls_max=limit, options=cached)
+        assert got == [1, 0.5]
+
+
+@pytest.mark.long
+def test_a_slow_new_item_holds_back_no_stored_answer(server, cached, gate):
+    wait, got = gate.waiter(), []
+
+    def work(number):
+        return number or wait()
+
+    assert len([*server.map(work, range(1, 50), concurrency=2, options=cached)]) == 49
+    for result in server.map(work, range(50), concurrency=2, options=cached, ordered=False):
+        got.append(result)
+        if len(got) == 49:
+            gate.open()
+    assert got == [*range(1, 50), True]
+
+
+@pytest.mark.long
+def test_stored_answers_behind_a_slow_item_take_bounded_memory(server, cached, gate, monkeypatch):
+    wait, numbers, has_room = gate.waiter(), itertools.count(), map_loop.MapLoop._has_room
+
+    def work(number):
+        return number or wait()
+
+    def open_when_full(loop):
+        if not (room := has_room(loop)):
+            gate.open()
+        return room
+
+    assert len([*server.map(work, range(1, 300), concurrency=2, options=cached)]) == 299
+    monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", 1000)
+    monkeypatch.setattr(map_loop.MapLoop, "_has_room", open_when_full)
+    assert next(server.map(work, numbers, concurrency=2, options=cached)) is True
+    assert next(numbers) < 50
+
+
+@pytest.mark.long
+def test_an_answer_is_stored_for_the_contents_that_its_call_has_seen(server, cached):
+    def rows():
+        yield from ([number] for number in range(-40, 0))
+        row = [0]
+        for row[0] in range(200):  # it begins to change its items after they were probed
+            yield row
+
+    [*server.map(sum, rows(), concurrency=8, options=cached)]
+    items = [[number] for number in range(200)]
+    assert [*server.map(sum, items, concurrency=8, options=cached)] == [*range(200)]
+
+
+def test_equal_items_share_one_call_and_each_has_a_copy(server, sent, monkeypatch):
+    monkeypatch.setattr(equal_items, "MEMORY_BYTES_MAX", 1)
+    items = itertools.islice(itertools.cycle("abc"), 3000)
+    results = [*server.map(lambda letter: [letter], items, dedupe=True)]
+    assert results == [["a"], ["b"], ["c"]] * 1000
+    assert len(set(map(id, results))) == 3000
+    assert sent == [0, 1, 2]
+
+
+@pytest.mark.long
+def test_equal_items_draw_the_numbers_of_a_pipeline(server):
+    def draw(_):
+        return random.random()
+
+    limits, options = {"dedupe": True, "concurrency": 1}, Options(seed=3)
+    expected = server.read(["a", "b", "a"], options=options).map(draw, **limits).collect()
+    assert [*server.map(draw, "aba", options=options, **limits)] == expected
+
+
+@pytest.mark.long
+def test_all_equal_items_of_a_failed_call_are_bad_records(server):
+    def parse(rule):
+        options = Options(on_bad_record=rule)
+        return [*server.map(int, ["1", "x", "x", "x", "2"], dedupe=True, options=options)]
+
+    named = r"3 bad records \(2 as equal .* ValueError \(once\), as at item 1"
+    for rule in ("skip:3", "skip:40%"):
+        with pytest.warns(MapReduceWarning, match=named):
+            assert parse(rule) == [1, 2]
+    for rule in ("skip:2", "skip:20%"):
+        with pytest.raises(BadRecordsError):
+            parse(rule)
