@@ -21,14 +21,14 @@ REMEMBERED_OBJECTS_MAX = 100_000
 """A digester forgets all parts once it keeps so many objects alive for them."""
 
 
-class _Frame(NamedTuple):
+class _OtherParts(NamedTuple):
     """The text that ``combine_parts`` digests, before and after the digest of the contents."""
 
     before: str
     after: str
 
     @classmethod
-    def of(cls, parts: dict[str, bytes]) -> _Frame:
+    def of(cls, parts: dict[str, bytes]) -> _OtherParts:
         entries = sorted(parts.items())
         before = "".join(f"{entry!a}, " for entry in entries if entry[0] < ITEMS_PART)
         after = "".join(f", {entry!a}" for entry in entries if entry[0] > ITEMS_PART)
@@ -38,7 +38,7 @@ class _Frame(NamedTuple):
         return digest_short(f"{self.before}{contents!r}{self.after}".encode())
 
 
-_NO_OTHER_PARTS = _Frame.of({})
+_NO_OTHER_PARTS = _OtherParts.of({})
 
 
 class _Remembered(NamedTuple):
@@ -46,12 +46,12 @@ class _Remembered(NamedTuple):
 
     Attributes:
         reached: the objects that these parts have looked at, by ``id``.
-        frames: by those of the objects that the item has too, such as a member of an enumeration.
+        variants: by those of the objects that the item has too, such as a member of an enumeration.
             A walk looks into an object only once, so they affect the other parts.
     """
 
     reached: dict[int, Any]
-    frames: dict[Hashable, _Frame]
+    variants: dict[Hashable, _OtherParts]
 
 
 class ItemDigester:
@@ -98,10 +98,10 @@ class ItemDigester:
             walk.borrow_lookups(self._lookups)
             parts = walk.digest_first_part(ITEMS_PART, values)
             remembered = self._remembered.get(walk.summarize())
-            frame = remembered and remembered.frames.get(walk.list_known(remembered.reached))
-            if frame and parts.keys() == {ITEMS_PART}:
+            others = remembered and remembered.variants.get(walk.list_known(remembered.reached))
+            if others and parts.keys() == {ITEMS_PART}:
                 self.tokens.update(walk.list_tokens())
-                return frame.digest(parts[ITEMS_PART])
+                return others.digest(parts[ITEMS_PART])
         return self._digest_completely(values)
 
     def _make_walk(self) -> Walk:
@@ -120,16 +120,18 @@ class ItemDigester:
         if self._in_script and not self._with_code:  # an answer can contain the item's classes
             self.tokens.update(fingerprint_items(values).tokens)
         if any(UNKNOWN_PART in name for name in parts):
-            return _Frame.of(parts).digest(parts.get(ITEMS_PART, b""))
+            return _OtherParts.of(parts).digest(parts.get(ITEMS_PART, b""))
         contents = parts[ITEMS_PART]
         if self._in_script and has_users_code:
             parts = digest_copied_parts(values, with_code=self._with_code) or parts
-        frame = _Frame.of(parts)
+        others = _OtherParts.of(parts)
         if not any(type(one) is types.FunctionType and one.__closure__ for one in definitions):
             reached |= {id(one): one for one in definitions}
             remembered = self._add_objects(summary, reached)
-            remembered.frames[tuple(one for one in known if one[0] in remembered.reached)] = frame
-        return frame.digest(contents)
+            remembered.variants[tuple(one for one in known if one[0] in remembered.reached)] = (
+                others
+            )
+        return others.digest(contents)
 
     def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> _Remembered:
         if self._objects_count > REMEMBERED_OBJECTS_MAX:

@@ -16,8 +16,8 @@ from map_reduce.pickling.objects import attributes_and_slots
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import get_class_token
 
-_LISTED_MARKERS: dict[int, Any] = {}
-"""The markers that a fingerprint has met, by ``id``."""
+_LISTED_MARKERS: dict[int, tuple[Any, str | None]] = {}
+"""The markers that a fingerprint has met, with their global names, by ``id``."""
 
 
 def needs_identity(value: Any) -> bool:
@@ -27,8 +27,11 @@ def needs_identity(value: Any) -> bool:
     if id(value) not in _LISTED_MARKERS or kind.__eq__ is not object.__eq__:
         return False
     state = attributes_and_slots(value)
-    others = (one for one in [*_LISTED_MARKERS.values()] if type(one) is kind and one is not value)
-    return not any(state) or any(attributes_and_slots(other) == state for other in others)
+    if not any(state) and _LISTED_MARKERS[id(value)][1] is not None:
+        return True
+    listed = [*_LISTED_MARKERS.values()]
+    others = (one for one, _ in listed if type(one) is kind and one is not value)
+    return any(attributes_and_slots(other) == state for other in others)
 
 
 def is_global_name(name: str) -> bool:
@@ -66,7 +69,7 @@ class TokenList:
             self._registrar.consider(value)
         if (token := markers.get_token(value)) is not None:
             self._tokens[f"marker {name or place}"] = token
-            _LISTED_MARKERS[id(value)] = value
+            _LISTED_MARKERS[id(value)] = value, name
 
     def add_module(self, name: str, file: str) -> None:
         """Add a module. Pickles recognise it by its file, which can be moved."""

@@ -68,12 +68,14 @@ ANY = st.recursive(
 )
 
 
+@pytest.mark.long
 @given(st.lists(PLAIN, max_size=3), st.booleans())
 def test_plain_items_have_the_digests_of_their_fingerprints(values, in_script):
     digester = ItemDigester(with_code=True, in_script=in_script)
     assert digester.digest(values) == fingerprint_items(values).digest
 
 
+@pytest.mark.long
 @given(st.lists(ANY, max_size=4), st.booleans())
 def test_earlier_items_do_not_affect_a_digest(values, with_code):
     digester, tokens = ItemDigester(with_code=with_code), set()
@@ -157,6 +159,17 @@ def test_the_script_knows_instances_by_their_attributes_if_these_distinguish_the
     assert digester.list_other_digests([SMALL]) == [fingerprint_items([SMALL]).digest]
     assert digester.digest([LEFT]) != digester.digest([RIGHT])
     assert digester.digest([ABSENT]) != digester.digest([Settings()])
+
+
+def test_the_only_instance_of_a_class_needs_no_name():
+    class Strategy:
+        pass
+
+    strategies = [Strategy()]
+    digester = ItemDigester(with_code=True, in_script=True)
+    before = digester.digest(strategies)
+    fingerprint_code({"map": lambda item: len(strategies)}, Cache())
+    assert digester.digest(strategies) == before
 
 
 def test_a_list_that_contains_itself():
