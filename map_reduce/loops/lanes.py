@@ -51,7 +51,7 @@ from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWor
 
 CRASHES_UNTRACED = 2
 
-AHEAD_S, AHEAD_ROUND_TRIPS = 0.02, 3
+AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
 """A lane has the items for this time and so many round trips."""
 
 AHEAD_BYTES_MAX = 4 << 20

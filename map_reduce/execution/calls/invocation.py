@@ -121,15 +121,19 @@ class Invoker:
         self._threads = ThreadPoolExecutor(self._threads_max, "call")
         self._returned: deque[tuple[_Outcome, ResultOrError]] = deque()  # by threads
         self._has_woken_loop = False
+        self._function: object = None  # of the latest call
+        self._is_async = False
 
     async def call(
         self, function: Callable[..., Any], arguments: tuple[Any, ...], timeout_s: float
     ) -> ResultOrError:
         """Call a function in a copy of the current context. Iterators in place of its result
         become lists."""
+        if function is not self._function:
+            self._function, self._is_async = function, is_async(function)
         clock = _CallClock(timeout_s)
         with using_clock_pause(clock.paused):
-            if is_async(function):
+            if self._is_async:
                 return await _await_in_task(functools.partial(function, *arguments), clock)
             outcome = _Outcome(clock)
             try:

@@ -246,7 +246,7 @@ class _LaneCaller(CallRunner):
         outbox.is_closing |= self._tracker.is_preempted or self._is_ending
         if outbox.is_closing or not can_call:
             self._give_back()
-        if not self._items:
+        if not self._queue:  # the script sends further items only for answers
             outbox.send()
         outbox.send_if_due()
         if self._is_aborted or not (can_call or self._in_flight):

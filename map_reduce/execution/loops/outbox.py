@@ -24,7 +24,7 @@ from map_reduce.messages.work import AttemptId, Counts, Failed
 from map_reduce.pickling import PROCESS
 from map_reduce.util.user_warnings import warnings_so_far
 
-GROUP_S = 0.005
+GROUP_S = 0.01
 """An answer waits for others until the previous message is this old."""
 
 GROUP_BYTES = 256 << 10
@@ -67,7 +67,7 @@ class LaneOutbox:
         self._answers: list[ItemAnswer] = []
         self._given_back: list[int] = []
         self._counters: Counter[str] = Counter()
-        self._size_bytes, self._is_urgent = 0, False
+        self._size_bytes, self._is_urgent, self._sent_s = 0, False, -math.inf
         self._told_cpu_s, self._told_s = time.process_time(), time.monotonic()
 
     @property
@@ -79,7 +79,7 @@ class LaneOutbox:
         """How soon :meth:`send_if_due` has something to do."""
         if self._is_urgent or self.is_closing != self._was_closing:
             return 0.0
-        due_s = self._told_s + GROUP_S if self._answers else math.inf
+        due_s = self._sent_s + GROUP_S if self._answers else math.inf
         return min(due_s, self._journal_due_s) - time.monotonic()
 
     def expect(self, call: RecordCall) -> None:
@@ -152,6 +152,7 @@ class LaneOutbox:
         self._answers, self._given_back, self._counters = [], [], Counter()
         self._size_bytes, self._is_urgent, self._was_closing = 0, False, self.is_closing
         self._send(LaneAnswers(self._lane, *news, tally, self.is_closing, self._take_counts()))
+        self._sent_s = time.monotonic()  # only now, since sending can take longer than GROUP_S
 
     def _take_counts(self) -> Counts:
         status, cpu_s, now_s = self._tracker.call_status(), time.process_time(), time.monotonic()
