@@ -155,7 +155,7 @@ class RingStore:
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
         key, blocks = parts[0].key, [part.ref.name for part in parts if part.ref is not None]
         try:
-            if not {*blocks} <= {ref.name for ref in self._requests.find([key])}:
+            if len(self._read_blocks({block: [(0, 0)] for block in blocks})) < len(parts):
                 return False
             # Two processes that merge the same parts store the same block.
             times_us = (one.stored_at_us for one in map(names.parse_cache_entry, blocks) if one)

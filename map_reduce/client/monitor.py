@@ -42,6 +42,9 @@ rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
 STOP_S_MAX = 0.5
 """How soon a wait that another thread can stop notices this, if the nodes answer."""
 
+EVICTION_S_MAX = 5.0
+"""How soon a wait notices that the cache has dropped answers. The run can be killed at any time."""
+
 
 class JobMonitor:
     """Asks for the status of a job, waits for its end, and remembers its final status.
@@ -74,6 +77,7 @@ class JobMonitor:
         self._inputs = list(inputs)
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
+        self._evictions = submitted.evictions
 
     @property
     def final_status(self) -> JobStatus | None:
@@ -166,6 +170,8 @@ class JobMonitor:
         outage: Outage | None = None
         blockage: Blockage | None = None
         unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
+        if self._evictions is not None:
+            unseen_s_max = min(unseen_s_max, EVICTION_S_MAX)
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with self._session.hearing(self._job_id) as waiter:
             while True:
@@ -186,6 +192,7 @@ class JobMonitor:
                         raise outage.describe_loss(self._job_id, error) from error
                 else:
                     outage = None
+                    self._warn_of_evictions(has_ended=status.progress.phase in ENDED)
                     if status.progress.phase in ENDED:
                         return status
                     if position is not None and _is_beyond(status, position):
@@ -207,6 +214,15 @@ class JobMonitor:
                 pause_s_max = min(POLL_S_MAX, deadline_s - now_s)
                 pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)
+
+    def _warn_of_evictions(self, *, has_ended: bool) -> None:
+        if (evictions := self._evictions) is None or self._session.is_closed:
+            return
+        if has_ended:
+            self._evictions = None  # later ones belong to other runs
+            evictions.check()
+        else:
+            evictions.poll()
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
         nodes = format_missing_nodes(

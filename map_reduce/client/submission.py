@@ -95,6 +95,7 @@ from map_reduce.system.names import user_name
 from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
+    from map_reduce.client.cache.evictions import EvictionWatch
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.needed_modules import NeededModule
     from map_reduce.execution.pipeline.plan import PipelinePlan
@@ -114,12 +115,14 @@ PutBlock = Callable[[bytes], BlockRef]
 class SubmittedJob(NamedTuple):
     """A submitted job, and the node that has taken it, if any; that node is asked first.
 
-    ``inferred_types`` are those of its inputs, as ``explain`` shows them.
+    ``inferred_types`` are those of its inputs, as ``explain`` shows them. ``evictions`` watches the
+    cache, if the job stores work there.
     """
 
     job_id: str
     master: Member | None
     inferred_types: tuple[str, ...] = ()
+    evictions: EvictionWatch | None = None
 
 
 class PipelineStages(NamedTuple):
@@ -421,6 +424,11 @@ class _Submission:
             dataset=self.dataset_splits,
             input_ends=() if plan or self._job.options.seed is None else split_input.ends,
         )
+        evictions = None
+        if cache is not None:
+            from map_reduce.client.cache.evictions import EvictionWatch  # late: few jobs need it
+
+            evictions = EvictionWatch(self._session.cache)
         for retry in range(SUBMISSIONS_MAX):
             if retry:
                 spec = self._with_new_id(spec)
@@ -436,7 +444,7 @@ class _Submission:
             name = names.specification(self.job_id)
             self._session.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
             if await_acceptance(self._session, self._certificate, self._owner):
-                return SubmittedJob(self.job_id, self._owner)
+                return SubmittedJob(self.job_id, self._owner, evictions=evictions)
         raise ClusterError(
             f"the job was submitted {SUBMISSIONS_MAX} times, and each time most of the nodes "
             "for its record failed before it began; submit it again when the cluster is stable"

@@ -17,7 +17,8 @@ class AnswerKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
         digest: the digest of the item.
         origin: the digest of the place from which the item comes.
         occurrence: the number of equal items from that origin that precede this one.
-        rejected: the ids of answers that the reader could not use. They count as absent.
+        rejected: the ids of answers that this key has selected, and that the reader could not use.
+            The key then selects the next one.
     """
 
     digest: bytes

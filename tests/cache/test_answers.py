@@ -3,6 +3,8 @@
 import os
 import random
 import shutil
+import subprocess
+import sys
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 
@@ -137,7 +139,7 @@ class TestSelection:
         assert not is_merged or merge_all(store, tmp_path)
         keys = [key_of("a", "here", occurrence) for occurrence in range(count + 1)]
         keys += [key_of("a", "there"), key_of("a", "there", 1), key_of("a", "elsewhere")]
-        keys += [key_of("a", "here", 1, (1,)), key_of("a", "there", 0, (100, 1))]
+        keys += [key_of("a", "here", 1, (2,)), key_of("a", "there", 0, (100, 1))]
         expected = [*range(count), 0, 99, 0, 0, 2, 1]
         assert numbers_of(AnswerReader(store, KEY).find(keys)) == expected
 
@@ -202,6 +204,15 @@ class TestDamage:
         assert not own.is_empty
         min(folder.iterdir()).unlink()
         assert found(own, 2) == [None, 1]
+
+    def test_an_outage_costs_only_the_lookups_during_it(self, store, add, folder, tmp_path):
+        add(store, *singles(2))
+        own = AnswerReader(store, KEY)
+        assert not own.is_empty
+        folder.rename(tmp_path / "away")
+        assert found(own, 2) == [None, None]
+        (tmp_path / "away").rename(folder)
+        assert found(own, 2) == [0, 1]
 
 
 class Killed(BaseException):
@@ -451,3 +462,33 @@ class TestEviction:
             put(store, key, "0-end.1", random.randbytes(100_000))
         assert len(store.find(keys)) == 7
         assert found(store, 40)[::39] == [None, 39]
+
+    @pytest.mark.long
+    def test_a_pipeline_says_it_once_and_the_next_keeps_the_rest(self, tmp_path):
+        def run(limit_mb):
+            settings = {"MR_CACHE_FOLDER": str(tmp_path / "cache"), "MR_CACHE_MB_MAX": limit_mb}
+            environment = {**os.environ, **settings, "MR_SLOTS": "1"}
+            (tmp_path / "calls").write_text("")
+            command = [sys.executable, "-W", "always", "program.py"]
+            done = subprocess.run(
+                command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True
+            )
+            return done.stderr.count("MR_CACHE_MB_MAX (now"), (tmp_path / "calls").stat().st_size
+
+        (tmp_path / "program.py").write_text(PROGRAM)
+        assert run("4") == (1, 120)
+        warnings_given, calls = run("100")
+        assert (warnings_given, 0 < calls < 60) == (0, True)
+
+
+PROGRAM = """
+from map_reduce import Options, ServerInterface
+
+def ask(number):
+    with open("calls", "a") as calls:
+        calls.write(".")
+    return bytes(40_000)
+
+with ServerInterface("embedded") as server:
+    server.read(range(120)).map(ask, retry=1).count(options=Options(cache=True))
+"""

@@ -3,7 +3,7 @@
     index │ row │ row │ …
 
 The name of the file has the size of the index. Rows are read one by one, so the index and each row
-begin with a CRC-32 of their own. A row does not depend on its file, so a merge just copies it.
+end with a CRC-32 of their own. A row does not depend on its file, so a merge just copies it.
 """
 
 from __future__ import annotations
@@ -13,14 +13,21 @@ from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
-from zlib import crc32
 
 import msgspec
 
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 
+try:
+    from isal.isal_zlib import crc32  # several times as fast
+except ImportError:
+    from zlib import crc32
+
 CHECKSUM_BYTES = 4
+
+_CRC_RESIDUE = 0x2144DF1C
+"""The CRC-32 of any bytes that end with their own, in little-endian order."""
 
 _PRIME_64, _PRIME_32 = 2**64 - 59, 2**32 - 5
 _NUMBER_MAX = 2**32 - 1
@@ -30,7 +37,7 @@ NEEDS_ORIGIN = _PRIME_32
 """Takes the place of the item hash if only an item from the same origin can use the answer."""
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An answer in a file. The order of these fields is a format. ``token_set`` is the id of the
     tokens with which it was pickled."""
 
@@ -84,7 +91,7 @@ class _StoredIndex(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.encode
-_decode_row = msgpack_decoder(Row).decode
+_decode_row = msgpack_decoder(AnswerRow).decode
 
 
 def hash_origin(digest: bytes, origin: bytes) -> int:
@@ -113,33 +120,33 @@ def describe_row(row: JournalRow, answer_id: int, size_bytes: int) -> IndexRow:
     )
 
 
-def to_row(row: JournalRow, answer_id: int, token_set: int) -> Row:
+def to_row(row: JournalRow, answer_id: int, token_set: int) -> AnswerRow:
     """Return the part of a successful call that later runs use. Printed lines are left out, since
     they often contain secrets."""
-    return Row(
+    return AnswerRow(
         row.digest, row.origin, answer_id, row.pickled, row.counters, row.needs_origin, token_set
     )
 
 
-def encode_row(row: Row) -> bytes:
+def encode_row(row: AnswerRow) -> bytes:
     return _add_checksum(_encode(row))
 
 
-def decode_row(data: bytes | memoryview) -> Row | None:
+def decode_row(data: bytes | memoryview) -> AnswerRow | None:
     """Return a row, or None if it is damaged."""
     try:
-        return _decode_row(data[CHECKSUM_BYTES:]) if is_intact(data) else None
+        return _decode_row(data[:-CHECKSUM_BYTES]) if is_intact(data) else None
     except NOT_DECODABLE:
         return None
 
 
 def is_intact(data: bytes | memoryview) -> bool:
     """Whether a row or an index matches its checksum. Zeros, which a crash can leave, do not."""
-    checksum = int.from_bytes(data[:CHECKSUM_BYTES], "big")
-    return len(data) > CHECKSUM_BYTES and crc32(data[CHECKSUM_BYTES:]) == checksum
+    return crc32(data) == _CRC_RESIDUE and len(data) > CHECKSUM_BYTES
 
 
 def encode_index(rows: Sequence[IndexRow], token_sets: Mapping[int, ObjectTokens]) -> bytes:
+    """Return the index for rows that follow it in this order."""
     columns = [_swap_if_big_endian(column).tobytes() for column in _to_columns(rows)]
     return _add_checksum(_encode((columns, token_sets)))
 
@@ -149,7 +156,7 @@ def decode_index(data: bytes) -> FileIndex | None:
     if not is_intact(data):
         return None
     try:
-        stored = msgpack_decoder(_StoredIndex).decode(memoryview(data)[CHECKSUM_BYTES:])
+        stored = msgpack_decoder(_StoredIndex).decode(memoryview(data)[:-CHECKSUM_BYTES])
     except NOT_DECODABLE:
         return None
     columns = [*map(_swap_if_big_endian, map(array, _COLUMN_TYPES, stored.columns))]
@@ -176,4 +183,4 @@ def _swap_if_big_endian(column: array[int]) -> array[int]:
 
 
 def _add_checksum(data: bytes) -> bytes:
-    return crc32(data).to_bytes(CHECKSUM_BYTES, "big") + data
+    return data + crc32(data).to_bytes(CHECKSUM_BYTES, "little")

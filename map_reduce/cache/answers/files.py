@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.cache.answers.file_format import (
+    AnswerRow,
     FileIndex,
     IndexRow,
-    Row,
     decode_index,
     decode_row,
     encode_index,
@@ -39,7 +39,7 @@ class AnswerFile(NamedTuple):
     entry: CacheEntry
     journal_tokens: int | None = None
 
-    def decode(self, data: bytes | memoryview, answer_id: int) -> Row | None:
+    def decode(self, data: bytes | memoryview, answer_id: int) -> AnswerRow | None:
         """Return one of the file's rows, or None if it is damaged."""
         if self.journal_tokens is None:
             return decode_row(data)

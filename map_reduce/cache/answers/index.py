@@ -6,7 +6,7 @@ A *slot* is the position of an answer in the arrays. An answer that is in two fi
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 from map_reduce.cache.answers.file_format import NEEDS_ORIGIN, FileIndex, hash_item, hash_origin
 from map_reduce.cache.answers.files import AnswerFile
@@ -78,10 +78,11 @@ class AnswerIndex:
         """Return the slot of the answer for a key, or ``NO_SLOT``. Hashes can collide, so the
         caller compares the row with the key."""
         value = hash_origin(key.digest, key.origin)
-        slots = self._origin_groups.get(value) or self._by_origin.find(value)
-        if len(slots) == 1 and self.sizes[slots[0]] and not (key.occurrence or key.rejected):
-            return slots[0]
-        if isinstance(slots, list):
+        slots: Sequence[int] | None = self._origin_groups.get(value)
+        if slots is None:
+            slots = self._by_origin.find(value)
+            if len(slots) == 1 and self.sizes[slots[0]] and not (key.occurrence or key.rejected):
+                return slots[0]
             slots = self._put_in_order(slots, value, self._origin_groups)
         slot = self._pick(slots, key.occurrence, key.rejected)
         return slot if slot >= 0 else self._select_from_any_origin(key)
@@ -90,12 +91,14 @@ class AnswerIndex:
         if self._by_item is None:
             self._by_item = _HashTable(self._item_hashes, left_out=NEEDS_ORIGIN)
         value, groups = hash_item(key.digest), self._item_groups
-        slots = groups.get(value) or self._put_in_order(self._by_item.find(value), value, groups)
+        slots: Sequence[int] | None = groups.get(value)
+        if slots is None:
+            slots = self._put_in_order(self._by_item.find(value), value, groups)
         return self._pick(slots, 0, key.rejected)
 
     def _put_in_order(
-        self, slots: list[int], value: int, groups: dict[int, array[int]]
-    ) -> array[int] | list[int]:
+        self, slots: Sequence[int], value: int, groups: dict[int, array[int]]
+    ) -> Sequence[int]:
         """Return one slot for each answer that is not lost, in the order of their items. That
         order does not depend on the files, so it is the same after a merge."""
         if not slots:
@@ -103,16 +106,14 @@ class AnswerIndex:
         by_rank = {(self._numbers[at], self.ids[at]): at for at in slots if self.sizes[at]}
         in_order = [by_rank[rank] for rank in sorted(by_rank)]
         if len(slots) >= LARGE_GROUP:
-            groups[value] = array("i", in_order or [NO_SLOT])
+            groups[value] = array("i", in_order)
         return in_order
 
-    def _pick(self, slots: array[int] | list[int], place: int, rejected: Collection[int]) -> int:
-        if place >= len(slots):
-            return NO_SLOT
-        if not rejected:
-            return slots[place]
-        usable = [at for at in slots[: place + len(rejected) + 1] if self.ids[at] not in rejected]
-        return usable[place] if place < len(usable) else NO_SLOT
+    def _pick(self, slots: Sequence[int], place: int, rejected: Collection[int]) -> int:
+        for slot in slots[place : place + len(rejected) + 1]:
+            if self.ids[slot] not in rejected:
+                return slot
+        return NO_SLOT
 
     def list_slots(self, file_numbers: Collection[int]) -> list[int]:
         """Return the slots of the answers in some files, except lost ones."""

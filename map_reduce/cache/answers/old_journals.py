@@ -12,8 +12,8 @@ from itertools import accumulate
 import msgspec
 
 from map_reduce.cache.answers.file_format import (
+    AnswerRow,
     FileIndex,
-    Row,
     describe_row,
     identify_tokens,
     to_row,
@@ -22,7 +22,7 @@ from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 
 
-class Journal(msgspec.Struct, frozen=True, array_like=True):
+class UndecodedJournal(msgspec.Struct, frozen=True, array_like=True):
     """The contents of a journal, with rows that are not decoded yet."""
 
     tokens: ObjectTokens
@@ -32,7 +32,7 @@ class Journal(msgspec.Struct, frozen=True, array_like=True):
 def index_journal(name: str, data: bytes) -> FileIndex | None:
     """Return an index of the successful calls in a journal, or None if it is damaged."""
     try:
-        journal = msgpack_decoder(Journal).decode(data)
+        journal = msgpack_decoder(UndecodedJournal).decode(data)
         rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
     except NOT_DECODABLE:
         return None
@@ -49,7 +49,9 @@ def index_journal(name: str, data: bytes) -> FileIndex | None:
     return index._replace(offsets=kept_offsets)
 
 
-def decode_journal_row(data: bytes | memoryview, answer_id: int, token_set: int) -> Row | None:
+def decode_journal_row(
+    data: bytes | memoryview, answer_id: int, token_set: int
+) -> AnswerRow | None:
     """Return a row of a journal, or None if it is damaged."""
     try:
         return to_row(msgpack_decoder(JournalRow).decode(data), answer_id, token_set)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from map_reduce.cache.answers.file_format import FileIndex, Row
+from map_reduce.cache.answers.file_format import AnswerRow, FileIndex
 from map_reduce.cache.answers.files import AnswerFile, list_files, read_indexes
 from map_reduce.cache.answers.index import AnswerIndex
 from map_reduce.cache.store import CacheStore
@@ -119,7 +119,7 @@ class AnswerReader:
             answers.append(answer)
         return answers, repeats
 
-    def _read_rows(self, index: AnswerIndex, slots: Iterable[int]) -> dict[int, Row]:
+    def _read_rows(self, index: AnswerIndex, slots: Iterable[int]) -> dict[int, AnswerRow]:
         """Return the rows that can be read, and correct the index for the others."""
         rows, unread, damaged = self._read_slots(index, slots)
         for number in damaged:
@@ -136,7 +136,7 @@ class AnswerReader:
 
     def _read_slots(
         self, index: AnswerIndex, slots: Iterable[int], *, best_copy: bool = False
-    ) -> tuple[dict[int, Row], set[int], set[int]]:
+    ) -> tuple[dict[int, AnswerRow], set[int], set[int]]:
         """Return the intact rows, and the numbers of the unreadable and of the damaged files."""
         offsets, sizes, ids = index.offsets, index.sizes, index.ids
         by_file: defaultdict[int, list[int]] = defaultdict(list)
@@ -154,12 +154,13 @@ class AnswerReader:
                 continue
             following = zip(ranges[file.entry], parts, strict=True)
             start = end = -1
+            decode = file.decode
             for slot in own:
                 if offsets[slot] != end:
                     (start, _), part = next(following)
                     data, end = memoryview(part), start
                 first, end = end, end + sizes[slot]
-                if (row := file.decode(data[first - start : end - start], ids[slot])) is None:
+                if (row := decode(data[first - start : end - start], ids[slot])) is None:
                     damaged.add(number)
                 else:
                     rows[slot] = row
@@ -168,6 +169,8 @@ class AnswerReader:
     def _follow_merges(self, index: AnswerIndex) -> None:
         """Find the answers of all files that are gone in the files that have replaced them."""
         listed = {entry.name for entry in list_files(self._store, self._key)}
+        if not listed:
+            return  # the cache may only be out of reach for a moment
         gone = {at for at, file in enumerate(index.files) if file.entry.name not in listed}
         if slots := index.list_slots(gone):
             index.relocate(slots, self._read_new_indexes(set()))

@@ -12,7 +12,7 @@ from pathlib import Path
 from map_reduce.cache.answers.file_format import describe_row, encode_row, identify_tokens, to_row
 from map_reduce.cache.answers.files import FileBuilder, choose_file_bytes_max, list_files
 from map_reduce.cache.answers.merging import FAN_IN, Merger
-from map_reduce.cache.answers.old_journals import Journal
+from map_reduce.cache.answers.old_journals import UndecodedJournal
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
@@ -52,7 +52,7 @@ class AnswerWriter:
     def add_journal(self, path: Path) -> None:
         """Store the successful calls in a file of a ``JournalWriter``, and leave the file."""
         try:
-            journal = msgpack_decoder(Journal).decode(path.read_bytes())
+            journal = msgpack_decoder(UndecodedJournal).decode(path.read_bytes())
             rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
         except (OSError, *NOT_DECODABLE) as error:
             log.info("the answers in a journal were not cached: %s", error)
