@@ -13,6 +13,7 @@ import pytest
 
 from map_reduce.cache import delayed_sync, eviction_order, folder_store
 from map_reduce.cache.answers import files, merging, reader
+from map_reduce.cache.answers.file_format import encode_index
 from map_reduce.cache.answers.merging import Merger, merge_small_files
 from map_reduce.cache.answers.reader import AnswerReader
 from map_reduce.cache.answers.writer import AnswerWriter
@@ -323,10 +324,16 @@ class TestMerging:
     @pytest.mark.parametrize(
         ("calls", "files_max"), [(1500, 250), pytest.param(100_000, 1000, marks=pytest.mark.slow)]
     )
-    def test_slow_calls_of_many_workers_leave_few_files(self, tmp_path, calls, files_max):
+    def test_slow_calls_of_many_workers_leave_few_files(self, monkeypatch, calls, files_max):
         """Each call is so slow that it is stored alone, so this needs no clock."""
+
+        def write_to_memory(builder, scratch):
+            index = encode_index(builder._index, builder._token_sets)
+            return b"".join([index, *builder._rows]), len(index)
+
+        monkeypatch.setattr(files.FileBuilder, "write", write_to_memory)
         store = MemoryStore()
-        writers = [AnswerWriter(store, KEY, OWNER, tmp_path) for _ in range(500)]
+        writers = [AnswerWriter(store, KEY, OWNER, None) for _ in range(500)]
         for number in range(calls):
             writers[number % len(writers)].add(TOKENS, [row(number, size=1000)])
         assert store.files_max <= files_max
@@ -335,7 +342,7 @@ class TestMerging:
 
 
 class MemoryStore:
-    """A store with one key, which counts its files and what is written."""
+    """A store with one key, which counts its files and what is written. It takes bytes for files."""
 
     def __init__(self):
         self.entries, self.files_max, self.written_bytes = {}, 0, 0
@@ -343,16 +350,14 @@ class MemoryStore:
     def find(self, keys):
         return {KEY: [*self.entries]}
 
-    def put(self, key, name, path, owner):
-        data = path.read_bytes()
-        path.unlink()
+    def put(self, key, name, data, owner):
         self.entries[CacheEntry(key, name, len(data))] = data
         self.written_bytes += len(data)
         self.files_max = max(self.files_max, len(self.entries))
         return True
 
-    def replace(self, parts, name, path):
-        self.put(KEY, name, path, OWNER)
+    def replace(self, parts, name, data):
+        self.put(KEY, name, data, OWNER)
         return all([*map(self.entries.pop, parts)])
 
     def read_ranges(self, ranges, best_copy=False):
@@ -490,5 +495,5 @@ def ask(number):
     return bytes(40_000)
 
 with ServerInterface("embedded") as server:
-    server.read(range(120)).map(ask, retry=1).count(options=Options(cache=True))
+    server.read(range(120), options=Options(cache=True)).map(ask, retry=1).count()
 """

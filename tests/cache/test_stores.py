@@ -18,7 +18,7 @@ from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.messages import BlockRef, FindCached, names
 from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.cache import derive_key
-from map_reduce.messages.identifiers import digest_of
+from map_reduce.messages.identifiers import digest_of, identifier_of
 from map_reduce.testing.cluster import ChaosCluster
 
 A, B, C = map(derive_key, "abc")
@@ -176,6 +176,25 @@ class TestBothStores:
         with ThreadPoolExecutor(4) as threads:
             assert all(threads.map(lambda place: put(store, *place, entries[place]), entries))
         assert read(store, A) == entries
+
+
+@pytest.mark.long
+@pytest.mark.posix
+def test_a_ring_reads_a_damaged_answer_from_another_copy(ring, tmp_path):
+    answer = b"paid for, and kept three times"
+    with ring.access() as session:
+        session.cache.clear()
+        writer = AnswerWriter(session.cache, A, EntryOwner(derive_key("job") * 2, "job"), tmp_path)
+        writer.add((), [JournalRow(0, b"item", b"", False, False, answer, {}, [])])
+        [entry] = session.cache.find([A])[A]
+        first = session.locate_cached(identifier_of(entry.ref.name))[0]
+        [node] = [node for node in ring.running if node.address == first.address]
+        files = (path for path in node.data_folder.rglob("*") if path.is_file())
+        [path] = [path for path in files if answer in path.read_bytes()]
+        path.write_bytes(path.read_bytes().replace(b"paid", b"lost"))
+        assert b"lost" in session.cache.read_ranges({entry: [(0, entry.size_bytes)]})[entry][0]
+        [found] = AnswerReader(session.cache, A).find([AnswerKey(b"item", b"")])
+        assert found.pickled == answer
 
 
 @pytest.mark.long
