@@ -342,7 +342,7 @@ class TestMerging:
 
 
 class MemoryStore:
-    """A store with one key, which counts its files and what is written. It takes bytes for files."""
+    """A store with one key, which takes bytes in place of files, and counts what it gets."""
 
     def __init__(self):
         self.entries, self.files_max, self.written_bytes = {}, 0, 0
