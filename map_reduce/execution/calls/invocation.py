@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import functools
 import inspect
-import math
 import threading
 import time
 from collections import deque
@@ -22,6 +21,11 @@ from map_reduce.util.record_clock import using_clock_pause
 
 ResultOrError = tuple[Any, BaseException | None]
 """What a call has returned, or raised."""
+
+_Outcome = asyncio.Future[ResultOrError]
+
+CHECK_S_MIN, CHECK_S_MAX = 0.005, 10.0
+"""The bounds of the time until the clocks of running calls are checked."""
 
 _loop_lock = threading.Lock()
 
@@ -56,6 +60,7 @@ class _CallClock:
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
         self._since_s = time.monotonic()
+        self.is_over = False
         self._pauses: list[None] = []
 
     @contextmanager
@@ -73,39 +78,45 @@ class _CallClock:
         return self.limit_s - (0.0 if self._pauses else time.monotonic() - self._since_s)
 
 
-class _Outcome:
-    """Its ``future`` gets what a call returns or raises, or an error if its time is over first."""
+class _RunningCalls:
+    """Gives each call a future for its outcome, which is an error if its time is over first. All
+    calls share one timer, since one for each would cost more than a quick call."""
 
-    def __init__(self, clock: _CallClock) -> None:
-        self.future: asyncio.Future[ResultOrError] = asyncio.get_running_loop().create_future()
-        self.is_overdue = False
-        self._clock = clock
+    def __init__(self) -> None:
+        self._clocks: dict[_Outcome, _CallClock] = {}
         self._timer: asyncio.TimerHandle | None = None
-        if clock.limit_s < math.inf:
-            self._set_timer()
 
-    def conclude(self, returned: ResultOrError) -> None:
-        """Take the outcome, unless the call was given up."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if not self.future.done():
-            self.future.set_result(returned)
+    def begin(self, clock: _CallClock) -> _Outcome:
+        outcome: _Outcome = asyncio.get_running_loop().create_future()
+        self._clocks[outcome] = clock
+        self._check_within(outcome.get_loop(), clock.left_s)
+        return outcome
 
-    def _set_timer(self) -> None:
-        self._timer = self.future.get_loop().call_later(self._clock.left_s, self._check_clock)
+    def conclude(self, outcome: _Outcome, returned: ResultOrError) -> None:
+        """Take what a call has returned or raised, unless it was given up."""
+        self._clocks.pop(outcome, None)
+        if not outcome.done():
+            outcome.set_result(returned)
 
-    def _check_clock(self) -> None:
-        if self.future.done():
-            return
-        if self._clock.left_s > 0:  # it was paused
-            self._set_timer()
-            return
-        self.is_overdue = True
-        text = (
-            f"still running after {self._clock.limit_s:g} s; if a call needs more time, raise the "
-            "limit, as in Options(timeout_s=600)"
-        )
-        self.conclude((None, CallTimeoutError(text)))
+    def _check_within(self, loop: asyncio.AbstractEventLoop, left_s: float) -> None:
+        due_s = loop.time() + min(max(left_s, CHECK_S_MIN), CHECK_S_MAX)
+        if self._timer is None or due_s < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = loop.call_at(due_s, self._check_clocks, context=contextvars.Context())
+
+    def _check_clocks(self) -> None:
+        self._timer = None
+        for outcome, clock in [*self._clocks.items()]:
+            if (left_s := clock.left_s) > 0 and not outcome.done():
+                self._check_within(outcome.get_loop(), left_s)
+                continue
+            clock.is_over = True
+            text = (
+                f"still running after {clock.limit_s:g} s; if a call needs more time, raise the "
+                "limit, as in Options(timeout_s=600)"
+            )
+            self.conclude(outcome, (None, CallTimeoutError(text)))
 
 
 class Invoker:
@@ -119,6 +130,7 @@ class Invoker:
     def __init__(self, *, is_serial: bool) -> None:
         self._threads_max = 1 if is_serial else CONCURRENCY_MAX
         self._threads = ThreadPoolExecutor(self._threads_max, "call")
+        self._running = _RunningCalls()
         self._returned: deque[tuple[_Outcome, ResultOrError]] = deque()  # by threads
         self._has_woken_loop = False
         self._function: object = None  # of the latest call
@@ -134,25 +146,25 @@ class Invoker:
         clock = _CallClock(timeout_s)
         with using_clock_pause(clock.paused):
             if self._is_async:
-                return await _await_in_task(functools.partial(function, *arguments), clock)
-            outcome = _Outcome(clock)
+                return await self._await_in_task(functools.partial(function, *arguments), clock)
+            outcome = self._running.begin(clock)
             try:
                 run = contextvars.copy_context().run
                 self._threads.submit(run, self._call_in_thread, function, arguments, outcome)
             except RuntimeError as error:  # no further thread can be started
-                outcome.conclude((None, error))
-            result, _ = returned = await outcome.future
-            if outcome.is_overdue:  # nothing can stop a thread, so later calls need others
+                self._running.conclude(outcome, (None, error))
+            result, _ = returned = await outcome
+            if clock.is_over:  # nothing can stop a thread, so later calls need others
                 self._threads.shutdown(wait=False)
                 self._threads = ThreadPoolExecutor(self._threads_max, "call")
             if inspect.isawaitable(result) or inspect.isasyncgen(result):
-                return await _await_in_task(lambda: result, clock)
+                return await self._await_in_task(lambda: result, clock)
             return returned
 
     def _call_in_thread(
         self, function: Callable[..., Any], arguments: tuple[Any, ...], outcome: _Outcome
     ) -> None:
-        if outcome.future.done():  # it was given up while it waited for this thread
+        if outcome.done():  # it was given up while it waited for this thread
             return
         try:
             self._returned.append((outcome, (read_iterator(function(*arguments)), None)))
@@ -160,32 +172,29 @@ class Invoker:
             self._returned.append((outcome, (None, error)))
         if not self._has_woken_loop:  # calls that end together share one wake-up
             self._has_woken_loop = True
-            outcome.future.get_loop().call_soon_threadsafe(self._take_returned)
+            outcome.get_loop().call_soon_threadsafe(self._take_returned)
 
     def _take_returned(self) -> None:
         self._has_woken_loop = False
         while self._returned:
-            outcome, returned = self._returned.popleft()
-            outcome.conclude(returned)
+            self._running.conclude(*self._returned.popleft())
 
+    async def _await_in_task(self, begin: Callable[[], Any], clock: _CallClock) -> ResultOrError:
+        """Await what ``begin`` returns in a task of its own, since it can ignore a cancellation."""
+        outcome = self._running.begin(clock)
+        task = asyncio.ensure_future(self._conclude_awaited(begin, outcome))
+        try:
+            return await outcome
+        finally:
+            task.cancel()
 
-async def _await_in_task(begin: Callable[[], Any], clock: _CallClock) -> ResultOrError:
-    """Await what ``begin`` returns. It gets its own task, since it can ignore a cancellation."""
-    outcome = _Outcome(clock)
-    task = asyncio.ensure_future(_conclude_awaited(begin, outcome))
-    try:
-        return await outcome.future
-    finally:
-        task.cancel()
-
-
-async def _conclude_awaited(begin: Callable[[], Any], outcome: _Outcome) -> None:
-    try:
-        result = begin()
-        if inspect.isawaitable(result):
-            result = await result
-        if inspect.isasyncgen(result):
-            result = [item async for item in result]
-        outcome.conclude((read_iterator(result), None))
-    except BaseException as error:  # noqa: BLE001  it is the outcome of the record
-        outcome.conclude((None, error))
+    async def _conclude_awaited(self, begin: Callable[[], Any], outcome: _Outcome) -> None:
+        try:
+            result = begin()
+            if inspect.isawaitable(result):
+                result = await result
+            if inspect.isasyncgen(result):
+                result = [item async for item in result]
+            self._running.conclude(outcome, (read_iterator(result), None))
+        except BaseException as error:  # noqa: BLE001  it is the outcome of the record
+            self._running.conclude(outcome, (None, error))

@@ -130,7 +130,7 @@ def pickling_error(value: Any) -> str:
 
 def _needs_memo(values: list[Any]) -> bool:
     """Whether texts repeat among the values. The names of columns do so in every row."""
-    return (len(values) > 1 and type(values[0]) is dict) or _repeats_texts(values)
+    return len(values) > 1 and (type(values[0]) is dict or _repeats_texts(values))
 
 
 def _repeats_texts(values: list[Any]) -> bool:
