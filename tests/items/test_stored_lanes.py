@@ -12,13 +12,14 @@ from map_reduce.cache.answers.reader import AnswerReader
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import CallItem, LoopRun
-from map_reduce.errors import MapError
+from map_reduce.errors import JobCancelledError, MapError
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job
 from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.long
 
@@ -104,3 +105,21 @@ def test_a_worker_that_dies_repeats_only_its_call_in_flight(single, tmp_path):
         "599",
     }
     assert loop.find_stored() == loop.results
+
+
+@pytest.mark.slow
+def test_a_ring_stores_the_answers_of_loops_that_are_done_left_or_cancelled():
+    with ChaosCluster(3) as ring, ring.server() as server, ring.server() as other:
+        done = CachedRun(server, lambda n: os.urandom(200_000 if n == 7 else 9), 300, 8)
+        done.receive(300)
+        done.run.finish()
+        assert done.find_stored() == done.results
+        for is_cancelled in (False, True):
+            loop = CachedRun(server, lambda n: os.urandom(9) if n else hang(), 20, 8)
+            loop.receive(19)
+            if is_cancelled:
+                other.attach(loop.run.id).cancel()
+                with pytest.raises(JobCancelledError):
+                    loop.receive(20)
+            loop.run.close()
+            assert loop.find_stored() == loop.results
