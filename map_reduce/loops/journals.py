@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 RESCUED_BYTES_MAX = 1 << 20
 """This is more than the small answers that can wait in a lane."""
 
-Write = Callable[[AnswerWriter], None]
+_Storing = Callable[[AnswerWriter], None]
 
 
 class LoopJournals:
@@ -42,7 +42,7 @@ class LoopJournals:
         self.stored = threading.Event()
         self._open_writer = open_writer
         self._changed = threading.Condition()
-        self._writes: deque[Write] = deque()
+        self._writes: deque[_Storing] = deque()
         self._lanes = 0
         self._is_closed = False
         threading.Thread(target=self._run, name="map-reduce-answers", daemon=True).start()
@@ -50,7 +50,7 @@ class LoopJournals:
     def open_lane(self, lane: AttemptId) -> LaneJournal:
         return LaneJournal(lane, self)
 
-    def add(self, write: Write) -> None:
+    def add(self, write: _Storing) -> None:
         with self._changed:
             self._writes.append(write)
             self._changed.notify()
@@ -83,7 +83,7 @@ class LoopJournals:
         finally:
             self.stored.set()
 
-    def _take_next(self) -> Write | None:
+    def _take_next(self) -> _Storing | None:
         with self._changed:
             self._changed.wait_for(lambda: self._writes or (self._is_closed and not self._lanes))
             return self._writes.popleft() if self._writes else None

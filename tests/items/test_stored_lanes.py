@@ -2,10 +2,9 @@
 
 import os
 import pickle
-import time
 
 import pytest
-from waiting import eventually, hang
+from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
 from map_reduce.cache.answers.reader import AnswerReader
@@ -80,7 +79,7 @@ def test_a_call_that_ends_soon_after_an_error_is_stored(single):
     def work(number):
         if number == 0:
             raise KeyError(number)
-        return hang() if number == 2 else time.sleep(0.5)
+        return hang() if number == 2 else take_time(0.5)
 
     loop = CachedRun(single, work, 9, 3)
     with pytest.raises(MapError):

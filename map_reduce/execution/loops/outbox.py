@@ -62,7 +62,8 @@ class LaneOutbox:
         self._thread_counters = thread_counters
         self._send = send
         self._journal: JournalWriter | None = None  # while it has rows
-        self._journal_tokens, self._journal_due_s = self.tokens, math.inf
+        self._journal_tokens: ObjectTokens = ()
+        self._journal_due_s = math.inf
         self._has_ended: OrderedDict[RecordCall, bool] = OrderedDict()  # until they have printed
         self._answers: list[ItemAnswer] = []
         self._given_back: list[int] = []
