@@ -9,7 +9,7 @@ count.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from operator import length_hint
 from pathlib import Path
 from queue import SimpleQueue
@@ -23,7 +23,6 @@ from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
-    from map_reduce.messages.answers import AnswerKey
 
 SPLIT_REDUCE_S_MIN = 0.2
 """Keys that take less time together are not worth several tasks."""
@@ -110,7 +109,7 @@ class ProgressTracker:
         self.open_journal: Path | None = None
         self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
         self.call_status: Callable[[], CallStatus | None] = return_none
-        self.ask_for_answers: Callable[[Sequence[AnswerKey]], None] = lambda keys: None
+        self.ask_for_answers: Callable[[bytes], None] = lambda request: None
         self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.is_stopped = False
         self.is_preempted = False

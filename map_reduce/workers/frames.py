@@ -17,7 +17,6 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 
 from map_reduce.errors import ProtocolError
-from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import EntryName
 from map_reduce.messages.calls import Allowance, CallStatus
@@ -147,7 +146,7 @@ class LookUp(_Frame, frozen=True):
     """The running attempt asks for stored answers. It has one such request at a time."""
 
     number: int  # the number in Run
-    keys: tuple[AnswerKey, ...]
+    request: bytes
 
 
 class SetUpBegan(_Frame, frozen=True):

@@ -31,7 +31,6 @@ from map_reduce.messages.work import (
 )
 
 if TYPE_CHECKING:
-    from map_reduce.messages.answers import AnswerKey
     from map_reduce.workers.call_link import CallLink
 
 OutputData = Path | bytes | None
@@ -111,7 +110,7 @@ class Assignment(msgspec.Struct, eq=False):
     leaves records to others, ``wrote`` with what user code prints, and ``made_entry`` with the name
     and the file of each entry for the cache. ``calls`` is set if its stage has limits for calls.
     ``supervised`` is entered for as long as entries can come, also if the attempt is stopped.
-    ``look_up`` gets the keys of the stored answers that it asks for, and replies through ``calls``.
+    ``look_up`` gets each of its requests for stored answers, and replies through ``calls``.
     """
 
     order: StartAttempt
@@ -121,7 +120,7 @@ class Assignment(msgspec.Struct, eq=False):
     wrote: Callable[[Sequence[WrittenLine]], None] = lambda lines: None
     made_entry: Callable[[str, Path], None] = lambda name, path: path.unlink()
     calls: "CallLink | None" = None
-    look_up: "Callable[[Sequence[AnswerKey]], None]" = lambda keys: None
+    look_up: Callable[[bytes], None] = lambda request: None
     supervised: Callable[[], AbstractContextManager[None]] = nullcontext
     number: int = -1  # unique in the pool, which sets it
     stopped: bool = False

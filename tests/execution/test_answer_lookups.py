@@ -26,7 +26,7 @@ def stored(result, tokens=()):
 
 def channel_to(find):
     tracker = ProgressTracker()
-    tracker.ask_for_answers = lambda keys: [*map(tracker.inbox.put, build_reply(find, keys))]
+    tracker.ask_for_answers = lambda data: [*map(tracker.inbox.put, build_reply(find, data))]
     return AnswerChannel(tracker)
 
 
@@ -53,7 +53,7 @@ def test_a_cache_that_cannot_be_read_is_an_error_and_no_miss():
 
 def test_the_end_of_an_attempt_ends_its_wait_for_a_reply():
     tracker, asked = ProgressTracker(), threading.Event()
-    tracker.ask_for_answers = lambda keys: asked.set()
+    tracker.ask_for_answers = lambda request: asked.set()
     channel = AnswerChannel(tracker)
     with ThreadPoolExecutor(1) as thread:
         waiting = thread.submit(channel.find, [KEY])

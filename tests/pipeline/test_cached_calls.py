@@ -78,3 +78,12 @@ def test_the_report_says_that_the_function_has_changed(server, options):
         result, report = run(job)
     assert result == {1: 2}
     assert report.startswith("reused 0 of 1 call. map differs from its last run: ")
+
+
+@pytest.mark.slow
+def test_answers_that_need_many_lookups_are_found_in_their_order(read, calls, options):
+    ask = calls.noting("ask", lambda n: bytes([n]) * (600_000 if n % 3 else 1))
+    read(range(0, 80, 2), options=options()).map(ask, concurrency=2).count()
+    answers = read(range(60), options=options()).map(ask, retry=2)
+    assert answers.map(lambda data: data[-1]).collect() == [*range(60)]
+    assert calls.count("ask") == 40 + 30

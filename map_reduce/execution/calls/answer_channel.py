@@ -1,7 +1,7 @@
 """Carries a worker's lookups of stored answers to its node, and the answers back.
 
-The node encodes its reply in the thread that has read the answers, and sends it in parts. So the
-thread that supervises the worker only copies bytes, and an answer can be longer than a frame.
+Requests and replies are encoded here, and a reply travels in parts. So the thread that supervises
+the worker only copies bytes, and an answer can be longer than a frame.
 """
 
 from __future__ import annotations
@@ -30,9 +30,10 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
     error: str = ""
 
 
-def build_reply(find: FindAnswers, keys: Sequence[AnswerKey]) -> list[bytes]:
-    """Look keys up for a worker. Returns the parts of the reply, of which the last is empty."""
+def build_reply(find: FindAnswers, request: bytes) -> list[bytes]:
+    """Answer the request of a worker. Returns the parts of the reply; the last is empty."""
     try:
+        keys = msgpack_decoder(list[AnswerKey]).decode(request)
         data = msgspec.msgpack.encode(_share_tokens(find(keys)))
     except Exception as error:  # the worker waits for a reply, whatever has happened
         if not isinstance(error, MapReduceError | OSError):
@@ -43,10 +44,10 @@ def build_reply(find: FindAnswers, keys: Sequence[AnswerKey]) -> list[bytes]:
 
 def _share_tokens(answers: list[StoredAnswer | None]) -> _Reply:
     indexes: dict[ObjectTokens, int] = {}
-    shared = [
-        one and (replace(one, tokens=()), indexes.setdefault(one.tokens, len(indexes)))
-        for one in answers
-    ]
+    shared: list[tuple[StoredAnswer, int] | None] = [None] * len(answers)
+    for place, one in enumerate(answers):
+        if one is not None:
+            shared[place] = replace(one, tokens=()), indexes.setdefault(one.tokens, len(indexes))
     return _Reply(shared, list(indexes))
 
 
@@ -64,7 +65,7 @@ class AnswerChannel:
             OSError: the node cannot read the cache.
             EOFError: the channel is closed.
         """
-        self._tracker.ask_for_answers(keys)
+        self._tracker.ask_for_answers(msgspec.msgpack.encode(keys))
         parts = []
         while not self._is_closed and (part := self._tracker.inbox.get()):
             parts.append(part)

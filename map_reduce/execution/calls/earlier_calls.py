@@ -21,7 +21,7 @@ QUESTIONS_MAX = 2048
 """The number of items in one lookup."""
 
 
-class _Search(NamedTuple):
+class _RecordSearch(NamedTuple):
     """The search for the outcome of a record.
 
     Attributes:
@@ -89,7 +89,7 @@ class EarlierCalls:
                 self._complete_batch(search)
             yield search.call
 
-    def _search_journals(self, call: RecordCall, questions: list[Question]) -> _Search:
+    def _search_journals(self, call: RecordCall, questions: list[Question]) -> _RecordSearch:
         """Take what earlier attempts have for a record, and add the questions for the rest."""
         seed = self._job_seed if self._has_version else call.seed
         values = [call.item, seed] if call.seed else [call.item]
@@ -100,12 +100,12 @@ class EarlierCalls:
         row = self._journals and self._journals.find_by_number(call.number)
         if self._has_cache and isinstance(call, BatchCall) and not (row and row.has_failed):
             missing = self._search_journals_by_item(call, questions)
-            return _Search(call, values, self._occurrences, missing, True)
+            return _RecordSearch(call, values, self._occurrences, missing, True)
         occurrence = _count(self._occurrences, call.digest)
         if (row and call.restore(row)) or self._lookup is None:
-            return _Search(call, values, self._occurrences, [], False)
+            return _RecordSearch(call, values, self._occurrences, [], False)
         questions.append(Question(AnswerKey(call.digest, call.origin_digest, occurrence), values))
-        return _Search(call, values, self._occurrences, [call], False)
+        return _RecordSearch(call, values, self._occurrences, [call], False)
 
     def _search_journals_by_item(
         self, call: BatchCall, questions: list[Question]
@@ -124,7 +124,7 @@ class EarlierCalls:
                 questions.append(Question(key, values))
         return missing
 
-    def _complete_batch(self, search: _Search) -> None:
+    def _complete_batch(self, search: _RecordSearch) -> None:
         """Leave only the missing items in a batch, unless a run without ``per_item`` has stored
         an answer for all of it."""
         call = search.call

@@ -388,8 +388,8 @@ class Executor:
                 assignment.calls = self._state.call_links.get(order.attempt)
             if answers is not None and assignment.calls is not None:
                 look_up = partial(answers.look_up, assignment.calls)
-                assignment.look_up = lambda keys: self._driver.start(
-                    ThreadGroup.FETCHERS, as_steps(partial(look_up, keys))
+                assignment.look_up = lambda request: self._driver.start(
+                    ThreadGroup.FETCHERS, as_steps(partial(look_up, request))
                 )
             put = self._entry_storer(order, answers)
             if put is not None or order.skipping is not None:
@@ -505,8 +505,7 @@ class Executor:
             self._state.orders.clear()
         self._fetcher.close()
         self._driver.close()
-        while self._answers:
-            self._answers.popitem()[1].close()
+        self._answers.clear()  # the next run merges their small files
         self._reporter.close()
 
 

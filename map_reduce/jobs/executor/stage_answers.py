@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 
 from map_reduce.cache.answers.reader import AnswerReader
 from map_reduce.cache.answers.writer import AnswerWriter
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.execution.calls.answer_channel import build_reply
-from map_reduce.messages.answers import AnswerKey
 from map_reduce.workers.call_link import CallLink
 
 
@@ -28,9 +26,9 @@ class StageAnswers:
         """Whether there is anything to look up. Call this before each attempt begins."""
         return not self._reader.is_empty
 
-    def look_up(self, link: CallLink, keys: Sequence[AnswerKey]) -> None:
+    def look_up(self, link: CallLink, request: bytes) -> None:
         """Send an attempt the answers that it has asked for."""
-        link.reply(build_reply(self._reader.find, keys))
+        link.reply(build_reply(self._reader.find, request))
 
     def add_journal(self, path: Path) -> None:
         """Store the successful calls in a journal."""

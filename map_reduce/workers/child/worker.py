@@ -227,7 +227,7 @@ class WorkerProcess:
         tracker.on_restart = partial(self._output.mark, RESTARTED)
         tracker.on_piece = self._output.mark_piece
         tracker.on_entry = partial(self._hand_over_entry, run)
-        tracker.ask_for_answers = lambda keys: self._connection.send(LookUp(run.number, (*keys,)))
+        tracker.ask_for_answers = lambda request: self._connection.send(LookUp(run.number, request))
         tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None
         outcome: Outcome

@@ -330,7 +330,7 @@ class Slot:
                 self._read_output(task, message.written)
                 task.calls.on_answers(message.answers)
             elif isinstance(message, LookUp):
-                task.look_up(message.keys)
+                task.look_up(message.request)
             elif isinstance(message, SetUpFailed):
                 return self._fail_set_up(task, message), None
             elif isinstance(message, Recalled):
