@@ -88,7 +88,8 @@ class ProgressTracker:
         allowance: the latest one that the master has sent after the attempt's order.
         call_status: returns the status of the attempt's calls; None until they have begun.
         ask_for_answers: sends the node a lookup of stored answers.
-        inbox: gets the items of a lane with their files, or the parts of the reply to a lookup.
+        inbox: gets the items of a lane with their files.
+        reply_parts: gets the parts of the reply to a lookup.
         is_stopped: whether the process only cleans up before its end, so no call may begin.
         is_preempted: whether another job needs the slot, so that records are to be given back.
         has_told_origin: whether the job's functions have asked where a record comes from.
@@ -111,6 +112,7 @@ class ProgressTracker:
         self.call_status: Callable[[], CallStatus | None] = return_none
         self.ask_for_answers: Callable[[bytes], None] = lambda request: None
         self.inbox: SimpleQueue[Any] = SimpleQueue()
+        self.reply_parts: SimpleQueue[bytes] = SimpleQueue()
         self.is_stopped = False
         self.is_preempted = False
         self.has_told_origin = False

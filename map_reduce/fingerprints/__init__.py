@@ -9,7 +9,6 @@ result.
 ``values.py``    any object, by what pickle would send of it
 ``walk.py``      the user's functions and classes, and all that they refer to
 ``items.py``     the many items of one run, quickly
-``copies.py``    the script's items, in the form in which workers get them
 ``names.py``     the names of functions whose code a version stands for
 ``tokens.py``    the names by which runs recognise each other's classes and markers
 ``sources.py``   the syntax trees of the user's modules

@@ -11,7 +11,6 @@ import types
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.fingerprints.copies import copy_item, digest_copied_parts
 from map_reduce.fingerprints.fingerprint import ITEMS_PART, complete_parts, fingerprint_items
 from map_reduce.fingerprints.plain import digest_short
 from map_reduce.fingerprints.values import digest_builtin
@@ -41,6 +40,13 @@ class _OtherParts(NamedTuple):
 _NO_OTHER_PARTS = _OtherParts.of({})
 
 
+def digest_builtin_item(values: Sequence[Any]) -> bytes | None:
+    """Return the digest of values that consist of built-in data, which is the same for their copies
+    in any process; None for other values."""
+    contents = digest_builtin(list(values))
+    return contents and _NO_OTHER_PARTS.digest(digest_short(b"part:" + contents))
+
+
 class _Remembered(NamedTuple):
     """The other parts of items that refer to the same definitions.
 
@@ -59,40 +65,26 @@ class ItemDigester:
 
     Args:
         with_code: whether the code of the classes in an item counts.
-        in_script: whether the items are the script's own. They then get the digests that their
-            copies have in a worker (``copies.py``).
+        with_all_tokens: whether to list the tokens that only the code of these classes refers to,
+            even if that code does not count. An answer can contain such objects.
 
     Attributes:
         tokens: those of the classes, markers and modules in all items so far.
     """
 
-    def __init__(self, *, with_code: bool, in_script: bool = False) -> None:
+    def __init__(self, *, with_code: bool, with_all_tokens: bool = False) -> None:
         self.tokens: set[tuple[str, str]] = set()
         self._with_code = with_code
-        self._in_script = in_script
+        self._with_all_tokens = with_all_tokens
         self._remembered: dict[Hashable, _Remembered] = {}
         self._objects_count = 0
-        self._has_copied_markers = False
         self._lookups: Walk | None = None
 
     def digest(self, values: Sequence[Any]) -> bytes:
         """Return the digest of an item and of the other values that decide its answer."""
         values = list(values)
-        if (contents := digest_builtin(values)) is not None:
-            return _NO_OTHER_PARTS.digest(digest_short(b"part:" + contents))
-        if self._in_script:
-            values, has_copied_markers = copy_item(values)
-            self._has_copied_markers |= has_copied_markers
-        return self._digest_objects(values)
-
-    def list_other_digests(self, values: Sequence[Any]) -> list[bytes]:
-        """Return the digest that a worker computes if it gets the item after the functions, and
-        so knows the markers in it by their names; nothing if that makes no difference."""
-        if not self._has_copied_markers or not copy_item([*values])[1]:
-            return []
-        return [self._digest_objects(copy_item([*values], keeps_markers=True)[0])]
-
-    def _digest_objects(self, values: list[Any]) -> bytes:
+        if (digest := digest_builtin_item(values)) is not None:
+            return digest
         if self._lookups is not None:
             walk = self._make_walk()
             walk.borrow_lookups(self._lookups)
@@ -111,19 +103,16 @@ class ItemDigester:
         walk = self._make_walk()
         walk.digest_first_part(ITEMS_PART, values)
         summary, definitions = walk.summarize(), [*walk.definitions]
-        known, has_users_code = walk.list_known(), walk.has_more_parts
+        known = walk.list_known()
         with walk.watch_lookups() as reached:
             parts = complete_parts(walk) if self._with_code else walk.finish()
         self.tokens.update(walk.list_tokens())
         self._lookups = self._make_walk()
         self._lookups.borrow_lookups(walk)
-        if self._in_script and not self._with_code:  # an answer can contain the item's classes
+        if self._with_all_tokens and not self._with_code:
             self.tokens.update(fingerprint_items(values).tokens)
         if any(UNKNOWN_PART in name for name in parts):
             return _OtherParts.of(parts).digest(parts.get(ITEMS_PART, b""))
-        contents = parts[ITEMS_PART]
-        if self._in_script and has_users_code:
-            parts = digest_copied_parts(values, with_code=self._with_code) or parts
         others = _OtherParts.of(parts)
         if not any(type(one) is types.FunctionType and one.__closure__ for one in definitions):
             reached |= {id(one): one for one in definitions}
@@ -131,7 +120,7 @@ class ItemDigester:
             remembered.variants[tuple(one for one in known if one[0] in remembered.reached)] = (
                 others
             )
-        return others.digest(contents)
+        return others.digest(parts[ITEMS_PART])
 
     def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> _Remembered:
         if self._objects_count > REMEMBERED_OBJECTS_MAX:

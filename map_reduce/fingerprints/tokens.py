@@ -12,26 +12,8 @@ from typing import Any
 
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.pickling import markers
-from map_reduce.pickling.objects import attributes_and_slots
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import get_class_token
-
-_LISTED_MARKERS: dict[int, tuple[Any, str | None]] = {}
-"""The markers that a fingerprint has met, with their global names, by ``id``."""
-
-
-def needs_identity(value: Any) -> bool:
-    """Whether code can compare items with this instance, and its attributes do not distinguish
-    it from others."""
-    kind: Any = type(value)
-    if id(value) not in _LISTED_MARKERS or kind.__eq__ is not object.__eq__:
-        return False
-    state = attributes_and_slots(value)
-    if not any(state) and _LISTED_MARKERS[id(value)][1] is not None:
-        return True
-    listed = [*_LISTED_MARKERS.values()]
-    others = (one for one, _ in listed if type(one) is kind and one is not value)
-    return any(attributes_and_slots(other) == state for other in others)
 
 
 def is_global_name(name: str) -> bool:
@@ -69,7 +51,6 @@ class TokenList:
             self._registrar.consider(value)
         if (token := markers.get_token(value)) is not None:
             self._tokens[f"marker {name or place}"] = token
-            _LISTED_MARKERS[id(value)] = value, name
 
     def add_module(self, name: str, file: str) -> None:
         """Add a module. Pickles recognise it by its file, which can be moved."""

@@ -94,8 +94,6 @@ class Walk(ValueDigester):
         self.words: set[str] = set()
         """The names and the strings in the user's code."""
         self.tokens = TokenList()
-        self.main: dict[str, Any] | None = None
-        """The script's namespace, if it is not that of the module ``__main__``."""
         self._is_input = is_input
         self._parts: dict[str, bytes] = {}
         self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
@@ -150,10 +148,6 @@ class Walk(ValueDigester):
     def summarize(self) -> Hashable:
         """Return what the first part has left for the other parts to follow."""
         return (*map(id, self.definitions), *self._shared, frozenset(self.words), *self.packages)
-
-    @property
-    def has_more_parts(self) -> bool:
-        return bool(self._todo)
 
     def _digest_part(self, name: str, describe: Callable[[], Iterable[Any]]) -> None:
         self.begin_part(name)
@@ -241,9 +235,6 @@ class Walk(ValueDigester):
         count = self._name_counts[name] = self._name_counts.get(name, 0) + 1
         return f"`{name}`" if count == 1 else f"`{name}` (number {count})"
 
-    def _find_namespace(self, module: str) -> dict[str, Any]:
-        return self.main if self.main and module in MAIN_NAMES else _namespace_of(module)
-
     def _note_module(self, name: str) -> None:
         module = sys.modules.get(name)
         if module is not None and name not in MAIN_NAMES:
@@ -254,7 +245,7 @@ class Walk(ValueDigester):
         yield from (type(kind), kind.__bases__, kind.__name__)
         if "_abc_impl" in vars(kind):  # the classes that were registered with it
             yield {reference() for reference in abc._get_dump(kind)[0]}  # type: ignore[attr-defined]
-        yield from self._describe_annotations(kind, self._find_namespace(kind.__module__))
+        yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
         for name, value in [*vars(kind).items()]:
             if name not in _DERIVED_ATTRIBUTES and not name.startswith("__struct_"):
                 yield from (name, value)
@@ -312,7 +303,7 @@ class Walk(ValueDigester):
                     self.add_import(name)
         if not _NAMESPACE_ATTRIBUTES.isdisjoint(code.co_names):
             self._add_whole(namespace)
-            self._add_whole(self._find_namespace("__main__"))
+            self._add_whole(_namespace_of("__main__"))
         if {"sys", "modules"} <= {*code.co_names}:
             self._add_whole(namespace)
             if ("__name__",) not in facts.paths:

@@ -14,6 +14,7 @@ import msgspec
 
 from map_reduce.cache.answers.writer import AnswerWriter
 from map_reduce.execution.calls.journal import read_open_journal
+from map_reduce.messages.answers import is_script_digest
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.lanes import LaneAnswers, RescuedAnswer
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
@@ -120,7 +121,7 @@ class LaneJournal:
             discard_file(path)
         kept, rescued, room_bytes = [], [], RESCUED_BYTES_MAX
         for row in rows:
-            if not (is_stopped or row.number in sent):
+            if not (is_stopped or row.number in sent or is_script_digest(row.digest)):
                 if len(encoded := msgspec.msgpack.encode(row)) > room_bytes:
                     continue
                 room_bytes -= len(encoded)

@@ -102,8 +102,16 @@ class _OpenLane(msgspec.Struct, eq=False):
 class LaneScheduler(LoopScheduler):
     """Gives single items to lanes, and divides the limits among these."""
 
-    def __init__(self, terms: LoopTerms, limits: CallLimits, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        terms: LoopTerms,
+        limits: CallLimits,
+        now_s: Callable[[], float],
+        *,
+        has_answers: bool = False,
+    ) -> None:
         super().__init__(terms, now_s)
+        self._has_answers = has_answers
         self._limits = limits
         self._shares = CallShares(limits, 1, terms.lease_s, can_change=True)
         self._budget = None if limits.calls_max is None else CallBudget(limits)
@@ -248,7 +256,9 @@ class LaneScheduler(LoopScheduler):
             self._reserve()
             total = None if budget is None else budget.begin(id_, openings)
             allowance = self._shares.begin(id_, openings, now_s, total)
-            work = LaneWork(CallWork(self._limits, allowance, label=self._terms.label))
+            work = LaneWork(
+                CallWork(self._limits, allowance, label=self._terms.label), self._has_answers
+            )
             attempt = self._begin(id_, task, node, work, careful=is_careful)
             self._lanes[id_] = _OpenLane(
                 attempt, is_careful, CallStatus(allowance), allowance.calls
@@ -312,6 +322,8 @@ class LaneScheduler(LoopScheduler):
                 self._on_failure(lane.attempt.node, task, outcome)
             else:
                 self._complete(task, outcome)
+                if answer.stored_id is not None:
+                    self.ledger.mark_reused(answer.stored_id)
 
     def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
         self._crashes.pop(task.index, None)

@@ -46,6 +46,7 @@ class ItemOutcomes(NamedTuple):
     Attributes:
         results: pickled, of all but those that are ``left_out``.
         bad: the errors of the first ones that are skipped.
+        stored_id: the id of the answer that a lane has found in the cache for the only item.
     """
 
     first: int
@@ -54,6 +55,7 @@ class ItemOutcomes(NamedTuple):
     wall_s: float
     left_out: Sequence[int] = ()
     bad: Sequence[BadRecord] = ()
+    stored_id: int | None = None
 
 
 class LoopLedger:
@@ -63,7 +65,7 @@ class LoopLedger:
         batches: those that have items without an outcome, by their numbers.
         outcomes: new ones, which the reader takes away.
         tally: the sum of all that count.
-        items_reused: those of ``items_done`` whose results the script has found in the cache.
+        items_reused: those of ``items_done`` whose results were in the cache.
         items_copied: those that have got the outcome of an equal item.
     """
 
@@ -155,6 +157,11 @@ class LoopLedger:
         self._missing[task.index] -= count
         if not self._missing[task.index]:
             del self._missing[task.index], self.batches[task.index]
+
+    def mark_reused(self, stored_id: int) -> None:
+        """Note that the item which was completed last has got this stored answer."""
+        self.items_reused += 1
+        self.outcomes[-1] = self.outcomes[-1]._replace(stored_id=stored_id)
 
     def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
         """Count items that have needed no task, and the counters of their results."""

@@ -67,8 +67,10 @@ from map_reduce.workers.call_link import LaneLink
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
+    from map_reduce.cache.answers.reader import AnswerReader
     from map_reduce.cache.answers.writer import AnswerWriter
     from map_reduce.loops.journals import LaneJournal, LoopJournals
+    from map_reduce.loops.lookups import LoopLookups
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +96,7 @@ class LenderHooks(NamedTuple):
         attempt_ended: takes the phase and the outcome of each attempt.
         loop_ended: takes the last state of a loop that was shown here, and whether to tell others.
         open_writer: returns what stores the answers of the loop with this id and these calls.
+        open_reader: returns what finds the answers under a key of the cache.
     """
 
     on_news: Callable[[str], None]
@@ -102,6 +105,7 @@ class LenderHooks(NamedTuple):
     attempt_ended: Callable[[str, Outcome], None]
     loop_ended: Callable[[PastJob, bool], None]
     open_writer: Callable[[str, CallWork], AnswerWriter]
+    open_reader: Callable[[str], AnswerReader]
 
 
 class _LentLoop:
@@ -117,6 +121,7 @@ class _LentLoop:
         self.attempts: dict[AttemptId, LaneLink | None] = {}
         self.files: dict[str, Path] = {}
         self.journals: LoopJournals | None = None  # once it has a lane with a cache
+        self.lookups: LoopLookups | None = None  # if that cache has answers
         self.received = 0
         self.news: deque[tuple[NewsItem, list[str]]] = deque()  # with the names of their results
 
@@ -234,9 +239,10 @@ class Lender:
             loop.attempts.clear()
             files, loop.files = [*loop.files.values()], {}
             journals, loop.journals = loop.journals, None
+            lookups, loop.lookups = loop.lookups, None
         self._pool.stop(loop.job_id)
-        if journals is not None:
-            journals.close()
+        for part in filter(None, (journals, lookups)):
+            part.close()
         for path in files:
             discard_file(path)
         self._hooks.on_news(loop.job_id)
@@ -331,6 +337,8 @@ class Lender:
         task.made_entry = partial(self._on_entry, loop, id_, journal)
         if journals is not None:
             task.supervised = journals.expecting
+        if isinstance(work, LaneWork) and work.has_answers and link is not None:
+            task.look_up = partial(self._get_lookups(loop, work.calls).look_up, link)
         task.gave_back = lambda rest: self._add_news(loop, BatchShortened(id_, rest))
         with self._lock:
             loop.attempts[id_] = link
@@ -348,6 +356,14 @@ class Lender:
                 self._journals = [each for each in self._journals if not each.stored.is_set()]
                 self._journals.append(loop.journals)
             return loop.journals
+
+    def _get_lookups(self, loop: _LentLoop, calls: CallWork) -> LoopLookups:
+        from map_reduce.loops.lookups import LoopLookups  # late: few loops have a cache
+
+        with self._lock:
+            if loop.lookups is None:
+                loop.lookups = LoopLookups(self._hooks.open_reader(calls.limits.cache_key))
+            return loop.lookups
 
     def _stop(self, loop: _LentLoop, order: StopAttempt) -> None:
         id_ = order.attempt

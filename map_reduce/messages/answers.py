@@ -5,6 +5,15 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from map_reduce.messages.base import Count, ObjectTokens
+from map_reduce.messages.identifiers import DIGEST_BYTES
+
+SCRIPT_PREFIX = b"script:"
+"""Marks the digest that a script has made of an item whose copy in a worker can have another one.
+The row under such a digest is a *link*: in place of a result, it has the worker's digest."""
+
+
+def is_script_digest(digest: bytes) -> bool:
+    return len(digest) > DIGEST_BYTES and digest.startswith(SCRIPT_PREFIX)
 
 
 class AnswerKey(msgspec.Struct, frozen=True, array_like=True, gc=False):

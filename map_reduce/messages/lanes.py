@@ -16,7 +16,8 @@ class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         failures: how many earlier attempts at it have failed.
-        digest: under which its answer is stored, if the loop has a cache.
+        digest: under which its answer is stored, if the loop has a cache. If it is the script's
+            own (``answers.py``), the lane digests the item itself, and stores a link under this.
         rescued: the row of a :class:`RescuedAnswer`, which takes the place of its call.
     """
 
@@ -48,10 +49,12 @@ failure."""
 
 
 class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The outcome of the item with this number."""
+    """The outcome of the item with this number. ``stored_id`` is the id of the stored answer
+    that has taken the place of its call, if there was one."""
 
     number: Count
     outcome: ItemOutcome
+    stored_id: int | None = None
 
 
 class RescuedAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):

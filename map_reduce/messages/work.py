@@ -214,9 +214,14 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Make the calls for the items that a loop sends while this runs (``lanes.py``)."""
+    """Make the calls for the items that a loop sends while this runs (``lanes.py``).
+
+    Attributes:
+        has_answers: whether the cache had answers of its function when the loop began.
+    """
 
     calls: CallWork
+    has_answers: bool = False
 
 
 class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -20,6 +20,7 @@ from map_reduce.util.scratch import ScratchFolder
 from map_reduce.util.user_folders import history_folder
 
 if TYPE_CHECKING:
+    from map_reduce.cache.answers.reader import AnswerReader
     from map_reduce.cache.answers.writer import AnswerWriter
     from map_reduce.cache.store import CacheStore
 
@@ -70,9 +71,14 @@ def open_lending(
         owner = EntryOwner(job_id, calls.label)
         return AnswerWriter(get_cache(), calls.limits.cache_key, owner, workers.scratch.path)
 
+    def open_reader(key: str) -> AnswerReader:
+        from map_reduce.cache.answers.reader import AnswerReader  # late: as above
+
+        return AnswerReader(get_cache(), key)
+
     refusal = str if ring is None else ring.refusal
     hooks = LenderHooks(
-        changes.note, refusal, printed.add, done.attempt_ended, note_end, open_writer
+        changes.note, refusal, printed.add, done.attempt_ended, note_end, open_writer, open_reader
     )
     gpus, folder = len(find_gpus(config.gpus)), workers.scratch.path / "fetched"
     return LendingParts(Lender(workers.pool, gpus, folder, hooks), history, printed, done, changes)

@@ -30,11 +30,6 @@ _CLASS_FACTORIES = (
 )
 
 
-def is_class_factory(target: Any) -> bool:
-    """Whether pickles call this to make a class. Its last argument but one is the class's token."""
-    return any(target is factory for factory in _CLASS_FACTORIES)
-
-
 class _MarkingPickler(ValuePickler):
     """Pickles by value, and keeps the identity of markers. Those with mutable attributes are
     copied, because the functions run in this process and must not change the script's objects."""
@@ -129,7 +124,7 @@ class _ClassPreservingUnpickler(pickle.Unpickler):
         target = super().find_class(module, name)
         if target is rebuild.find_or_define:
             return functools.partial(target, load=unpickle)
-        if is_class_factory(target) or name in ("_make_skeleton_class", "_make_skeleton_enum"):
+        if target in _CLASS_FACTORIES or name in ("_make_skeleton_class", "_make_skeleton_enum"):
             return functools.partial(self._find_or_make, target)
         if target in (rebuild.begin_class, rebuild.fill_class) or name == "_class_setstate":
             return functools.partial(self._fill, target)

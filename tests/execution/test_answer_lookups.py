@@ -26,7 +26,7 @@ def stored(result, tokens=()):
 
 def channel_to(find):
     tracker = ProgressTracker()
-    tracker.ask_for_answers = lambda data: [*map(tracker.inbox.put, build_reply(find, data))]
+    tracker.ask_for_answers = lambda data: [*map(tracker.reply_parts.put, build_reply(find, data))]
     return AnswerChannel(tracker)
 
 

@@ -12,8 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce import Cache
-from map_reduce.fingerprints import fingerprint_code, fingerprint_items, items
+from map_reduce.fingerprints import fingerprint_items, items
 from map_reduce.fingerprints.items import ItemDigester
 
 MARKER = object()
@@ -69,9 +68,9 @@ ANY = st.recursive(
 
 
 @pytest.mark.long
-@given(st.lists(PLAIN, max_size=3), st.booleans())
-def test_plain_items_have_the_digests_of_their_fingerprints(values, in_script):
-    digester = ItemDigester(with_code=True, in_script=in_script)
+@given(st.lists(PLAIN, max_size=3))
+def test_plain_items_have_the_digests_of_their_fingerprints(values):
+    digester = ItemDigester(with_code=True)
     assert digester.digest(values) == fingerprint_items(values).digest
 
 
@@ -100,7 +99,6 @@ def test_items_that_share_objects_with_their_class():
         assert digester.digest([Point(x)]) == fingerprint_items([Point(x)]).digest
 
 
-@pytest.mark.parametrize("in_script", [False, True])
 @pytest.mark.parametrize(
     ("values", "of_release"),
     [
@@ -113,13 +111,13 @@ def test_items_that_share_objects_with_their_class():
         ([datetime.date(2020, 1, 2), 7], "7397c9015b70700a755a7fffcf25afab"),
     ],
 )
-def test_digests_are_those_of_release_0_5_0(values, of_release, in_script):
-    digester = ItemDigester(with_code=True, in_script=in_script)
+def test_digests_are_those_of_release_0_5_0(values, of_release):
+    digester = ItemDigester(with_code=True)
     assert [digester.digest(values).hex() for _ in range(2)] == [of_release] * 2
 
 
 def test_a_class_is_walked_once(monkeypatch):
-    digester = ItemDigester(with_code=True, in_script=True)
+    digester = ItemDigester(with_code=True)
     first = digester.digest([Point(0)])
     monkeypatch.delattr(items, "complete_parts")
     assert len({first, *(digester.digest([Point(x)]) for x in range(5))}) == 5
@@ -136,40 +134,10 @@ def test_a_closure_counts_with_its_present_variables():
     assert len(digests) == 3
 
 
-@pytest.mark.parametrize("in_script", [False, True])
-def test_items_that_cannot_be_compared_never_have_equal_digests(in_script):
-    digester = ItemDigester(with_code=True, in_script=in_script)
+def test_items_that_cannot_be_compared_never_have_equal_digests():
+    digester = ItemDigester(with_code=True)
     for item in (object(), (number for number in range(3))):
         assert digester.digest([item]) != digester.digest([item])
-
-
-class Model:
-    def __init__(self, name):
-        self.name = name
-
-
-SMALL, LEFT, RIGHT, ABSENT = Model("small"), Model("twin"), Model("twin"), Settings()
-
-
-def test_the_script_knows_instances_by_their_attributes_if_these_distinguish_them():
-    digester = ItemDigester(with_code=True, in_script=True)
-    before = digester.digest([SMALL])
-    fingerprint_code({"map": lambda item: item in (SMALL, LEFT, RIGHT, ABSENT)}, Cache())
-    assert digester.digest([SMALL]) == before == fingerprint_items([Model("small")]).digest
-    assert digester.list_other_digests([SMALL]) == [fingerprint_items([SMALL]).digest]
-    assert digester.digest([LEFT]) != digester.digest([RIGHT])
-    assert digester.digest([ABSENT]) != digester.digest([Settings()])
-
-
-def test_the_only_instance_of_a_class_needs_no_name():
-    class Strategy:
-        pass
-
-    strategies = [Strategy()]
-    digester = ItemDigester(with_code=True, in_script=True)
-    before = digester.digest(strategies)
-    fingerprint_code({"map": lambda item: len(strategies)}, Cache())
-    assert digester.digest(strategies) == before
 
 
 def test_a_list_that_contains_itself():

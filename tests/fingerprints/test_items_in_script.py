@@ -1,10 +1,12 @@
-"""The script and real workers agree on the digests of items, and on the classes in answers."""
+"""Loops and pipelines share the answers for all kinds of items, with the script's classes."""
 
+import json
 import os
 import subprocess
 import sys
 
 import pytest
+from releases import FIFTH, Versions
 
 pytestmark = pytest.mark.long
 
@@ -29,12 +31,18 @@ UNIT = Box(1)
 def double(x): return 2 * x
 """
 
+RECORDS = """
+import dataclasses
+
+@dataclasses.dataclass
+class Imported:
+    number: int
+"""
+
 DEFINITIONS = """
 import collections, dataclasses, datetime, decimal, enum, functools, os, pathlib, pickle, sys
 import typing, uuid, msgspec, shapes
 from map_reduce import Cache, Options, ServerInterface
-from map_reduce.fingerprints import fingerprint_code, fingerprint_items
-from map_reduce.fingerprints.items import ItemDigester
 
 RATE, DELETED = §, object()
 
@@ -63,8 +71,9 @@ class Square(shapes.Base): pass
 MISSING = Missing()
 """
 
-DIGESTS = """
-import importlib.util, numpy, pandas
+KINDS = """
+import importlib.util, itertools, json, numpy, pandas
+from records import Imported
 
 if importlib.util.find_spec("pydantic"):
     from pydantic import BaseModel
@@ -109,30 +118,45 @@ ITEMS = [
     frame, frame[::2], frame.iloc[1], frame["a"], next(frame.itertuples()),
 ]
 
-def digest(item):
-    assert item is not [DELETED, MISSING, used, shapes.NOTHING]  # workers get these markers
-    return [fingerprint_items([item], with_code=one).digest for one in (True, False)]
+ITEMS += [Imported(1), Imported(2), {"price": decimal.Decimal("2.5")}, {"a": 1}.keys()]
+ITEMS += [{"a": [1]}.items(), iter([1, 2]), (1, map(abs, [3])), zip("ab", "cd")]
 
-fingerprint_code({"map": digest}, Cache())
-digesters = [ItemDigester(with_code=one, in_script=True) for one in (True, False)]
-own = [[[one.digest([item]) for one in digesters] for item in ITEMS] for _ in range(2)]
-assert own[0] == own[1]
-first = [[one.digest([item]) for one in digesters] for item in (used, shapes.UNIT)]
-assert shapes.Base.__subclasses__() == [Square]
+def ask(item):
+    assert item is not [DELETED, MISSING, Imported]  # workers get these with the function
+    return uuid.uuid4().hex
+
+def count_letters(group):
+    return uuid.uuid4().hex, len([*group[1]])
+
+def groups():
+    return itertools.groupby("aabccc")
+
+way, limits = sys.argv[1], {"concurrency": 2, "calls_max": int(sys.argv[2])}
+sent, answers, options = [], [], Options(cache=True)
+if way == "watched loop":
+    from map_reduce.client.items.run import LoopRun
+    add_calls = LoopRun.add_calls
+    def note_and_add(run, calls, *arguments):
+        sent.extend(repr(call.item) for call in calls)
+        return add_calls(run, calls, *arguments)
+    LoopRun.add_calls = note_and_add
 with ServerInterface("embedded") as server:
-    of_workers = server.read(ITEMS).map(digest, retry=1).collect()
-assert first == [[one.digest([item]) for one in digesters] for item in (used, shapes.UNIT)]
-wrong = [
-    item
-    for item, digests, expected in zip(ITEMS, own[0], of_workers, strict=True)
-    for digester, digest, theirs in zip(digesters, digests, expected)
-    if theirs not in (digest, *digester.list_other_digests([item]))
-]
-assert not wrong, wrong
+    for function, items, version in (
+        (ask, ITEMS, None), (ask, ITEMS, "1"), (count_letters, groups(), None)
+    ):
+        if way == "pipeline":
+            step = server.read(items, options=options).map(function, version=version, **limits)
+            answers += step.collect()
+        else:
+            answers += server.map(function, items, options=options, version=version, **limits)
+assert [size for _, size in answers[-3:]] == [2, 1, 3]
+print(json.dumps({"answers": answers, "sent": sent}))
 """
 
 ANSWERS = """
 from map_reduce.execution.calls.stored_answers import AnswerLookup, Question
+from map_reduce.fingerprints import fingerprint_code
+from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.answers import AnswerKey, StoredAnswer
 from map_reduce.pickling import PROCESS, dumps
 from map_reduce.shipping.items import unpickle
@@ -146,7 +170,7 @@ def ask(item):
     return dumps((item, *own, *theirs))
 
 tokens = fingerprint_code({"map": ask}, Cache(version="1")).tokens
-digester = ItemDigester(with_code=False, in_script=True)
+digester = ItemDigester(with_code=False, with_all_tokens=True)
 digest = digester.digest([OnlyInItems()])
 if sys.argv[1] == "store":
     with ServerInterface("embedded") as server:
@@ -182,8 +206,36 @@ def run(folder, program, number, *arguments):
     subprocess.run(command, cwd=folder, env=environment, check=True, timeout=120)
 
 
-def test_the_script_gets_the_digests_of_workers(tmp_path):
-    run(tmp_path / "project", DIGESTS, 1)
+@pytest.fixture
+def run_kinds(tmp_path):
+    """Maps all kinds of items in a new script, and returns the answers and the items sent."""
+    versions = Versions(tmp_path)
+    (versions.home / "shapes.py").write_text(SHAPES.replace("§", "1"))
+    (versions.home / "records.py").write_text(RECORDS)
+
+    def run_script(way, calls_max, commit=None):
+        program = (DEFINITIONS + KINDS).replace("§", "1")
+        output = json.loads(versions.script(commit, program, way, str(calls_max)))
+        return output["answers"], output["sent"]
+
+    return run_script
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("way", "commit"), [("pipeline", None), ("loop", FIFTH)])
+def test_a_loop_finds_the_answers_that_workers_have_stored(run_kinds, way, commit):
+    stored, _ = run_kinds(way, 1000, commit)
+    answers, sent = run_kinds("watched loop", 0)
+    assert answers == stored
+    assert sent
+    assert run_kinds("watched loop", 0) == (stored, [])
+
+
+@pytest.mark.slow
+def test_a_pipeline_and_the_script_find_the_answers_of_a_loop(run_kinds):
+    stored, _ = run_kinds("loop", 1000)
+    assert run_kinds("watched loop", 0) == (stored, [])
+    assert run_kinds("pipeline", 0) == (stored, [])
 
 
 def test_stored_answers_have_the_present_classes_after_a_move_and_an_edit(tmp_path):

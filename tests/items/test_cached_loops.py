@@ -1,6 +1,7 @@
 """A loop with limits on calls and the cache calls only the items that have no stored answer."""
 
 import itertools
+import pickle
 import random
 import uuid
 from dataclasses import dataclass
@@ -12,6 +13,9 @@ from map_reduce import Cache, Options, counter, origin
 from map_reduce.client.items import equal_items, map_loop
 from map_reduce.client.items.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
+from map_reduce.execution.calls.stored_answers import AnswerLookup, Question
+from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.messages.answers import SCRIPT_PREFIX, AnswerKey, StoredAnswer
 
 
 @dataclass(frozen=True)
@@ -65,6 +69,47 @@ def test_loops_and_pipelines_find_each_others_answers(server, step, seed):
 
 
 @pytest.mark.long
+def test_answers_that_a_lane_finds_are_counted_and_then_need_no_worker(server, cached, sent):
+    letters, items = counter("letters"), [Review("a"), Review("bc")]
+
+    def measure(review):
+        letters.add(len(review.text))
+        return ask(review)
+
+    stored = server.read(items, options=cached).map(measure, retry=1).collect()
+    for _ in range(2):
+        assert [*server.map(measure, items, calls_max=0, options=cached)] == stored
+        record = server.record(server.history()[0].id)
+        assert record.counters == {"letters": 3}
+        assert sent == [0, 1]
+
+
+@pytest.mark.long
+def test_equal_objects_that_share_an_answer_cause_a_warning(server, cached):
+    stored = server.read([Decimal(1)], options=cached).map(ask, retry=1).collect()
+    for _ in ("found by a lane", "found by the script"):
+        with pytest.warns(MapReduceWarning, match="copies of the same answer"):
+            assert [*server.map(ask, [Decimal(1)] * 2, retry=1, options=cached)] == stored * 2
+
+
+def test_links_to_lost_answers_are_passed_over():
+    rows = {
+        SCRIPT_PREFIX + bytes(16): [StoredAnswer(n, bytes([n]), {}, False, ()) for n in (1, 2)],
+        b"\2": [StoredAnswer(3, pickle.dumps("paid"), {}, False, ())],
+    }
+
+    def find(keys):
+        usable = ([r for r in rows.get(key.digest, ()) if r.id not in key.rejected] for key in keys)
+        return [next(iter(some), None) for some in usable]
+
+    lookup = AnswerLookup(find, ItemDigester(with_code=True), (), pickle.loads)
+    questions = [Question(AnswerKey(SCRIPT_PREFIX + bytes(16), b""), [])]
+    assert lookup.look_up(questions)[0].result == "paid"
+    del rows[b"\2"]
+    assert lookup.look_up(questions) == [None]
+
+
+@pytest.mark.long
 def test_stored_answers_keep_their_classes_and_their_counters(server, cached):
     letters = counter("letters")
 
@@ -79,12 +124,14 @@ def test_stored_answers_keep_their_classes_and_their_counters(server, cached):
 
 
 @pytest.mark.long
-def test_an_answer_that_used_its_origin_is_not_reused_elsewhere(server, cached):
+@pytest.mark.parametrize("kind", [str, Review])
+def test_an_answer_that_used_its_origin_is_not_reused_elsewhere(server, cached, kind):
     def locate(item):
         return item, origin().number
 
-    assert [*server.map(locate, "ab", retry=2, options=cached)] == [("a", 0), ("b", 1)]
-    assert [*server.map(locate, "ba", retry=2, options=cached)] == [("b", 0), ("a", 1)]
+    a, b = kind("a"), kind("b")
+    assert [*server.map(locate, [a, b], retry=2, options=cached)] == [(a, 0), (b, 1)]
+    assert [*server.map(locate, [b, a], retry=2, options=cached)] == [(b, 0), (a, 1)]
 
 
 @pytest.mark.long

@@ -108,6 +108,7 @@ class FakeNode:
             attempt_ended=lambda phase, outcome: None,
             loop_ended=lambda job, tells_others: self.history.append(job),
             open_writer=lambda job_id, calls: self.writer,
+            open_reader=lambda key: pytest.fail("these loops have no stored answers"),
         )
         self.lender = Lender(self.pool, 1, folder, hooks)
 

@@ -4,7 +4,7 @@
                                │ (with dedupe)              │
                                └────────▶ results ◀─────────┘
 
-So an item that has an answer never reaches a worker.
+So an item reaches a worker only if the script finds no answer for it (``loop_cache.py``).
 """
 
 from __future__ import annotations
@@ -85,6 +85,8 @@ class CallFeeder:
     def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         if self._cache is not None:
             self._cache.evictions.poll()
+            if outcomes.stored_id is not None:
+                self._cache.note_used([outcomes.stored_id])
         if self._equal_items is None:
             return ()
         return self._count_copies(self._equal_items.note(outcomes, self._run.unpickle(outcomes)))
@@ -109,8 +111,8 @@ class CallFeeder:
         deadline_s = time.monotonic() + GROUP_S_MAX
         while len(group) < size and (read := items.read(1)):
             [item], number = read, items.count - 1
-            first, place = (number, "") if equal_items is None else equal_items.find(item, number)
-            group.append((number, item, first, cache and cache.ask(item, first, place)))
+            first = number if equal_items is None else equal_items.find(item, number)
+            group.append((number, item, first, cache and cache.ask(item, first)))
             if time.monotonic() > deadline_s:
                 break
         return group
@@ -119,7 +121,9 @@ class CallFeeder:
         if self._cache is None or question is None:
             return b""
         # An answer must never be stored for contents that its call has not seen.
-        return self._cache.digest_again(question) if self._input.can_change else question.key.digest
+        return (
+            self._cache.digest(question.values) if self._input.can_change else question.key.digest
+        )
 
     def _send(self, calls: Sequence[CallItem]) -> None:
         """Send items up to the first that cannot be pickled, at which the input then ends."""

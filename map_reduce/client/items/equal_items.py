@@ -33,7 +33,7 @@ class EqualItems:
     """The groups of equal items in one loop. A group is known by the number of its first item."""
 
     def __init__(self) -> None:
-        self._digester = ItemDigester(with_code=True, in_script=True)
+        self._digester = ItemDigester(with_code=True)
         self._firsts: dict[bytes, int] = {}
         self._calls: dict[int, int] = {}  # the groups of the items whose calls have not ended
         self._waiting: dict[int, list[int]] = {}  # the other items of these groups
@@ -45,10 +45,9 @@ class EqualItems:
     def is_full(self) -> bool:
         return self._waiting_count >= WAITING_ITEMS_MAX
 
-    def find(self, item: Any, number: int) -> tuple[int, str]:
-        """Return the group of an item, and the place that decides its random numbers."""
-        digest = self._digester.digest([item])
-        return self._firsts.setdefault(digest, number), digest.hex()
+    def find(self, item: Any, number: int) -> int:
+        """Return the group of an item."""
+        return self._firsts.setdefault(self._digester.digest([item]), number)
 
     def is_called(self, group: int) -> bool:
         """Whether this loop has sent an item of the group to a worker."""

@@ -1,13 +1,14 @@
 """Finds the stored answers for the items of a loop, in its script.
 
-Keys and digests are those of a pipeline's step with the same function, so each finds the answers
-of the other (``execution/calls/earlier_calls.py``).
+Answers are stored under the digests that workers compute. For built-in data, the script computes
+the same ones. For any other item it has a digest of its own, under which a lane stores a link to
+the answer (``execution/loops/linked_calls.py``).
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from map_reduce.cache.answers.reader import AnswerReader
@@ -19,10 +20,10 @@ from map_reduce.counters import Origin
 from map_reduce.execution.calls.outcomes import digest_origin
 from map_reduce.execution.calls.stored_answers import AnswerLookup, FoundAnswer, Question
 from map_reduce.execution.calls.used_answers import UsedAnswers
-from map_reduce.execution.loops.function import LoopFunction, place_of_item
-from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.fingerprints.items import ItemDigester, digest_builtin_item
 from map_reduce.job import Job
-from map_reduce.messages.answers import AnswerKey
+from map_reduce.messages.answers import SCRIPT_PREFIX, AnswerKey
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle
@@ -50,45 +51,49 @@ class LoopCache:
         calls.note_run(store, job.name, run_id)
         self.key = calls.key
         self._loop = loop
-        self._has_version = policy.version is not None
         self._function_tokens = calls.fingerprint.tokens
         self._used = None if policy.dedupe else UsedAnswers()
-        self._digester = ItemDigester(with_code=not self._has_version, in_script=True)
+        self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
         self._reader = AnswerReader(store, calls.key)
         self._answers = AnswerLookup(
             self._reader.find, self._digester, self._function_tokens, unpickle
         )
 
     @property
+    def has_answers(self) -> bool:
+        """Whether anything was stored for the function when the loop began."""
+        return not self._reader.is_empty
+
+    @property
     def tokens(self) -> ObjectTokens:
         """Those of the function and of all items so far."""
         return tuple(sorted({*self._function_tokens, *self._digester.tokens}))
 
-    def ask(self, item: Any, number: int, place: str = "") -> Question:
-        """Return the question for an item. ``place`` decides its random numbers, if its number
-        does not."""
-        values = [item]
-        if (seeder := self._loop.seeder) is not None:
-            has_job_seed = self._has_version
-            values.append(
-                seeder.seed if has_job_seed else seeder.name_call(place or place_of_item(number))
-            )
-        key = AnswerKey(self._digester.digest(values), digest_origin(Origin("", number)))
-        return Question(key, values)
+    def ask(self, item: Any, number: int) -> Question:
+        """Return the question for an item."""
+        # With dedupe, the seed of a call follows from the worker's digest of its item.
+        lacks_place = self._loop.dedupes and digest_builtin_item([item]) is None
+        values = self._loop.list_key_values(number, item, "its digest" if lacks_place else "")
+        return Question(AnswerKey(self.digest(values), digest_origin(Origin("", number))), values)
 
-    def digest_again(self, question: Question) -> bytes:
-        """Return the digest of a question's item as it is now."""
-        return self._digester.digest(question.values)
+    def digest(self, values: Sequence[Any]) -> bytes:
+        """Return the digest of a question's values as they are now."""
+        if (digest := digest_builtin_item(values)) is not None:
+            return digest
+        return SCRIPT_PREFIX + self._digester.digest(values)
 
     def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
         """Return the answers to the first questions, or to all of them."""
         found = self._answers.look_up(questions)
+        self.note_used(answer.stored.id for answer in found if answer is not None)
+        return found
+
+    def note_used(self, ids: Iterable[int]) -> None:
+        """Note that items have got these stored answers, and warn if two have got the same."""
         if self._used is not None:
-            ids = [answer.stored.id for answer in found if answer is not None]
             for subject, text in self._used.add(self._loop.label.text, ids):
                 self._used = None
                 warn(text, subject=subject)
-        return found
 
     def close(self) -> None:
         self._reader.close()

@@ -69,6 +69,7 @@ def map_items(
     label = StepLabel(1, f"step 1, {name} at {arguments.find_user_line()}")
     retry, dedupes = (None, False) if policy is None else (policy.retry, policy.dedupe)
     loop = LoopFunction(function, label, retry, dedupes=dedupes)
+    loop.has_version = policy is not None and policy.version is not None
     if options.seed is not None:
         from map_reduce.client.pipeline.placing import create_first_seeder
 
@@ -128,7 +129,7 @@ def _start(
     limits = CallLimits(
         policy.concurrency, policy.rate_per_s, key, policy.calls_max, step=loop.label.text
     )
-    run = start_run(limits=limits)
+    run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
     return StartedRun(run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items), told)
 
 

@@ -45,7 +45,7 @@ ID_BYTES = 32
 
 
 class CallItem(NamedTuple):
-    """An item of a loop with limits. With a cache, its answer is stored under its ``digest``."""
+    """An item of a loop with limits. With a cache, its ``digest`` leads to its answer."""
 
     number: int
     item: Any
@@ -60,6 +60,7 @@ class LoopRun:
     Args:
         job: has the loop's name and options, and the function for a replay.
         limits: for its calls, if it has any. Then items come by :meth:`add_calls`.
+        has_answers: whether the cache has answers of earlier runs, which lanes can look up.
         length: the number of items, if it is known.
         avoided: nodes that get no items.
         workers_max: how many batches can run at a time on all nodes together.
@@ -74,6 +75,7 @@ class LoopRun:
         job: Job,
         *,
         limits: CallLimits | None = None,
+        has_answers: bool = False,
         length: int | None = None,
         avoided: Collection[Member] = (),
         workers_max: int | None = None,
@@ -93,7 +95,7 @@ class LoopRun:
         terms = LoopTerms(
             self.id, rules, session.cluster.attempts_max, lease_s, length, workers_max, job.name
         )
-        self._scheduler = _create_scheduler(terms, limits)
+        self._scheduler = _create_scheduler(terms, limits, has_answers)
         if session.is_embedded and self._scheduler.has_cache:
             from map_reduce.client import termination  # late: few loops have a cache
 
@@ -231,9 +233,11 @@ class LoopRun:
         return state
 
 
-def _create_scheduler(terms: LoopTerms, limits: CallLimits | None) -> LoopScheduler:
+def _create_scheduler(
+    terms: LoopTerms, limits: CallLimits | None, has_answers: bool
+) -> LoopScheduler:
     if limits is None:
         return BatchScheduler(terms, time.monotonic)
     from map_reduce.loops.lanes import LaneScheduler
 
-    return LaneScheduler(terms, limits, time.monotonic)
+    return LaneScheduler(terms, limits, time.monotonic, has_answers=has_answers)

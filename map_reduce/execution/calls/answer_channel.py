@@ -67,7 +67,7 @@ class AnswerChannel:
         """
         self._tracker.ask_for_answers(msgspec.msgpack.encode(keys))
         parts = []
-        while not self._is_closed and (part := self._tracker.inbox.get()):
+        while not self._is_closed and (part := self._tracker.reply_parts.get()):
             parts.append(part)
         if self._is_closed:
             raise EOFError("the attempt has ended")
@@ -79,4 +79,4 @@ class AnswerChannel:
     def close(self) -> None:
         """End the wait for a reply, from another thread."""
         self._is_closed = True
-        self._tracker.inbox.put(b"")
+        self._tracker.reply_parts.put(b"")

@@ -112,7 +112,7 @@ class RecordCall:
 
     def take_answer(self, found: FoundAnswer) -> None:
         """Take the outcome from the cache."""
-        self.result, stored = found
+        self.result, stored = found.result, found.stored
         self.counters, self.is_cached, self.is_restored = stored.counters, True, True
         self.needs_origin, self.answer_id = stored.needs_origin, stored.id
         self.size_bytes += len(stored.pickled)

@@ -1,6 +1,7 @@
 """Finds the answers that earlier runs have stored for items, and unpickles them.
 
 The script of a loop and the workers of a job both use this, so they find each other's answers.
+Under a script's own digest of an item, it finds a link and follows it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from map_reduce.execution.calls.other_forms import list_other_forms
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.messages.answers import AnswerKey, FindAnswers, StoredAnswer
+from map_reduce.messages.answers import AnswerKey, FindAnswers, StoredAnswer, is_script_digest
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.pickling.aliases import find_aliases, load_with_aliases
 from map_reduce.util.secret_values import reveal
@@ -32,10 +33,11 @@ class Question(NamedTuple):
 
 
 class FoundAnswer(NamedTuple):
-    """A stored answer with its unpickled result."""
+    """A stored answer with its unpickled result, and the digest under which it is stored."""
 
     result: Any
     stored: StoredAnswer
+    digest: bytes
 
 
 class AnswerLookup:
@@ -64,22 +66,50 @@ class AnswerLookup:
         """Return the answer to each question, or None if its item needs a call. To bound the
         memory, only the first questions may be answered, but always at least one."""
         self._aliases = {}  # new items can have brought new tokens
-        stored = self._find([question.key for question in questions])
-        found = [self._load(one.key, own) for one, own in zip(questions, stored, strict=False)]
+        keys = [question.key for question in questions]
+        stored = self._find(keys)
+        targets = {
+            place: replace(key, digest=row.pickled)
+            for place, (key, row) in enumerate(zip(keys, stored, strict=False))
+            if row is not None and is_script_digest(key.digest)
+        }
+        linked = dict(
+            zip(targets, self._find([*targets.values()]) if targets else (), strict=False)
+        )
+        found: list[FoundAnswer | None] = []
+        for place, (key, row) in enumerate(zip(keys, stored, strict=False)):
+            if row is None or place not in targets:
+                found.append(self._load(key, row))
+            elif place in linked:
+                answer = self._load(targets[place], linked[place])
+                found.append(answer or self._follow_other_links(key, row))
+            else:
+                break
         others = [
-            (place, replace(question.key, digest=digest))
+            (place, replace(question.key, digest=self._digester.digest(form)))
             for place, (question, answer) in enumerate(zip(questions, found, strict=False))
-            if answer is None
-            for digest in self._list_other_digests(question.values)
+            if answer is None and not is_script_digest(question.key.digest)
+            for form in list_other_forms(question.values)
         ]
         keys = [key for _, key in others]
         for (place, key), own in zip(others, self._find_all(keys), strict=True):
             found[place] = found[place] or self._load(key, own)
         return found
 
-    def _list_other_digests(self, values: Sequence[Any]) -> Iterator[bytes]:
-        yield from self._digester.list_other_digests(values)
-        yield from map(self._digester.digest, list_other_forms(values))
+    def _follow_other_links(self, key: AnswerKey, link: StoredAnswer) -> FoundAnswer | None:
+        """Try the further links of an item, after one that has led to no answer."""
+        tried = {link.pickled}
+        while len(key.rejected) < REJECTED_MAX:
+            key = replace(key, rejected=(*key.rejected, link.id))
+            if (following := self._find([key])[0]) is None:
+                break
+            link = following
+            if link.pickled not in tried:
+                tried.add(link.pickled)
+                target = replace(key, digest=link.pickled, rejected=())
+                if (answer := self._load(target, self._find([target])[0])) is not None:
+                    return answer
+        return None
 
     def _find_all(self, keys: Sequence[AnswerKey]) -> Iterator[StoredAnswer | None]:
         while keys:
@@ -94,7 +124,7 @@ class AnswerLookup:
                 aliases = self._aliases[stored.tokens] = find_aliases(stored.tokens, current)
             try:
                 result = load_with_aliases(self._unpickle, reveal(stored.pickled), aliases)
-                return FoundAnswer(result, stored)
+                return FoundAnswer(result, stored, key.digest)
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  user classes can raise anything

@@ -19,6 +19,9 @@ class LoopFunction:
         label: names it in messages.
         seeder: seeds each call, if the loop has a seed.
         dedupes: whether equal items share a call.
+
+    Attributes:
+        has_version: whether a version stands for its code in the cache.
     """
 
     def __init__(
@@ -35,14 +38,26 @@ class LoopFunction:
         self.retry = retry
         self.seeder = seeder
         self.dedupes = dedupes
+        self.has_version = False
+
+    def list_key_values(self, number: int, item: Any, place: str = "") -> list[Any]:
+        """Return the values whose digest identifies an item's answer, as in a pipeline
+        (``execution/calls/earlier_calls.py``). A ``place`` replaces that of :meth:`find_place`."""
+        if self.seeder is None:
+            return [item]
+        if self.has_version:
+            return [item, self.seeder.seed]
+        return [item, self.seeder.name_call(place or self.find_place(number, item))]
 
     def find_place(self, number: int, item: Any) -> str:
         """Return the place that decides the random numbers of an item's call."""
         if not self.dedupes:
             return place_of_item(number)
         from map_reduce.execution.pipeline.equal_items import digest_item  # late: as below
+        from map_reduce.fingerprints.items import digest_builtin_item
 
-        return digest_item(item)
+        digest = digest_builtin_item([item])
+        return digest_item(item) if digest is None else digest.hex()
 
     def __call__(self, step: int, arguments: Any) -> Any:
         """Call the user's function, to replay a call that has failed."""

@@ -38,6 +38,7 @@ from map_reduce.execution.error_text import format_error, format_value
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.answers import FedItem, ItemAnswerer
 from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.loops.linked_calls import CallLinker, LaneCall
 from map_reduce.execution.loops.outbox import LaneOutbox
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.task_view import TaskView
@@ -96,11 +97,14 @@ def run_lane(
         events = get_event_loop()
         ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, caller.run(), events)
         ended.add_done_callback(lambda _: tracker.inbox.put(None))
+        linker = CallLinker(loop, tracker, has_answers=order.work.has_answers)
+        ended.add_done_callback(lambda _: linker.close())
         stack.callback(ended.result)
         stack.callback(events.call_soon_threadsafe, caller.abort)
         for feed, files in _await_feeds(tracker):
             caller.feeds_begun += 1
             calls = [*_read_feed(feed, files, loop, tracker, concurrency)]
+            linker.link(feed, [call for _, call in calls if isinstance(call, LaneCall)])
             events.call_soon_threadsafe(caller.take, feed, calls)
             del feed, calls
     status = caller.status()
@@ -143,7 +147,7 @@ def _read_feed(
         fed = FedItem(item, None if isinstance(item.split, InlineItems) else next(paths))
         number = fed.number
         try:
-            call = RecordCall(number, Origin("", number), fed.read().values[0], item.digest)
+            call = LaneCall(number, Origin("", number), fed.read().values[0], item.digest)
         except MapReduceError as error:
             yield fed, error
             continue
@@ -196,9 +200,11 @@ class _LaneCaller(CallRunner):
         return self._latest
 
     def status(self) -> CallStatus:
-        """A call is in flight until its answer is sent, so ``calls_max`` cuts off no result."""
+        """A call is in flight until its answer is sent, and so is a lookup. Thus ``calls_max``
+        cuts off no result."""
         status = super().status()
-        return replace(status, in_flight=status.in_flight or int(self._outbox.has_answers))
+        is_busy = self._outbox.has_answers or self.feeds_begun != self._feeds_taken
+        return replace(status, in_flight=status.in_flight or int(is_busy))
 
     def take(self, feed: FeedLane, items: Sequence[_ReadItem]) -> None:
         """Obey a feed whose items were read."""
@@ -216,7 +222,10 @@ class _LaneCaller(CallRunner):
             else:
                 self._items[call] = fed
                 self._outbox.expect(call)
-                self._queue.append(call)
+                if call.is_cached and not self._is_aborted:  # it needs no share of the limits
+                    self._deliver(call)
+                else:
+                    self._queue.append(call)
         self.wake()
 
     def abort(self) -> None:
@@ -293,7 +302,7 @@ class _LaneCaller(CallRunner):
         call.item = call.result = call.error = None
         if self._tracker.note is not None:
             self._tracker.note("", -1, "", "")
-        outbox.add(call.number, outcome)
+        outbox.add(call.number, outcome, call.answer_id if call.is_cached else None)
         outbox.send_if_due()
         self._worked_s = time.monotonic()
 

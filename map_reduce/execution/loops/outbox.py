@@ -116,8 +116,8 @@ class LaneOutbox:
         else:  # or all calls would pile up behind one that hangs
             del self._has_ended[call]
 
-    def add(self, number: int, outcome: ItemOutcome) -> None:
-        self._answers.append(ItemAnswer(number, outcome))
+    def add(self, number: int, outcome: ItemOutcome, stored_id: int | None = None) -> None:
+        self._answers.append(ItemAnswer(number, outcome, stored_id))
         if isinstance(outcome, bytes):
             self._size_bytes += len(outcome)
         self._is_urgent |= not isinstance(outcome, bytes) or self._size_bytes > GROUP_BYTES

@@ -405,7 +405,7 @@ class WorkerProcess:
                 fed.inbox.put((message.feed, message.files))
         elif isinstance(message, LookupReply):
             if (asking := self._trackers.get(message.number)) is not None:
-                asking.inbox.put(message.data)
+                asking.reply_parts.put(message.data)
         elif isinstance(message, CleanUp):
             self._begin_clean_up()
         elif isinstance(message, Preempt):
