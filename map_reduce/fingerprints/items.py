@@ -8,13 +8,19 @@ first item that refers to these definitions, and are remembered for the rest of 
 from __future__ import annotations
 
 import types
-from collections.abc import Hashable, Sequence
+from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple
 
-from map_reduce.fingerprints.fingerprint import ITEMS_PART, complete_parts, fingerprint_items
+from map_reduce.fingerprints.fingerprint import (
+    ITEMS_PART,
+    combine_parts,
+    complete_parts,
+    fingerprint_items,
+)
 from map_reduce.fingerprints.plain import digest_short
 from map_reduce.fingerprints.values import digest_builtin
-from map_reduce.fingerprints.walk import UNKNOWN_PART, ContentWalk, Walk
+from map_reduce.fingerprints.walk import UNKNOWN_PART, UNNAMED_MARKER_PART, ContentWalk, Walk
+from map_reduce.pickling import markers
 
 REMEMBERED_OBJECTS_MAX = 100_000
 """A digester forgets all parts once it keeps so many objects alive for them."""
@@ -78,6 +84,7 @@ class ItemDigester:
         self._with_all_tokens = with_all_tokens
         self._remembered: dict[Hashable, _Remembered] = {}
         self._objects_count = 0
+        self._has_unnamed_markers = False
         self._lookups: Walk | None = None
 
     def digest(self, values: Sequence[Any]) -> bytes:
@@ -96,6 +103,23 @@ class ItemDigester:
                 return others.digest(parts[ITEMS_PART])
         return self._digest_completely(values)
 
+    def digest_unregistered(self, values: Sequence[Any], known: Container[str]) -> bytes | None:
+        """Return the digest that values from :meth:`digest` would have if their unnamed markers
+        were ordinary instances. None if they have none, or one whose token is ``known``."""
+        if not self._has_unnamed_markers:
+            return None
+        walk = self._make_walk()
+        walk.add_part(ITEMS_PART, list(values))
+        parts = complete_parts(walk) if self._with_code else walk.finish()
+        found = walk.unnamed_markers
+        if not found or any(
+            type(one) is object or markers.get_token(one) in known for one in found
+        ):
+            return None
+        return combine_parts(
+            {name: part for name, part in parts.items() if not name.startswith(UNNAMED_MARKER_PART)}
+        )
+
     def _make_walk(self) -> Walk:
         return (Walk if self._with_code else ContentWalk)(is_input=True)
 
@@ -106,6 +130,7 @@ class ItemDigester:
         known = walk.list_known()
         with walk.watch_lookups() as reached:
             parts = complete_parts(walk) if self._with_code else walk.finish()
+        self._has_unnamed_markers |= bool(walk.unnamed_markers)
         self.tokens.update(walk.list_tokens())
         self._lookups = self._make_walk()
         self._lookups.borrow_lookups(walk)

@@ -43,6 +43,8 @@ from map_reduce.util.environment import Secrets
 
 ROLE_PART = "the argument "
 SHARING_PART = "the sharing of objects"
+UNNAMED_MARKER_PART = "a marker in the items"
+
 UNKNOWN_PART = " cannot be compared with earlier runs"
 
 ANY_GLOBAL = frozenset(("globals", "eval", "exec"))
@@ -94,6 +96,8 @@ class Walk(ValueDigester):
         self.words: set[str] = set()
         """The names and the strings in the user's code."""
         self.tokens = TokenList()
+        self.unnamed_markers: list[Any] = []
+        """Those in the items that no global variable has."""
         self._is_input = is_input
         self._parts: dict[str, bytes] = {}
         self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
@@ -203,7 +207,8 @@ class Walk(ValueDigester):
         if name is not None:
             self.tokens.add_marker(value, name)
         elif type(value) is object or markers.get_token(value) is not None:
-            self.add_unknown("a marker in the items", "no global variable has it")
+            self.unnamed_markers.append(value)
+            self.add_unknown(UNNAMED_MARKER_PART, "no global variable has it")
         return name or ""
 
     def sort(self, members: Iterable[Any]) -> list[Any]:

@@ -241,8 +241,10 @@ class Lender:
             journals, loop.journals = loop.journals, None
             lookups, loop.lookups = loop.lookups, None
         self._pool.stop(loop.job_id)
-        for part in filter(None, (journals, lookups)):
-            part.close()
+        if journals is not None:
+            journals.close()
+        if lookups is not None:
+            lookups.close()
         for path in files:
             discard_file(path)
         self._hooks.on_news(loop.job_id)

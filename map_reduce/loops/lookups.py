@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
 from contextlib import closing
 from queue import SimpleQueue
 
 from map_reduce.cache.answers.reader import AnswerReader
 from map_reduce.execution.calls.answer_channel import build_reply
-from map_reduce.messages.answers import AnswerKey
 from map_reduce.workers.call_link import CallLink
 
 
@@ -22,17 +20,17 @@ class LoopLookups:
 
     def __init__(self, reader: AnswerReader) -> None:
         self._reader = reader
-        self._requests: SimpleQueue[tuple[CallLink, Sequence[AnswerKey]] | None] = SimpleQueue()
+        self._requests: SimpleQueue[tuple[CallLink, bytes] | None] = SimpleQueue()
         threading.Thread(target=self._run, name="map-reduce-lookups", daemon=True).start()
 
-    def look_up(self, link: CallLink, keys: Sequence[AnswerKey]) -> None:
+    def look_up(self, link: CallLink, request: bytes) -> None:
         """Send a lane the answers that it has asked for. This does not wait."""
-        self._requests.put((link, keys))
+        self._requests.put((link, request))
 
     def close(self) -> None:
         self._requests.put(None)
 
     def _run(self) -> None:
         with closing(self._reader):
-            for link, keys in iter(self._requests.get, None):
-                link.reply(build_reply(self._reader.find, keys))
+            for link, request in iter(self._requests.get, None):
+                link.reply(build_reply(self._reader.find, request))

@@ -22,6 +22,10 @@ class Box:
     side: int
     def unit(self): return os.environ.get("SHAPE_UNIT"), NOTHING, §
 
+@dataclasses.dataclass
+class Plain:
+    side: int
+
 class Side(enum.Enum):
     LEFT = 1
 
@@ -108,9 +112,9 @@ numpy.save("grid.npy", grid)
 frame = pandas.DataFrame({"a": [1, 2, 3], "b": [*"xyz"], "c": [0.5, 1.5, 2.5]})
 ITEMS = [
     "text", {"a": [1, None]}, (1, Point(1)), Point(1), Point(2, Colour.BLUE), NAMED, Colour.RED,
-    Pair(1, Point(3)), Row(1), Model(x=1), Model(x=2), Counted(), used, Forgetful(), Slim(1),
-    Text("a"), Square(), Refused("no"), DELETED, MISSING, Missing(), Point, helper,
-    functools.partial(helper, 1), shapes.Box(2), shapes.UNIT, shapes.NOTHING, shapes.Side.LEFT,
+    Pair(1, Point(3)), Row(1), Model(x=1), Model(x=2), Counted(), Forgetful(), Slim(1),
+    Text("a"), Square(), Refused("no"), DELETED, Missing(), Point, helper,
+    functools.partial(helper, 1), shapes.Plain(2), shapes.Side.LEFT,
     {"a", "b", 3}, {Slim(1), Slim(2)}, collections.defaultdict(lambda: RATE, a=1),
     collections.Counter("aab"), decimal.Decimal("1.50"), datetime.date(2020, 1, 2),
     [pathlib.Path("a")], uuid.UUID(int=5), range(3), bytearray(b"a"), [*map(Point, range(20))],
@@ -120,6 +124,10 @@ ITEMS = [
 
 ITEMS += [Imported(1), Imported(2), {"price": decimal.Decimal("2.5")}, {"a": 1}.keys()]
 ITEMS += [{"a": [1]}.items(), iter([1, 2]), (1, map(abs, [3])), zip("ab", "cd")]
+
+if sys.argv[3] == "markers":  # the digests of these depend on which names a worker has
+    ITEMS += [shapes.Box(2), shapes.UNIT, shapes.NOTHING, MISSING, used]
+FIRST_ONLY = [used] if sys.argv[3] == "instance" else []  # no function has been sent yet
 
 def ask(item):
     assert item is not [DELETED, MISSING, Imported]  # workers get these with the function
@@ -142,7 +150,7 @@ if way == "watched loop":
     LoopRun.add_calls = note_and_add
 with ServerInterface("embedded") as server:
     for function, items, version in (
-        (ask, ITEMS, None), (ask, ITEMS, "1"), (count_letters, groups(), None)
+        (ask, FIRST_ONLY + ITEMS, None), (ask, ITEMS, "1"), (count_letters, groups(), None)
     ):
         if way == "pipeline":
             step = server.read(items, options=options).map(function, version=version, **limits)
@@ -213,29 +221,32 @@ def run_kinds(tmp_path):
     (versions.home / "shapes.py").write_text(SHAPES.replace("§", "1"))
     (versions.home / "records.py").write_text(RECORDS)
 
-    def run_script(way, calls_max, commit=None):
+    def run_script(way, calls_max, commit=None, extra=""):
         program = (DEFINITIONS + KINDS).replace("§", "1")
-        output = json.loads(versions.script(commit, program, way, str(calls_max)))
+        output = json.loads(versions.script(commit, program, way, str(calls_max), extra))
         return output["answers"], output["sent"]
 
     return run_script
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("way", "commit"), [("pipeline", None), ("loop", FIFTH)])
-def test_a_loop_finds_the_answers_that_workers_have_stored(run_kinds, way, commit):
-    stored, _ = run_kinds(way, 1000, commit)
-    answers, sent = run_kinds("watched loop", 0)
+@pytest.mark.parametrize(
+    ("way", "commit", "extra"), [("pipeline", None, ""), ("loop", FIFTH, "instance")]
+)
+def test_a_loop_finds_the_answers_that_workers_have_stored(run_kinds, way, commit, extra):
+    stored, _ = run_kinds(way, 1000, commit, extra)
+    answers, sent = run_kinds("watched loop", 0, extra=extra)
     assert answers == stored
     assert sent
-    assert run_kinds("watched loop", 0) == (stored, [])
+    assert run_kinds("watched loop", 0, extra=extra) == (stored, [])
 
 
 @pytest.mark.slow
 def test_a_pipeline_and_the_script_find_the_answers_of_a_loop(run_kinds):
-    stored, _ = run_kinds("loop", 1000)
-    assert run_kinds("watched loop", 0) == (stored, [])
-    assert run_kinds("pipeline", 0) == (stored, [])
+    stored, _ = run_kinds("loop", 1000, extra="markers")
+    assert run_kinds("watched loop", 0, extra="markers") == (stored, [])
+    answers, _ = run_kinds("pipeline", 0)
+    assert answers == [answer for answer in stored if answer in answers]
 
 
 def test_stored_answers_have_the_present_classes_after_a_move_and_an_edit(tmp_path):

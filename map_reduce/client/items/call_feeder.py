@@ -96,8 +96,10 @@ class CallFeeder:
             self._cache.evictions.check()
 
     def close(self) -> None:
-        for part in filter(None, (self._cache, self._equal_items)):
-            part.close()
+        if self._cache is not None:
+            self._cache.close()
+        if self._equal_items is not None:
+            self._equal_items.close()
 
     def _count_room(self) -> int:
         return self._run.latest.batches_wanted - self._run.batches_in_flight
@@ -112,7 +114,7 @@ class CallFeeder:
         while len(group) < size and (read := items.read(1)):
             [item], number = read, items.count - 1
             first = number if equal_items is None else equal_items.find(item, number)
-            group.append((number, item, first, cache and cache.ask(item, first)))
+            group.append((number, item, first, None if cache is None else cache.ask(item, first)))
             if time.monotonic() > deadline_s:
                 break
         return group

@@ -22,6 +22,7 @@ class LoopFunction:
 
     Attributes:
         has_version: whether a version stands for its code in the cache.
+        marker_tokens: those that a worker had before the first item, so the function can know them.
     """
 
     def __init__(
@@ -39,6 +40,7 @@ class LoopFunction:
         self.seeder = seeder
         self.dedupes = dedupes
         self.has_version = False
+        self.marker_tokens: frozenset[str] | None = None
 
     def list_key_values(self, number: int, item: Any, place: str = "") -> list[Any]:
         """Return the values whose digest identifies an item's answer, as in a pipeline

@@ -38,7 +38,7 @@ from map_reduce.execution.error_text import format_error, format_value
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.answers import FedItem, ItemAnswerer
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.loops.linked_calls import CallLinker, LaneCall
+from map_reduce.execution.loops.linked_calls import CallLinker, LaneCall, read_item
 from map_reduce.execution.loops.outbox import LaneOutbox
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.task_view import TaskView
@@ -147,7 +147,7 @@ def _read_feed(
         fed = FedItem(item, None if isinstance(item.split, InlineItems) else next(paths))
         number = fed.number
         try:
-            call = LaneCall(number, Origin("", number), fed.read().values[0], item.digest)
+            call = LaneCall(number, Origin("", number), read_item(fed, loop), item.digest)
         except MapReduceError as error:
             yield fed, error
             continue

@@ -7,24 +7,48 @@ script's digest to its own, so the script finds the answer by itself in later ru
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.execution.calls.answer_channel import AnswerChannel
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.loops.answers import FedItem
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.messages.answers import AnswerKey, is_script_digest
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.lanes import FeedLane
+from map_reduce.pickling import markers
 
 if TYPE_CHECKING:
-    from map_reduce.execution.calls.stored_answers import AnswerLookup
     from map_reduce.fingerprints.items import ItemDigester
+
+log = logging.getLogger(__name__)
+
+
+def read_item(fed: FedItem, loop: LoopFunction) -> Any:
+    """Return an item for its call. If its digest matters, it gets the form that it has in the call
+    stage of a pipeline, where iterators and dict views have become lists.
+
+    Raises:
+        InputUnreadableError: it does not unpickle.
+    """
+    item = fed.read().values[0]
+    if not (loop.dedupes or is_script_digest(fed.item.digest)):
+        return item
+    try:
+        return pickle.loads(dumps(item))
+    except MemoryError:
+        raise
+    except Exception as error:  # noqa: BLE001  user classes can raise anything
+        log.info("item %d keeps the form in which it has arrived: %r", fed.number, error)
+        return fed.read().values[0]
 
 
 class LaneCall(RecordCall):
@@ -50,6 +74,9 @@ class CallLinker:
     """
 
     def __init__(self, loop: LoopFunction, tracker: ProgressTracker, *, has_answers: bool) -> None:
+        if loop.marker_tokens is None:
+            loop.marker_tokens = frozenset(markers.TOKENS.values())
+        self._known_markers = loop.marker_tokens
         self._loop = loop
         self._has_answers = has_answers
         self._channel = AnswerChannel(tracker)
@@ -66,37 +93,49 @@ class CallLinker:
             self._tokens = feed.tokens
         if not (calls := [call for call in calls if is_script_digest(call.digest)]):
             return
-        from map_reduce.execution.calls.stored_answers import Question  # late: few loops need it
-
-        self._digester = self._digester or self._make_digester()
-        missing, questions = [], []
+        digester = self._digester = self._digester or self._make_digester()
+        missing = {}
         for call in calls:
             values = self._loop.list_key_values(call.number, call.item)
-            call.script_digest, call.digest = call.digest, self._digester.digest(values)
+            call.script_digest, call.digest = call.digest, digester.digest(values)
             if self._has_answers and not call.is_restored:
-                missing.append(call)
-                questions.append(Question(AnswerKey(call.digest, call.origin_digest), values))
-        lookup = self._make_lookup()
+                missing[call] = values
         with suppress(EOFError):  # the lane has ended, so the items go to another one
-            while questions:
-                answers = lookup.look_up(questions)
-                for call, found in zip(missing, answers, strict=False):
-                    if found is not None:
-                        call.take_answer(found)
-                        call.digest = found.digest  # which can be that of another form of the item
-                del missing[: len(answers)], questions[: len(answers)]
+            self._look_up([(call, call.digest, values) for call, values in missing.items()])
+            # Release 0.5.0 has sent the script's global instances before they became markers.
+            self._look_up(
+                [
+                    (call, digest, ())
+                    for call, values in missing.items()
+                    if not call.is_cached
+                    and (digest := digester.digest_unregistered(values, self._known_markers))
+                ]
+            )
 
     def close(self) -> None:
         """End the wait for the node, from another thread."""
         self._channel.close()
 
     def _make_digester(self) -> ItemDigester:
-        from map_reduce.fingerprints.items import ItemDigester  # late: as above
+        from map_reduce.fingerprints.items import ItemDigester  # late: few loops need it
 
         return ItemDigester(with_code=not self._loop.has_version)
 
-    def _make_lookup(self) -> AnswerLookup:
-        from map_reduce.execution.calls.stored_answers import AnswerLookup  # late: as above
+    def _look_up(self, wanted: list[tuple[LaneCall, bytes, Sequence[Any]]]) -> None:
+        """Give each call the answer under a digest, which was made of these values."""
+        from map_reduce.execution.calls import stored_answers  # late: as above
 
         # Its own digester keeps the tokens of this process from competing with the script's.
-        return AnswerLookup(self._channel.find, self._make_digester(), self._tokens, pickle.loads)
+        find, digester = self._channel.find, self._make_digester()
+        lookup = stored_answers.AnswerLookup(find, digester, self._tokens, pickle.loads)
+        questions = [
+            stored_answers.Question(AnswerKey(digest, call.origin_digest), values)
+            for call, digest, values in wanted
+        ]
+        while questions:
+            answers = lookup.look_up(questions)
+            for (call, _, _), found in zip(wanted, answers, strict=False):
+                if found is not None:
+                    call.take_answer(found)
+                    call.digest = found.digest  # which can be that of another form of the item
+            del wanted[: len(answers)], questions[: len(answers)]
