@@ -22,10 +22,6 @@ class Box:
     side: int
     def unit(self): return os.environ.get("SHAPE_UNIT"), NOTHING, §
 
-@dataclasses.dataclass
-class Plain:
-    side: int
-
 class Side(enum.Enum):
     LEFT = 1
 
@@ -76,7 +72,7 @@ MISSING = Missing()
 """
 
 KINDS = """
-import importlib.util, itertools, json, numpy, pandas
+import importlib.util, itertools, json, numpy, pandas, unused
 from records import Imported
 
 if importlib.util.find_spec("pydantic"):
@@ -114,7 +110,7 @@ ITEMS = [
     "text", {"a": [1, None]}, (1, Point(1)), Point(1), Point(2, Colour.BLUE), NAMED, Colour.RED,
     Pair(1, Point(3)), Row(1), Model(x=1), Model(x=2), Counted(), Forgetful(), Slim(1),
     Text("a"), Square(), Refused("no"), DELETED, Missing(), Point, helper,
-    functools.partial(helper, 1), shapes.Plain(2), shapes.Side.LEFT,
+    functools.partial(helper, 1), unused.Imported(2),
     {"a", "b", 3}, {Slim(1), Slim(2)}, collections.defaultdict(lambda: RATE, a=1),
     collections.Counter("aab"), decimal.Decimal("1.50"), datetime.date(2020, 1, 2),
     [pathlib.Path("a")], uuid.UUID(int=5), range(3), bytearray(b"a"), [*map(Point, range(20))],
@@ -126,7 +122,7 @@ ITEMS += [Imported(1), Imported(2), {"price": decimal.Decimal("2.5")}, {"a": 1}.
 ITEMS += [{"a": [1]}.items(), iter([1, 2]), (1, map(abs, [3])), zip("ab", "cd")]
 
 if sys.argv[3] == "markers":  # the digests of these depend on which names a worker has
-    ITEMS += [shapes.Box(2), shapes.UNIT, shapes.NOTHING, MISSING, used]
+    ITEMS += [shapes.Box(2), shapes.UNIT, shapes.NOTHING, shapes.Side.LEFT, MISSING, used]
 FIRST_ONLY = [used] if sys.argv[3] == "instance" else []  # no function has been sent yet
 
 def ask(item):
@@ -219,7 +215,8 @@ def run_kinds(tmp_path):
     """Maps all kinds of items in a new script, and returns the answers and the items sent."""
     versions = Versions(tmp_path)
     (versions.home / "shapes.py").write_text(SHAPES.replace("§", "1"))
-    (versions.home / "records.py").write_text(RECORDS)
+    for name in ("records.py", "unused.py"):  # the function uses only the first
+        (versions.home / name).write_text(RECORDS)
 
     def run_script(way, calls_max, commit=None, extra=""):
         program = (DEFINITIONS + KINDS).replace("§", "1")
@@ -242,11 +239,15 @@ def test_a_loop_finds_the_answers_that_workers_have_stored(run_kinds, way, commi
 
 
 @pytest.mark.slow
-def test_a_pipeline_and_the_script_find_the_answers_of_a_loop(run_kinds):
+def test_the_second_run_of_a_loop_needs_no_worker(run_kinds):
     stored, _ = run_kinds("loop", 1000, extra="markers")
     assert run_kinds("watched loop", 0, extra="markers") == (stored, [])
-    answers, _ = run_kinds("pipeline", 0)
-    assert answers == [answer for answer in stored if answer in answers]
+
+
+@pytest.mark.slow
+def test_a_pipeline_finds_the_answers_of_a_loop(run_kinds):
+    stored, _ = run_kinds("loop", 1000)
+    assert run_kinds("pipeline", 0) == (stored, [])
 
 
 def test_stored_answers_have_the_present_classes_after_a_move_and_an_edit(tmp_path):

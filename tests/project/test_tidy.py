@@ -63,7 +63,7 @@ DRIVERS = (
     *("blocks/client_transfer.py", "blocks/repair.py", "blocks/service.py", "blocks/store"),
     *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
-    *("loops/board.py", "loops/journals.py", "loops/lender.py"),
+    *("loops/board.py", "loops/journals.py", "loops/lookups.py", "loops/lender.py"),
     *("messages/base.py", "messages/local_files.py"),
     *("records/repair.py", "records/disk_store.py", "records/service.py"),
     *("records/parallel.py", "records/replica.py", "records/store.py"),

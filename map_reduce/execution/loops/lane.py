@@ -38,7 +38,7 @@ from map_reduce.execution.error_text import format_error, format_value
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.answers import FedItem, ItemAnswerer
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.loops.linked_calls import CallLinker, LaneCall, read_item
+from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
 from map_reduce.execution.loops.outbox import LaneOutbox
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.task_view import TaskView
@@ -104,7 +104,7 @@ def run_lane(
         for feed, files in _await_feeds(tracker):
             caller.feeds_begun += 1
             calls = [*_read_feed(feed, files, loop, tracker, concurrency)]
-            linker.link(feed, [call for _, call in calls if isinstance(call, LaneCall)])
+            linker.link(feed, [call for _, call in calls if isinstance(call, LinkedCall)])
             events.call_soon_threadsafe(caller.take, feed, calls)
             del feed, calls
     status = caller.status()
@@ -147,7 +147,7 @@ def _read_feed(
         fed = FedItem(item, None if isinstance(item.split, InlineItems) else next(paths))
         number = fed.number
         try:
-            call = LaneCall(number, Origin("", number), read_item(fed, loop), item.digest)
+            call = LinkedCall(number, Origin("", number), read_item(fed, loop), item.digest)
         except MapReduceError as error:
             yield fed, error
             continue

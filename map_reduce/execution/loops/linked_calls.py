@@ -51,7 +51,7 @@ def read_item(fed: FedItem, loop: LoopFunction) -> Any:
         return fed.read().values[0]
 
 
-class LaneCall(RecordCall):
+class LinkedCall(RecordCall):
     """The call for an item of a lane. With a ``script_digest``, its answer gets a link."""
 
     script_digest = b""
@@ -83,7 +83,7 @@ class CallLinker:
         self._tokens: ObjectTokens = ()
         self._digester: ItemDigester | None = None
 
-    def link(self, feed: FeedLane, calls: Sequence[LaneCall]) -> None:
+    def link(self, feed: FeedLane, calls: Sequence[LinkedCall]) -> None:
         """Give the calls of a feed this worker's digests, and their stored answers.
 
         Raises:
@@ -121,7 +121,7 @@ class CallLinker:
 
         return ItemDigester(with_code=not self._loop.has_version)
 
-    def _look_up(self, wanted: list[tuple[LaneCall, bytes, Sequence[Any]]]) -> None:
+    def _look_up(self, wanted: list[tuple[LinkedCall, bytes, Sequence[Any]]]) -> None:
         """Give each call the answer under a digest, which was made of these values."""
         from map_reduce.execution.calls import stored_answers  # late: as above
 
