@@ -7,6 +7,8 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 
 import msgspec
 
+from map_reduce.messages.cache_blocks import ReadCached
+
 
 def sample(kind: Any) -> Any:
     """Some value of a type that occurs in messages, with every optional part there."""
@@ -26,6 +28,8 @@ def sample(kind: Any) -> Any:
         return (sample(get_args(kind)[0]),) * 2
     if get_origin(kind) is dict:
         return {sample(get_args(kind)[0]): sample(get_args(kind)[1])}
+    if kind is ReadCached:  # its rows must refer to its names
+        return ReadCached((sample(str),), ((0, 3, 3),))
     assert issubclass(kind, msgspec.Struct), kind
     hints = get_type_hints(kind, include_extras=True)
     return kind(**{name: sample(hints[name]) for name in kind.__struct_fields__})

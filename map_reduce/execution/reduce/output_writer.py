@@ -92,7 +92,7 @@ class ResultWriter:
         first = 0
         while first < len(keys):
             last = first + count_that_fits(values, first, PART_RECORDS_MAX)
-            self._append(self.encode_part(keys[first:last], values[first:last]))
+            self._write(keys[first:last], values[first:last])
             first = last
         self.records += len(keys)
         keys.clear()
@@ -105,6 +105,10 @@ class ResultWriter:
         for data, records in parts:
             self._append(data)
             self.records += records
+
+    def _write(self, keys: list[Any], values: list[Any]) -> None:
+        """Write a part. Subclasses override this to keep their rows elsewhere."""
+        self._append(self.encode_part(keys, values))
 
     def encode_part(self, keys: list[Any], values: list[Any]) -> bytes:
         """Return the bytes of a part without writing them. Raises as :meth:`flush`."""
