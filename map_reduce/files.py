@@ -628,11 +628,14 @@ class WholeFiles(Files[str, _Record]):
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
         binary: give bytes, as they are in the file. Text is uncompressed and decoded; its line ends
             are ``\\n``.
+        unpack: with ``binary=True``, open tar and zip archives and give the bytes of each member,
+            or of those that match ``members``. Archives of text are always opened.
 
     Each worker has one file in memory at a time, which takes up to four times its size.
     """
 
     binary: bool = False
+    unpack: bool = field(default=False, repr=False)
 
     @overload
     def __init__(
@@ -647,6 +650,7 @@ class WholeFiles(Files[str, _Record]):
         self: WholeFiles[bytes],
         *paths: str | os.PathLike[str],
         binary: Literal[True],
+        unpack: bool = False,
         **keywords: Unpack[_FileKeywords],
     ) -> None: ...
 
@@ -655,6 +659,7 @@ class WholeFiles(Files[str, _Record]):
         self: WholeFiles[Any],
         *paths: str | os.PathLike[str],
         binary: bool,
+        unpack: bool = False,
         **keywords: Unpack[_FileKeywords],
     ) -> None: ...
 
@@ -662,6 +667,7 @@ class WholeFiles(Files[str, _Record]):
         self,
         *paths: str | os.PathLike[str],
         binary: bool = False,
+        unpack: bool = False,
         encoding: str = "utf-8",
         errors: str = "strict",
         members: str | None = None,
@@ -675,8 +681,12 @@ class WholeFiles(Files[str, _Record]):
             storage_options=storage_options,
         )
         object.__setattr__(self, "binary", bool(binary))
+        if binary and unpack:  # set only if given, since attributes count for the cache's keys
+            object.__setattr__(self, "unpack", True)
 
     def _rows(self) -> dict[str, Any]:
+        if self.unpack:
+            return {"kind": "members"}
         return {"kind": "bytes" if self.binary else "whole"}
 
 

@@ -109,7 +109,7 @@ def _detect_packing(file: FileText) -> str:
     from map_reduce.readers.split_reader import open_split
     from map_reduce.readers.storage.unpacking import HEAD_BYTES, detect_packing
 
-    if not get_record_kind(file.format).is_text:
+    if not get_record_kind(file.format).unpacks:
         return ""
     try:
         with open_split(file) as opened:

@@ -77,6 +77,12 @@ class WholeBytes(WholeText):
         return data
 
 
+class MemberBytes(WholeBytes):
+    """The bytes of each member of an archive, unchanged."""
+
+    is_in_archive = True
+
+
 def _csv(rows: Rows) -> RecordKind:
     from map_reduce.readers.csv.rows import CsvRows
 
@@ -136,6 +142,7 @@ _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
     "separated": _separated,
     "whole": WholeText,
     "bytes": WholeBytes,
+    "members": MemberBytes,
     "table": _table,
     "batches": _table_batches,
     "workbook": _workbook,

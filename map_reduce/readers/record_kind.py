@@ -37,6 +37,7 @@ class RecordKind:
         unit: what the numbers of records count, in words; "" if a file is one record, with its path
             as the key.
         is_text: whether they are text, which can be packed and has an encoding.
+        is_in_archive: whether each file must be an archive, whose members are the records.
         is_table: whether this is a :class:`~map_reduce.readers.tables.rows.TableRows`.
         is_packed: whether the format is compressed in itself.
         is_cut: whether a file can be cut between records.
@@ -46,6 +47,7 @@ class RecordKind:
 
     unit = "line"
     is_text = True
+    is_in_archive = False
     is_table = False
     is_packed = False
     is_cut = True
@@ -54,6 +56,11 @@ class RecordKind:
 
     def __init__(self, rows: Rows) -> None:
         self.rows = rows
+
+    @property
+    def unpacks(self) -> bool:
+        """Whether compressed files and archives are opened."""
+        return self.is_text or self.is_in_archive
 
     def initial_format(self, format: TextFormat) -> TextFormat:
         """Return the format before anything is known about the text."""

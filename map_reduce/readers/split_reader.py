@@ -22,7 +22,7 @@ from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
 from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
-from map_reduce.readers.storage.unpacking import decompress, detect_packing
+from map_reduce.readers.storage.unpacking import decompress, detect_archive_packing, detect_packing
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import LineEnds, line_ends
 from map_reduce.readers.text.lines import Lines, PieceAt
@@ -187,7 +187,11 @@ def _unpack_texts(
     is_member: bool = False,
 ) -> Iterator[Text]:
     first = stream.read(max(DETECTION_BYTES, piece_bytes))
-    packing = detect_packing(first, path) if get_record_kind(format).is_text else ""
+    kind = get_record_kind(format)
+    if kind.is_in_archive and not is_member:
+        packing = detect_archive_packing(first, path)
+    else:
+        packing = detect_packing(first, path) if kind.is_text else ""
     if not packing:
         format, start, line = detect_format(first[:DETECTION_BYTES], format, path)
         if format.rows.title_lines and (is_member or isinstance(source, PipeStream)):

@@ -109,7 +109,7 @@ def describe_input(
         if rows.kind == "bytes" and rows.members:
             warn(
                 "members= and --members have no effect on the bytes of whole files: map gets each "
-                "archive as it is. Unpack it, and pass its files"
+                "archive as it is. For its members, pass WholeFiles(…, binary=True, unpack=True)"
             )
         text_format = TextFormat(data.encoding, data.errors, rows=rows)
         listed = _list_files(data.paths, text_format, skip_unreadable, names, data.storage_options)

@@ -34,8 +34,8 @@ _BZ2_BLOCKS = (b"1AY&SY", b"\x17\x72\x45\x38\x50\x90")
 
 
 _IMAGE_ADVICE = (
-    "for its bytes, pass WholeFiles(…, binary=True); to open it in map, pass names as text: "
-    "[str(path) for path in …]"
+    "for its bytes, pass WholeFiles(…, binary=True), with unpack=True if it is in an archive; to "
+    "open it in map, pass names as text: [str(path) for path in …]"
 )
 
 
@@ -70,16 +70,31 @@ def detect_packing(head: bytes, path: str) -> str:
         InputUnreadableError: the file has no lines; the error says what it is, and what to do.
     """
     if head and head[0] in _FIRST_BYTES:
-        for magic, packing in _MAGIC:
-            if head.startswith(magic):
-                if packing == "bz2" and head[4:10] not in _BZ2_BLOCKS:
-                    continue
-                return packing
         for magic, description, advice in _BINARY_FORMATS:
             if head.startswith(magic):
                 raise InputUnreadableError(
                     f"{path!r} is {description}, which has no lines; {advice}"
                 )
+    return _find_packing(head)
+
+
+def detect_archive_packing(head: bytes, path: str) -> str:
+    """Like :func:`detect_packing`, for a file that must be an archive, perhaps a compressed one."""
+    if head.startswith(bytes(HEAD_BYTES)):  # a tar archive without members
+        return "tar"
+    if packing := _find_packing(head):
+        return packing
+    raise InputUnreadableError(
+        f"{path!r} is not a tar or zip archive; to get the bytes of the file itself, leave out "
+        "unpack=True"
+    )
+
+
+def _find_packing(head: bytes) -> str:
+    if head and head[0] in _FIRST_BYTES:
+        for magic, packing in _MAGIC:
+            if head.startswith(magic) and (packing != "bz2" or head[4:10] in _BZ2_BLOCKS):
+                return packing
     return "tar" if head[257:262] == b"ustar" else ""
 
 

@@ -226,7 +226,7 @@ class _Scanner:
                 file.check_unchanged(whole)  # the cuts are remembered for this version
         version = self._files.versions.get(address)
         digests = (version,) * len(parts) if version else ()
-        is_archive = self._kind.is_text and is_archive_name(whole.path.partition("?")[0])
+        is_archive = self._kind.unpacks and is_archive_name(whole.path.partition("?")[0])
         return FileScan(whole.end, tuple(parts), digests, is_archive=is_archive)
 
     def _scan_local(self, path: str) -> FileScan:
@@ -241,7 +241,7 @@ class _Scanner:
                 digests = [self._hash(file, whole, count=False)[0]] * len(parts)
             else:
                 parts, digests = self._hash_and_number(file, parts)
-            is_archive = self._kind.is_text and has_members(SplitStream(file, whole), path)
+            is_archive = self._kind.unpacks and has_members(SplitStream(file, whole), path)
             title = _find_doubtful_title(whole) if len(parts) == 1 else (0, False)
             after = os.fstat(file.fileno())
         is_trusted = (
