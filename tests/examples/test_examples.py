@@ -14,8 +14,15 @@ pytestmark = pytest.mark.long
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = REPOSITORY / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py") if path.stem != "embeddings")
-PIPELINES = ("clean_posts", "join_orders", "keywords", "label_reviews", "log_sessions")
-"""They take no arguments, and run in the top folder of a clone."""
+PIPELINES = (
+    "clean_posts",
+    "join_orders",
+    "keywords",
+    "label_reviews",
+    "log_sessions",
+    "prepare_corpus",
+)
+"""They need no arguments, and run in the top folder of a clone."""
 
 
 def run(name, *arguments, cwd):

@@ -1,0 +1,104 @@
+"""Prepare a corpus for training: filter, deduplicate, shuffle, split, and save shards.
+
+In the top folder of the clone:
+python examples/prepare_corpus.py ['SHARDS/*.jsonl.gz']
+
+Each document needs a unique "id" and a "text". If you add a shard and run the program again, only
+that shard is signed. docs/guides/prepare-a-corpus.md explains the steps.
+"""
+
+import struct
+import sys
+from collections.abc import Iterable
+from hashlib import blake2b, shake_128
+from typing import Any
+
+from map_reduce import JsonLines, Options, ServerInterface, counter, reducers
+
+SHARDS = sys.argv[1] if len(sys.argv) > 1 else "examples/sample_corpus/*.jsonl"
+SHINGLE_WORDS = 5
+BANDS, BAND_HASHES = 14, 8
+SEED = 1
+TEST_SHARE = 0.2
+
+Row = dict[str, Any]
+
+
+def verdict(doc: Row) -> str:
+    """Return "kept", or the reason to reject the document."""
+    words = doc["text"].lower().split()
+    if len(words) < 20:
+        return "short"
+    if sum(map(str.isalpha, words)) < 0.6 * len(words):
+        return "symbols"
+    if len(set(words)) < 0.3 * len(words):
+        return "repetitive"
+    return "kept"
+
+
+def count_verdict(doc: Row) -> Row:
+    counter(doc["verdict"]).add()
+    return doc
+
+
+def sign(doc: Row) -> Row:
+    """Return a digest for exact copies, and the bands of a MinHash signature for near copies."""
+    words = doc["text"].lower().split()
+    starts = range(max(1, len(words) - SHINGLE_WORDS + 1))
+    shingles = {" ".join(words[start : start + SHINGLE_WORDS]) for start in starts}
+    layout = struct.Struct(f"<{BANDS * BAND_HASHES}I")
+    hashes = [layout.unpack(shake_128(each.encode()).digest(layout.size)) for each in shingles]
+    lowest = [min(column) for column in zip(*hashes, strict=True)]
+    return {
+        "id": doc["id"],
+        "digest": blake2b(" ".join(words).encode(), digest_size=16).digest(),
+        "bands": [(band, *lowest[band::BANDS]) for band in range(BANDS)],
+    }
+
+
+def find_copies(buckets: Iterable[list[Any]]) -> set[Any]:
+    """Return all ids but the smallest of each connected component, with a union-find."""
+    parent: dict[Any, Any] = {}
+
+    def root(node: Any) -> Any:
+        while node in parent:
+            parent[node] = parent.get(parent[node], parent[node])  # shortens the path
+            node = parent[node]
+        return node
+
+    for ids in buckets:
+        survivor, *others = sorted({root(node) for node in ids})
+        parent.update(dict.fromkeys(others, survivor))
+    return set(parent)
+
+
+def draw(purpose: str, doc: Row) -> float:
+    """Return a number from 0 to 1 that depends only on the seed, the purpose and the id."""
+    digest = blake2b(f"{SEED} {purpose} {doc['id']}".encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "big") / 2**64
+
+
+server = ServerInterface()
+docs = server.read(JsonLines(SHARDS), options=Options(cache=True))
+judged = docs.assign(verdict=verdict)
+kept = judged.filter(lambda doc: doc["verdict"] == "kept").drop("verdict")
+
+# One pass saves the kept and the rejected documents, with a folder for each verdict.
+judging = judged.map(count_verdict).start(save_as="jsonl.gz", partition_by="verdict")
+judging.save("out/judged", mode="overwrite")
+print("verdicts:", dict(sorted(judging.counters.items())))
+
+# Signing is the slow step. It comes before any group, so the cache keeps it for each shard.
+signing = kept.map(sign).start()
+signatures = server.read(signing).distinct("digest")
+bands = signatures.flat_map(lambda row: [(band, row["id"]) for band in row["bands"]])
+buckets = bands.reduce_by_key(reducers.collect).map(lambda pair: pair[1])
+copies = find_copies(buckets.filter(lambda ids: len(ids) > 1))
+print("signatures:", signing.report.cache, file=sys.stderr)
+print("near copies:", len(copies))
+
+survivors = signatures.select("id").filter(lambda row: row["id"] not in copies)
+shuffled = kept.join(survivors, on="id", how="semi").sort(lambda doc: draw("order", doc))
+corpus = shuffled.assign(split=lambda doc: "test" if draw("split", doc) < TEST_SHARE else "train")
+paths = corpus.save("out/corpus", "jsonl.gz", partition_by="split", mode="overwrite")
+print("saved:", *sorted({path.parent.name for path in paths}))
