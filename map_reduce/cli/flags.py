@@ -102,6 +102,20 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         help="save the rows in folders such as year=2026, by these columns",
     )
     add(
+        "--rows-per-file",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="save at most this many rows in each file",
+    )
+    add(
+        "--bytes-per-file",
+        action=StoreOnce,
+        type=int,
+        metavar="N",
+        help="save at most this many bytes in each file, after compression",
+    )
+    add(
         "--write-header",
         nargs="?",
         const=True,

@@ -64,7 +64,10 @@ def prepare_output(options: argparse.Namespace) -> None:
     check_header(header, format or "csv")  # without a format, that of the job counts
     saving = choose_save_options(options)
     if saving != SaveOptions() and (folder is None or options.by is not None):
-        raise ConfigError("--mode, --single-file and --partition-by need --output, without --by")
+        raise ConfigError(
+            "--mode, --single-file, --partition-by, --rows-per-file and --bytes-per-file need "
+            "--output, without --by"
+        )
     if folder is not None:
         chosen = choose_format(folder, format or "", saving, has_header=bool(header))
         open_destination(folder, None, saving, chosen).check()
@@ -74,7 +77,13 @@ def prepare_output(options: argparse.Namespace) -> None:
 
 def choose_save_options(options: argparse.Namespace) -> SaveOptions:
     """Return what the flags say about saved files. Raises ConfigError."""
-    return check_save_options(options.mode or "error", options.partition_by, options.single_file)
+    return check_save_options(
+        options.mode or "error",
+        options.partition_by,
+        options.single_file,
+        options.rows_per_file,
+        options.bytes_per_file,
+    )
 
 
 def save_output(
@@ -91,8 +100,14 @@ def save_output(
                 f"--partition-by needs rows, but job {short_id(job.id)} has keys and values. "
                 "For a file for each key, use --by"
             )
+        if options.rows_per_file or options.bytes_per_file:
+            raise ConfigError(
+                f"--rows-per-file and --bytes-per-file need rows, but job {short_id(job.id)} has "
+                "keys and values. Fetch it without these flags"
+            )
         job.save(options.output, options.format or "", by=by, **flags)
     elif by is None:
+        flags |= {"rows_per_file": options.rows_per_file, "bytes_per_file": options.bytes_per_file}
         job.save(options.output, options.format or "", partition_by=options.partition_by, **flags)
     else:
         raise ConfigError(

@@ -141,6 +141,10 @@ def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
         )
     if options.partition_by and query.has_results_of_job:
         raise ConfigError("--partition-by needs named columns; use --key in place of --map")
+    if (options.rows_per_file or options.bytes_per_file) and query.has_results_of_job:
+        raise ConfigError(
+            "--rows-per-file and --bytes-per-file need named columns; use --key in place of --map"
+        )
     if _limits_calls(options) and not (options.map or options.where):
         raise ConfigError(
             "--concurrency, --rate, --calls-max, --retry and --retry-on are for the calls of --map "

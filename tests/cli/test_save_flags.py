@@ -1,4 +1,4 @@
-"""``--mode``, ``--single-file`` and ``--partition-by`` of ``map-reduce run``."""
+"""The flags of ``map-reduce run`` that say which files it saves."""
 
 from __future__ import annotations
 
@@ -31,6 +31,14 @@ def test_partitions_are_appended(shell):
     assert [row["n"] for row in rows] == ["1", "1"]
 
 
+def test_files_are_limited(shell):
+    shell("t.csv --key city --reduce count --sort --output o.csv --rows-per-file 1")
+    shell("t.csv --output o.csv.gz --bytes-per-file 1")
+    files = sorted(Path("o.csv").glob("part-*"))
+    assert [path.read_text() for path in files] == ["city,count\nOslo,1\n", "city,count\nRome,1\n"]
+    assert len([*Path("o.csv.gz").glob("part-*")]) == 2
+
+
 def test_files_without_rows_have_their_columns(shell):
     shell("t.csv --where False --key city --reduce count --output o.csv --single-file")
     assert Path("o.csv").read_text() == "city,count\n"
@@ -43,6 +51,8 @@ def test_files_without_rows_have_their_columns(shell):
     ("flags", "says"),
     [
         ("--single-file", "need --output"),
+        ("--rows-per-file 5", "need --output"),
+        ("--map words --reduce count --output o --bytes-per-file 500", "use --key"),
         ("--map words --reduce count --output o --by str --mode append", "without --by"),
         ("--map words --reduce count --output o --partition-by word", "use --key"),
     ],

@@ -37,6 +37,7 @@ from map_reduce.util import text_traps
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import one_run
+from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import TASK_FORMATS, Header, check_format, check_header
 
 if TYPE_CHECKING:
@@ -246,6 +247,8 @@ class Actions(Generic[T_co]):
         mode: Literal["error", "overwrite", "append"] = "error",
         partition_by: str | Sequence[str] | None = None,
         single_file: bool = False,
+        rows_per_file: int | None = None,
+        bytes_per_file: int | None = None,
     ) -> list[Any]:
         """Write the items, in order, into files ``part-00000…`` of a folder, and return their
         paths.
@@ -270,6 +273,10 @@ class Actions(Generic[T_co]):
                 with the same columns. Other files are always refused.
             partition_by: one or more columns, whose values name folders such as ``year=2026``.
             single_file: write one file, whose path is ``folder``.
+            rows_per_file: the most rows that a file may have. The last file of each task can have
+                fewer. ``start().save(…)`` writes all files here, so only the very last is short.
+            bytes_per_file: the most bytes that a file may have on disk, after compression. A row
+                that is larger than this gets a file of its own.
 
         Raises:
             OutputError: ``mode`` does not allow the files that are there, or an item cannot be
@@ -279,7 +286,9 @@ class Actions(Generic[T_co]):
 
         if format:
             check_format(format, TASK_FORMATS)
-        options = save_options.check_save_options(mode, partition_by, single_file)
+        options = save_options.check_save_options(
+            mode, partition_by, single_file, rows_per_file, bytes_per_file
+        )
         format = save_options.choose_format(folder, format, options, has_header=bool(header))
         check_format(format, TASK_FORMATS)
         check_header(header, format)
@@ -391,7 +400,8 @@ class Actions(Generic[T_co]):
             return handle is not None and not self._runner.session.is_embedded
 
         with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
-            handle = self._run_to_write(format, options.partition_by, "", staging, schema)
+            limits = options.limits.with_room_for(header)
+            handle = self._run_to_write(format, options.partition_by, "", staging, schema, limits)
             yield handle
             handle.release()
 
@@ -402,6 +412,7 @@ class Actions(Generic[T_co]):
         name: str = "",
         staging: Staging | None = None,
         schema: Schema = UNKNOWN,
+        limits: FileLimits = NO_LIMITS,
     ) -> PipelineHandle[T_co]:
         """Start a run whose tasks write files."""
         typed = UNKNOWN
@@ -411,9 +422,9 @@ class Actions(Generic[T_co]):
             schema = schema or _find_schema(self._step)
             has_types = any(column.is_typed for column in schema.columns)
             typed = schema if has_types else find_saved_types(self._step)
-        output = plan.WriteFiles(format, schema=typed)
+        output = plan.WriteFiles(format, schema=typed, limits=limits)
         if partition_by:
-            output = plan.WritePartitions(format, partition_by, schema=typed)
+            output = plan.WritePartitions(format, partition_by, schema=typed, limits=limits)
         return self._with_schema(
             self._run(name_call("save", format), output, name, staging), schema
         )

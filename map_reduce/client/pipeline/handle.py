@@ -103,6 +103,8 @@ class PipelineHandle(JobControl, Generic[T]):
         mode: Literal["error", "overwrite", "append"] = "error",
         partition_by: str | Sequence[str] | None = None,
         single_file: bool = False,
+        rows_per_file: int | None = None,
+        bytes_per_file: int | None = None,
     ) -> list[Any]:
         """Wait for the end, and write the items into files of a folder. See :meth:`Pipeline.save`.
 
@@ -112,11 +114,13 @@ class PipelineHandle(JobControl, Generic[T]):
         """
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save, save_options
-        from map_reduce.execution.pipeline.partitions import partition_names
+        from map_reduce.execution.pipeline.partitions import partition_names, written_limits
 
         if format:
             check_format(format, TASK_FORMATS)
-        options = save_options.check_save_options(mode, partition_by, single_file)
+        options = save_options.check_save_options(
+            mode, partition_by, single_file, rows_per_file, bytes_per_file
+        )
         destinations.open_place(folder, storage_options, options).check()
         with self._waiting(timeout_s) as start_s:
             status = None
@@ -133,7 +137,15 @@ class PipelineHandle(JobControl, Generic[T]):
                     f"the tasks of job {self.id} have written their files with partition_by="
                     f"{[*written]}; to change that, pass partition_by to start() as well"
                 )
-            options = save_options.check_save_options(mode, written, single_file)
+            if not written_limits(status.parts).is_within(options.limits):
+                raise ConfigError(
+                    f"the tasks of job {self.id} have already written their files, so these cannot "
+                    "be limited in rows or bytes; start the pipeline without save_as, or pass the "
+                    "limit to the pipeline's own save()"
+                )
+            options = save_options.check_save_options(
+                mode, written, single_file, rows_per_file, bytes_per_file
+            )
         format = save_options.choose_format(
             folder, saved_as or format, options, has_header=bool(header)
         )
@@ -142,7 +154,13 @@ class PipelineHandle(JobControl, Generic[T]):
         destination = destinations.open_destination(folder, storage_options, options, format)
         if status is None:
             return saving.save_items(
-                self._results, destination, format, header, options.partition_by, self._find_schema
+                self._results,
+                destination,
+                format,
+                header,
+                options.partition_by,
+                self._find_schema,
+                options.limits,
             )
         if saved_as:
             parts = self._reader.parts(status)
@@ -160,7 +178,13 @@ class PipelineHandle(JobControl, Generic[T]):
         else:
             items = self._read_items(status)
             files = saving.save_items(
-                items, destination, format, header, options.partition_by, self._find_schema
+                items,
+                destination,
+                format,
+                header,
+                options.partition_by,
+                self._find_schema,
+                options.limits,
             )
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
             self._finish()  # the files were in the destination, so the job has none left

@@ -35,6 +35,7 @@ from map_reduce.util.redaction import redact_address
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.columns import JOB, PIPELINE
+from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import Header, item_encoder, look_up_format
 
 ITEMS_AT_A_TIME = 1 << 12
@@ -93,7 +94,7 @@ def save_parts(
     staging_folders: set[str] = set()
     with files.saving():
         for part in fetch_ahead(filled, session):
-            if not (part.is_staged or partitions.partition_names([part])):
+            if not (part.is_staged or partitions.has_several_files(part)):
                 files.add_fetched(part, session)
                 continue
             with closing(open_parts([part], session)) as outputs:
@@ -117,6 +118,7 @@ def save_items(
     header: Header = None,
     partition_by: Sequence[str] = (),
     find_schema: Callable[[], Schema] = Schema,
+    limits: FileLimits = NO_LIMITS,
 ) -> list[Any]:
     """Write items that this process has, as one task would. Raises OutputError."""
     items = iter(items)
@@ -125,8 +127,9 @@ def save_items(
     schema = find_schema() if kind == "parquet" or (kind == "csv" and not first) else UNKNOWN
     files = NewFiles(destination, format, header, PIPELINE)
     with one_run(), files.saving():
-        if partition_by and first:
-            with _write_partitions(chain(first, items), format, partition_by, schema) as output:
+        if first and (partition_by or any(limits)):
+            items, limits = chain(first, items), limits.with_room_for(header)
+            with _write_partitions(items, format, partition_by, schema, limits) as output:
                 _add_partitions(files, output)
         else:
             name = files.new_part()
@@ -145,14 +148,17 @@ def _write(items: Iterable[Any], encode: Callable[[Any], Any], writer: ResultWri
 
 @contextmanager
 def _write_partitions(
-    items: Iterable[Any], format: str, names: Sequence[str], schema: Schema
+    items: Iterable[Any], format: str, names: Sequence[str], schema: Schema, limits: FileLimits
 ) -> Iterator[BinaryIO]:
     """Yield the output that a task would write for these items."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-save-") as folder:
         path = Path(folder, "output")
-        writer = partitions.PartitionWriter(format, names, path, digests=False, schema=schema)
+        writer = partitions.PartitionWriter(
+            format, names, path, digests=False, schema=schema, limits=limits
+        )
+        encode = partitions.partition_encoder(format, names) if names else item_encoder(format)
         with closing(writer):
-            _write(items, partitions.partition_encoder(format, names), writer)
+            _write(items, encode, writer)
             finish_file(writer, path)
         with open(path, "rb") as output:
             yield output

@@ -161,6 +161,11 @@ class ArrangingDestination:
             first = 0 if has_room else max(taken[folder], default=-1) + 1
             if first and not replaced and first + count > PARTS_MAX:
                 raise self._append_error(f"a folder cannot keep over {PARTS_MAX:,} files in order")
+            if any(self._options.limits) and first + count > PARTS_MAX:
+                raise OutputError(
+                    f"cannot save {count:,} files in {self}, because a folder keeps only "
+                    f"{PARTS_MAX:,} in order. Raise rows_per_file or bytes_per_file"
+                )
             numbers[folder] = iter(range(first, first + count))
         ending = file_ending(self._format)
         return [f"{folder}part-{next(numbers[folder]):05}.{ending}" for folder, _ in files]

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from numbers import Integral
 from typing import Literal, NamedTuple, get_args
 
 from map_reduce.errors import ConfigError, did_you_mean, shown
+from map_reduce.writers.file_limits import FileLimits
 from map_reduce.writers.formats import file_ending, format_by_ending
 
 SaveMode = Literal["error", "overwrite", "append"]
@@ -21,10 +23,20 @@ class SaveOptions(NamedTuple):
     mode: SaveMode = "error"
     partition_by: tuple[str, ...] = ()
     single_file: bool = False
+    rows_per_file: int | None = None
+    bytes_per_file: int | None = None
+
+    @property
+    def limits(self) -> FileLimits:
+        return FileLimits(self.rows_per_file, self.bytes_per_file)
 
 
 def check_save_options(
-    mode: SaveMode, partition_by: str | Sequence[str] | None, single_file: bool
+    mode: SaveMode,
+    partition_by: str | Sequence[str] | None,
+    single_file: bool,
+    rows_per_file: int | None = None,
+    bytes_per_file: int | None = None,
 ) -> SaveOptions:
     """Return the arguments as one value. Raises ConfigError."""
     modes = get_args(SaveMode)
@@ -36,10 +48,30 @@ def check_save_options(
     if not isinstance(single_file, bool):
         raise ConfigError(f"single_file is {shown(single_file)}; it is True or False")
     names = check_partition_by(partition_by)
-    if single_file and (names or mode == "append"):
-        other = "partition_by" if names else "mode='append'"
-        raise ConfigError(f"{other} needs a folder with several files; leave out single_file=True")
-    return SaveOptions(mode, names, single_file)
+    rows = _check_limit("rows_per_file", rows_per_file, "100_000")
+    size_bytes = _check_limit("bytes_per_file", bytes_per_file, "500_000_000 for 500 MB")
+    needs_folder = {
+        "partition_by": names,
+        "mode='append'": mode == "append",
+        "rows_per_file": rows,
+        "bytes_per_file": size_bytes,
+    }
+    for other, is_given in needs_folder.items():
+        if single_file and is_given:
+            raise ConfigError(
+                f"{other} needs a folder with several files; leave out single_file=True"
+            )
+    return SaveOptions(mode, names, single_file, rows, size_bytes)
+
+
+def _check_limit(name: str, limit: int | None, example: str) -> int | None:
+    if limit is None:
+        return None
+    if isinstance(limit, bool) or not isinstance(limit, Integral) or limit < 1:
+        raise ConfigError(
+            f"{name} is {shown(limit)}; it is an int of at least 1, such as {example}"
+        )
+    return int(limit)
 
 
 def check_partition_by(partition_by: str | Sequence[str] | None) -> tuple[str, ...]:

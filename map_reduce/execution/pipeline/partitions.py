@@ -1,4 +1,5 @@
-"""Writes the items of one task as a file for each partition folder, such as ``year=2026/``.
+"""Writes the items of one task as several files: for each partition folder, such as ``year=2026/``,
+and within the limits for the rows and the bytes of a file.
 
 A task has one output, so its files follow one another there, and a list of them ends it. The
 script only cuts them apart (``client/pipeline/saving.py``)::
@@ -13,17 +14,18 @@ from __future__ import annotations
 
 import enum
 import os
-import pickle
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgspec
 from msgspec.structs import replace
 
+from map_reduce.execution.pipeline.waiting_rows import WaitingRows
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages.base import msgpack_decoder
@@ -34,8 +36,10 @@ from map_reduce.readers.tables.partition_columns import (
     name_partition_folder,
 )
 from map_reduce.system.files import delete_file
+from map_reduce.util.running_task import running_task
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import PIPELINE, split_item
+from map_reduce.writers.file_limits import NO_LIMITS, FileLimits, fill_file
 from map_reduce.writers.formats import as_item_format, item_encoder, look_up_format, split_format
 from map_reduce.writers.unwritable import unwritable_item_error
 from map_reduce.writers.values import to_scalar
@@ -44,6 +48,9 @@ PIECE_BYTES = 1 << 20
 
 _SIDE = "partition"
 """The side of a part's columns, if they are those of ``partition_by``."""
+
+_LIMITS_SIDE = "limits"
+"""The side of a further column, whose name is the ``FileLimits`` as JSON."""
 
 _LENGTH_BYTES = 8
 
@@ -111,7 +118,7 @@ def _partition_error(item: Any, reason: str, advice: str) -> Exception:
 
 
 class PartitionWriter(ResultWriter):
-    """Its values are those of :func:`partition_encoder`."""
+    """Its values are those of :func:`partition_encoder`, or without ``names`` just the rows."""
 
     def __init__(
         self,
@@ -121,37 +128,68 @@ class PartitionWriter(ResultWriter):
         *,
         digests: bool,
         schema: Schema = UNKNOWN,
+        limits: FileLimits = NO_LIMITS,
     ) -> None:
         super().__init__(path, digests=digests)
         self._format = as_item_format(format)
         self._names = names
         self._schema = schema
+        self._limits = limits
         self._file_path = path.with_name(f".{path.name}.file.unfinished")
         self._waiting_path = path.with_name(f".{path.name}.rows.unfinished")
         self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
-        self._offsets: defaultdict[Partition, list[int]] = defaultdict(list)
+        self._rows: defaultdict[Partition, WaitingRows] = defaultdict(
+            partial(WaitingRows, self._waiting)
+        )
 
     def _write(self, keys: list[Any], values: list[Any]) -> None:
+        if not self._names:
+            self._rows["", ""].add(values)
+            return
         groups = defaultdict(list)
         for partition, row in values:
             groups[partition].append(row)
         for partition, rows in groups.items():
-            self._offsets[partition].append(self._waiting.tell())
-            pickle.dump(rows, self._waiting, pickle.HIGHEST_PROTOCOL)
+            self._rows[partition].add(rows)
 
     def finish(self) -> OutputPart:
         self.flush()
-        listing = msgspec.msgpack.encode([*map(self._add_file, self._offsets)])
+        files = [file for partition in [*self._rows] for file in self._add_files(partition)]
+        listing = msgspec.msgpack.encode(files)
         self._append(listing + len(listing).to_bytes(_LENGTH_BYTES, "big"))
         form, packing = split_format(self._format)
         columns = tuple((_SIDE, name) for name in self._names)
+        if self._limits != NO_LIMITS:
+            columns += ((_LIMITS_SIDE, msgspec.json.encode(self._limits).decode()),)
         return replace(super().finish(), form=form, packing=packing, columns=columns)
 
-    def _add_file(self, partition: Partition) -> PartitionFile:
-        folder, types = partition
-        metadata = {
-            TYPES_KEY: msgspec.json.encode([*zip(self._names, types.split(","), strict=True)])
-        }
+    def _add_files(self, partition: Partition) -> Iterator[PartitionFile]:
+        """Append the files of a partition to the output."""
+        rows, first = self._rows.pop(partition), 0
+        part: OutputPart
+
+        def write(count: int) -> int:
+            nonlocal part
+            part = self._write_file(partition, rows.read(first, first + count))
+            return part.size_bytes
+
+        count = len(rows) * (self._limits.size_bytes or 0) // max(1, rows.size_bytes)
+        while first < len(rows):
+            count = fill_file(write, self._limits, len(rows) - first, guess=count)
+            first += count
+            self._append(part.inline)
+            if part.ref is not None:
+                with open(self._file_path, "rb") as file:
+                    while data := file.read(PIECE_BYTES):
+                        self._append(data)
+            described = replace(part, records=count, inline=b"", ref=None)
+            yield PartitionFile(partition[0], part.size_bytes, described)
+
+    def _write_file(self, partition: Partition, pieces: Iterable[list[Any]]) -> OutputPart:
+        metadata = None
+        if self._names:
+            types = zip(self._names, partition[1].split(","), strict=True)
+            metadata = {TYPES_KEY: msgspec.json.encode([*types])}
         writer = open_file_writer(
             self._format,
             PIPELINE,
@@ -161,20 +199,12 @@ class PartitionWriter(ResultWriter):
             schema=self._schema,
         )
         with closing(writer):
-            for offset in self._offsets[partition]:
-                self._waiting.seek(offset)
-                rows = pickle.load(self._waiting)
+            for rows in pieces:
+                running_task().keep_alive()
                 writer.values += rows
                 writer.keys += [None] * len(rows)
                 writer.flush()
-            part = writer.finish()
-        start = self.bytes
-        self._append(part.inline)
-        if part.ref is not None:
-            with open(self._file_path, "rb") as file:
-                while data := file.read(PIECE_BYTES):
-                    self._append(data)
-        return PartitionFile(folder, self.bytes - start, replace(part, inline=b"", ref=None))
+            return writer.finish()
 
     def close(self) -> None:
         self._waiting.close()
@@ -187,6 +217,17 @@ def partition_names(parts: Iterable[OutputPart]) -> tuple[str, ...]:
     """Return the ``partition_by`` with which these parts were written."""
     columns = next((part.columns for part in parts), ())
     return tuple(name for side, name in columns if side == _SIDE)
+
+
+def written_limits(parts: Iterable[OutputPart]) -> FileLimits:
+    """Return the limits with which these parts were written."""
+    text = dict(next((part.columns for part in parts), ())).get(_LIMITS_SIDE)
+    return NO_LIMITS if text is None else msgspec.json.decode(text, type=FileLimits)
+
+
+def has_several_files(part: OutputPart) -> bool:
+    """Whether a :class:`PartitionWriter` has written this part."""
+    return any(side in (_SIDE, _LIMITS_SIDE) for side, _ in part.columns)
 
 
 def list_files(output: BinaryIO) -> list[PartitionFile]:

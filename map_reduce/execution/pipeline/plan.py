@@ -23,6 +23,7 @@ from map_reduce.messages.stages import Stage, StageInput, label_stages
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.reducers import Reducer
 from map_reduce.util.schema import UNKNOWN, Schema
+from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 
 if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
@@ -369,6 +370,7 @@ class _TableOutput(StageOutput, frozen=True, kw_only=True):
     """``schema``: what is known of the columns, if the format stores types."""
 
     schema: Schema = UNKNOWN
+    limits: FileLimits = NO_LIMITS
 
 
 class WriteFiles(_TableOutput, frozen=True):

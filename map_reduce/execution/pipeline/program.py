@@ -537,10 +537,13 @@ def _choose_writer(stage: plan.PlannedStage, is_packed: bool = False) -> Callabl
     match output:
         case plan.WriteResults():
             writer = partial(open_file_writer, output.format, JOB)
-        case plan.WritePartitions():
+        case plan.WriteFiles() if isinstance(output, plan.WritePartitions) or any(output.limits):
             from map_reduce.execution.pipeline.partitions import PartitionWriter
 
-            writer = partial(PartitionWriter, output.format, output.columns, schema=output.schema)
+            names = output.columns if isinstance(output, plan.WritePartitions) else ()
+            writer = partial(
+                PartitionWriter, output.format, names, schema=output.schema, limits=output.limits
+            )
         case plan.WriteFiles():
             writer = partial(open_file_writer, output.format, PIPELINE, schema=output.schema)
         case plan.StoreBest():

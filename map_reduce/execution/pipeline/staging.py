@@ -167,7 +167,7 @@ class StagingWriter:
 
     def _cut(self, whole: OutputPart, path: Path) -> Iterator[tuple[str, OutputPart]]:
         """Put each file of the output at this path in turn, and yield its partition and part."""
-        if not partitions.partition_names([whole]):
+        if not partitions.has_several_files(whole):
             link_or_copy(self._output, path)
             yield "", replace(whole, ref=None)
             return
