@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.errors import ProtocolError
+from map_reduce.execution.error_text import format_value
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.batch import select_for_batch
 from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker, RecordPlace, TraceRecord, return_none
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
@@ -34,7 +36,7 @@ class StageTask(NamedTuple):
         is_keyed: whether its records have keys of their own, as those of a mapping do.
         outputs, samples: the files with its side inputs, by the stage that has made them.
         locate: returns the place of the record that is being mapped.
-        note_step: in an attempt that traces crashes, it is called before each call of a step.
+        note_step: in an attempt that traces crashes, it gets the step and the item of each call.
         note_life: starts the time limit of the current record or key again.
         meter: measures its steps.
         side_ends: the names of the ends of the stages that have made its side inputs. They change
@@ -48,7 +50,7 @@ class StageTask(NamedTuple):
     outputs: Mapping[int, Path]
     samples: Mapping[int, Path]
     locate: Callable[[], RecordPlace]
-    note_step: Callable[[StepLabel], None] | None = None
+    note_step: Callable[[StepLabel, Any], None] | None = None
     note_life: Callable[[], None] = return_none
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()
@@ -73,9 +75,13 @@ class StepTracer:
             where = f"{where}, in {self.reducing_step.text}"
         self._note(phase, position, where, record)
 
-    def note_step(self, step: StepLabel) -> None:
-        """Note that the function of this step is called next."""
+    def note_step(self, step: StepLabel, item: Any) -> None:
+        """Note that the function of this step runs next, for this item."""
         where = f"{self._where or 'the last batch of its task'}, in {step.text}"
+        if self._phase == "map":
+            text = format_value(without_place(item))
+            if text not in (self._record, f"[{self._record}]"):  # the note has the record already
+                where += f", for the item {text}"
         self._note(self._phase, self._position, where, self._record)
 
 

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 
 import pytest
 from waiting import hang
@@ -179,6 +180,64 @@ def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=2))
     text = error_of(lines.map(str).map(lambda _: hang()), TaskTimeoutError)
     assert f" of {letters}, in step 2, map(lambda)" in text  # another worker can get a later line
+
+
+def slowly(item):
+    time.sleep(0.3)
+    return item
+
+
+def count_slowly(_):
+    return (slowly(number) for number in range(6))
+
+
+def six_slow_steps(items):
+    for _ in range(6):
+        items = items.map(slowly)
+    return items
+
+
+def six_copies(item):
+    return [item] * 6
+
+
+@pytest.mark.long
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
+@pytest.mark.parametrize(
+    ("build", "count"),
+    [
+        (lambda one: one.flat_map(six_copies).map(slowly), 6),
+        (lambda one: one.flat_map(six_copies).filter(lambda item: not slowly(item)), 0),
+        (lambda one: one.flat_map(six_copies).map_batches(slowly, size=1), 6),
+        (lambda one: one.flat_map(count_slowly), 6),
+        (lambda one: one.group_by(str).flat_map(six_copies).map(slowly), 6),
+        (six_slow_steps, 1),
+    ],
+)
+def test_a_timeout_is_for_one_call(read, build, count):
+    assert build(read(["a"], options=Options(timeout_s=1))).count() == count
+
+
+def hang_after_some(_):
+    yield from range(40)
+    hang()
+
+
+@pytest.mark.long
+@pytest.mark.real_time("a short time limit must not end the work that is in time")
+@pytest.mark.parametrize(
+    ("build", "place"),
+    [
+        (
+            lambda one: one.flat_map(range).map(lambda n: n == 3 and hang()),
+            rf"in step 2, map\(lambda\) {HERE}, for the item 3",
+        ),
+        (lambda one: one.flat_map(hang_after_some).map(str), r"in step 1, flat_map\(hang_after"),
+    ],
+)
+def test_a_call_that_hangs_among_many_is_named(read, build, place):
+    pipeline = build(read([5], options=Options(timeout_s=1)))
+    assert re.search(place, error_of(pipeline, TaskTimeoutError))
 
 
 @pytest.mark.long

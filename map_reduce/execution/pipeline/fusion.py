@@ -13,7 +13,7 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import itemgetter
@@ -42,11 +42,19 @@ ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
 
 
 class StepCount:
-    """How many items a step has passed on, in the streams that have ended."""
+    """How many items a step has passed on, in the streams that have ended.
+
+    Attributes:
+        has_moved: set when a call of its function begins. The watcher thread clears it, and starts
+            the time limit again.
+        filling: the list that a generator of its function is filling, which also shows progress.
+    """
 
     def __init__(self, label: StepLabel) -> None:
         self.label = label
         self.items_out = 0
+        self.has_moved = False
+        self.filling: Sized = ()
 
 
 class ItemChain(NamedTuple):
@@ -111,6 +119,7 @@ def _transform(
     passed = 0
     try:
         for item in items:
+            count.has_moved = True
             try:
                 result = function(item)
             except BaseException as error:
@@ -152,6 +161,7 @@ def _select(
     passed = skipped = 0
     try:
         for item in items:
+            count.has_moved = True
             try:
                 if not function(item):
                     continue
@@ -203,6 +213,7 @@ def _expand(
     passed = 0
     try:
         for item in items:
+            count.has_moved = True
             try:
                 results = function(item)
             except BaseException as error:
@@ -211,7 +222,7 @@ def _expand(
                 passed += len(results)
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
-                for some in _in_lists(results, label, item):
+                for some in _in_lists(results, label, item, count):
                     passed += len(some)
                     yield from some
                     del some  # this reference would count as one of the generator
@@ -278,6 +289,7 @@ def _probe(
                 if type(key) not in plain and not (
                     type(key) is tuple and plain.issuperset(map(type, key))
                 ):
+                    count.has_moved = True
                     result, results = _SEVERAL, join(item)
                 elif keeps is not None:
                     if (key in first) is not keeps:
@@ -324,7 +336,7 @@ def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
         raise StepFailure(label, item, error) from error
 
 
-def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
+def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> Iterator[list[Any]]:
     """Yield the results of a function for an item in lists that take little memory.
 
     A generator can change an item after it has yielded it, and on a list the next step would see
@@ -337,7 +349,9 @@ def _in_lists(results: Any, label: StepLabel, item: Any) -> Iterator[list[Any]]:
         may_change = remaining is results
         while True:
             wanted, start_s = max(length, 2 * len(held)), time.perf_counter()
+            count.has_moved, count.filling = True, held
             held += islice(remaining, wanted - len(held))
+            count.filling = ()
             if len(held) < wanted:
                 break
             length = _choose_length(held, start_s)

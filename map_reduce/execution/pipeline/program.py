@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from operator import itemgetter
 from pathlib import Path
+from types import GeneratorType
 from typing import Any, TypeVar
 
 from map_reduce import maps, reducers
@@ -321,7 +322,7 @@ class _StageProgram:
             if isinstance(operation, plan.MapBatches):
                 cannot_fail = operation.function is plan.keep_batch
                 size = operation.size if has_batches or cannot_fail else 1
-                function = _traced(operation.function, label, task)
+                function = _traced(operation.function, label, task, expands=True)
                 chain = _choose_batching(operation)(function, size, label, chain)
                 if cannot_fail and not has_batches:
                     chain = fusion.all_or_none(chain)
@@ -339,7 +340,8 @@ class _StageProgram:
                     from map_reduce.execution.pipeline import placed_items
 
                     function = placed_items.adapt(operation, function)
-                chain = put_before(_traced(function, label, task), label, chain)
+                function = _traced(function, label, task, expands=put_before is fusion.expand)
+                chain = put_before(function, label, chain)
         return _watched(chain, task)
 
     def _item_function(
@@ -447,17 +449,26 @@ def _watched(chain: ItemChain, task: StageTask) -> ItemChain:
 
 
 def _traced(
-    function: fusion.ItemFunction, label: StepLabel, task: StageTask
+    function: fusion.ItemFunction, label: StepLabel, task: StageTask, *, expands: bool = False
 ) -> fusion.ItemFunction:
-    """Return a step's function. If the attempt traces crashes, it notes its step first."""
+    """Return a step's function. If the attempt traces crashes, it notes its step first, and
+    again whenever a generator of items goes on after later steps have run."""
     if issubclass(type(function), plan.PlanFunction):
         function = function.direct  # type: ignore[attr-defined]
     if (note_step := task.note_step) is None:
         return function
 
     def traced(item: Any) -> Any:
-        note_step(label)
-        return function(item)
+        note_step(label, item)
+        result = function(item)
+        if not expands or type(result) is not GeneratorType:
+            return result
+
+        def resume() -> Any:
+            note_step(label, item)
+            return next(result)
+
+        return itertools.starmap(resume, itertools.repeat(()))
 
     return traced
 

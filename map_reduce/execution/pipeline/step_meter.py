@@ -123,7 +123,7 @@ def _shown(name: str) -> str:
 
 
 class StepMeter:
-    """The metrics of one attempt. The watcher thread calls :meth:`sample`.
+    """The metrics of one attempt. The watcher thread calls :meth:`sample` and :meth:`has_moved`.
 
     Args:
         feed: the one that the attempt maps; None if it reduces.
@@ -140,6 +140,7 @@ class StepMeter:
         self._seconds: defaultdict[StepFigures, float] = defaultdict(float)
         self._running: set[StepCount] = set()
         self._kept: Counter[int] = Counter()  # the results of each part
+        self._yielded = 0  # the items in the lists that generators were filling at the last check
 
     def watch(self, counts: Iterable[StepCount]) -> None:
         """Include these counts."""
@@ -163,6 +164,15 @@ class StepMeter:
         label = find_running_label(frames)
         step = None if label is None else self._map.steps.get(label)
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
+
+    def has_moved(self) -> bool:
+        """Whether a call has begun, or a generator has yielded an item, since the last check."""
+        counts = tuple(self._running)  # the main thread changes the set
+        moved = [count for count in counts if count.has_moved]
+        for count in moved:
+            count.has_moved = False
+        before, self._yielded = self._yielded, sum(len(count.filling) for count in counts)
+        return bool(moved) or self._yielded != before
 
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
         """Return the metrics of the attempt or piece that has ended with these counts, and begin

@@ -438,6 +438,8 @@ def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
         calls = CallStatus(latest[0])
     if is_alive := tracker.is_alive:
         tracker.is_alive = False
+    if tracker.steps is not None:
+        is_alive |= tracker.steps.has_moved()
     return Report(run.number, tracker.records, tracker.bytes_in, current, written, calls, is_alive)
 
 
