@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import difflib
+import importlib.util
 import os
 import platform
 import tempfile
@@ -95,6 +96,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
             f"jobs run without the compiled part; to make them much faster, {advice}",
             is_note=True,
         )
+    yield from _check_bytecode(Path(__file__))
     try:
         config = NodeConfig.from_environment()
     except ConfigError as error:
@@ -117,6 +119,17 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     yield from (CheckResult(note, is_note=True) for note in LIMITATIONS)
     if not IS_WINDOWS:
         yield from _check_credentials(config, certs)
+
+
+def _check_bytecode(module: Path) -> Iterator[CheckResult]:
+    """Check an imported module of the package. If Python could write its bytecode, it has."""
+    if module.suffix == ".py" and not Path(importlib.util.cache_from_source(str(module))).exists():
+        yield CheckResult(
+            "map-reduce has no bytecode, and Python cannot write any here, so each process "
+            "compiles it again. That can double the time of small jobs\n         install it with "
+            f'UV_COMPILE_BYTECODE=1, or run: python -m compileall -q "{module.parents[1]}"',
+            is_note=True,
+        )
 
 
 def _check_spelling(environ: Mapping[str, str]) -> Iterator[CheckResult]:

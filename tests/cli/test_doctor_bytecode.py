@@ -1,0 +1,15 @@
+"""``doctor`` notes a package that every process has to compile again."""
+
+import py_compile
+
+from map_reduce.cli.doctor import _check_bytecode
+
+
+def test_missing_bytecode_is_a_note_and_no_problem(tmp_path):
+    module = tmp_path / "module.py"
+    module.touch()
+    (note,) = _check_bytecode(module)
+    assert (note.status, note.is_note) == (0, True)
+    assert "compileall" in note.text
+    py_compile.compile(str(module))
+    assert not [*_check_bytecode(module)]
