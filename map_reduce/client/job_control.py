@@ -11,10 +11,11 @@ import logging
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 from map_reduce.client.failures import to_exception
 from map_reduce.client.inputs.dataset import StoredInput
@@ -27,6 +28,7 @@ from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
+from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import warn, warnings_so_far
 
@@ -42,6 +44,15 @@ StateName = Literal["waiting", "map", "reduce", "done", "failed", "cancelled"]
 
 CANCEL_S_MAX = 1.0
 """How long an interrupted client waits for the end of the job that it cancelled."""
+
+
+class EarlierJob(NamedTuple):
+    """What a job that ran a part of a pipeline has counted and skipped. It outlives the job."""
+
+    counters: dict[str, int]
+    skipped: list[Skipped]
+    skipped_total: int
+    bad_records: BadRecords | MapReduceError  # an error if they could not be fetched
 
 
 class JobControl(StoredInput):
@@ -91,6 +102,7 @@ class JobControl(StoredInput):
         self._wait_lock = threading.Lock()  # a second result() waits for the first
         self._results: Any = None  # set by the subclass when it has fetched them
         self._bad_records: BadRecords | MapReduceError | None = None  # once they were fetched
+        self._earlier_jobs: Sequence[EarlierJob] = ()  # those that the same action has run
         self._has_shown_report = False
         self._told = {subject for subject, _ in warnings_so_far()}  # while it was submitted
 
@@ -146,7 +158,10 @@ class JobControl(StoredInput):
         They are exact when the job has ended. Before that they cover the finished tasks, and can
         fall if a task runs again. Raises as :attr:`state`.
         """
-        return dict(self._monitor.status(tally=True).tally.counters)
+        totals = Counter(dict(self._monitor.status(tally=True).tally.counters))
+        for job in self._earlier_jobs:
+            totals.update(job.counters)
+        return dict(sorted(totals.items()))
 
     @property
     def skipped(self) -> list[Skipped]:
@@ -158,13 +173,16 @@ class JobControl(StoredInput):
         from map_reduce.client.history import records
 
         skipped = self._monitor.status(tally=True).tally.skipped
-        return [records.Skipped(bad.where, bad.record, bad.error) for bad in skipped]
+        own = [records.Skipped(bad.where, bad.record, bad.error) for bad in skipped]
+        earlier = [bad for job in self._earlier_jobs for bad in job.skipped]
+        return (earlier + own)[:BAD_RECORDS_KEPT_MAX]
 
     @property
     def skipped_total(self) -> int:
         """The number of records and keys that were skipped. Raises as :attr:`state`."""
         tally = self._monitor.status(tally=True).tally
-        return tally.records_skipped + tally.keys_skipped
+        earlier = sum(job.skipped_total for job in self._earlier_jobs)
+        return earlier + tally.records_skipped + tally.keys_skipped
 
     @property
     def _calls_charged(self) -> int:
@@ -191,7 +209,7 @@ class JobControl(StoredInput):
                 tally = self._await_success(start_s, timeout_s, warns=False).tally
                 if tally.records_skipped or tally.keys_skipped:
                     self._check_not_released()
-                self._bad_records = left_out.BadRecords(self._session, tally)
+                self._bad_records = self._fetch_bad_records(tally)
             return self._bad_records
 
     def save_bad_records(self, path: str | os.PathLike[str], timeout_s: float | None = None) -> int:
@@ -378,16 +396,34 @@ class JobControl(StoredInput):
         """Return the first results, as the rows of a notebook's table."""
         return self._reader.preview(status)
 
+    def _fetch_bad_records(self, tally: Tally) -> BadRecords:
+        from map_reduce.client.results import bad_records as left_out
+
+        earlier = []
+        for job in self._earlier_jobs:
+            if isinstance(job.bad_records, MapReduceError):
+                raise job.bad_records
+            if job.skipped_total:
+                earlier.append(job.bad_records)
+        return left_out.BadRecords(self._session, tally, earlier)
+
+    def _as_earlier_job(self) -> EarlierJob:
+        """Return what this job, which has succeeded, adds to the handle of a later one."""
+        bad_records: BadRecords | MapReduceError
+        try:
+            bad_records = self.bad_records()
+        except MapReduceError as error:  # it must not cost the results; bad_records raises it
+            bad_records = error
+        return EarlierJob(self.counters, self.skipped, self.skipped_total, bad_records)
+
     def _keep_bad_records(self) -> None:
         """Fetch the bad records of a job that has succeeded, before they are deleted with it."""
         if self._bad_records is not None or self._monitor.is_released:
             return
         status = self._monitor.status(tally=True)
         if status.failure is None and (status.tally.records_skipped or status.tally.keys_skipped):
-            from map_reduce.client.results import bad_records as left_out
-
             try:
-                self._bad_records = left_out.BadRecords(self._session, status.tally)
+                self._bad_records = self._fetch_bad_records(status.tally)
             except MapReduceError as error:  # it must not cost the results; bad_records raises it
                 self._bad_records = error
 

@@ -152,3 +152,36 @@ def test_the_title_of_a_pipeline_names_its_input_once(server, letters):
     job.result()
     assert title.startswith("map(len)")
     assert title.count("letters.txt") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("shuffle", "prepare-a-corpus.md shows how to shuffle"),
+        ("train_test_split", "prepare-a-corpus.md shows how to split"),
+        ("with_column", "write assign"),
+    ],
+)
+def test_a_method_of_a_library_for_datasets_gets_a_hint(read, name, text):
+    with pytest.raises(AttributeError, match=text):
+        getattr(read(PAIRS), name)
+
+
+class Model:
+    def __call__(self, batch):
+        return batch
+
+
+class Reversed(Model):
+    def __init__(self, batch):
+        self.batch = batch
+
+    def __iter__(self):
+        return reversed(self.batch)
+
+
+def test_the_class_of_a_model_gets_a_hint_unless_it_works_as_a_function(read):
+    with pytest.raises(FunctionError, match=r"per_worker\(lambda: Model\(\)\)"):
+        read(PAIRS).map_batches(Model)
+    for function in (Reversed, list, Model()):
+        assert sorted(read(PAIRS).map_batches(function)) == PAIRS

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from map_reduce.client.iteration import while_open
+from map_reduce.client.job_control import EarlierJob
 from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.pipeline import explain, steps
 from map_reduce.client.pipeline.arguments import (
@@ -83,9 +84,9 @@ class Actions(Generic[T_co]):
     if not TYPE_CHECKING:  # type checkers would accept any name
 
         def __getattr__(self, name: str) -> Any:
-            from map_reduce.client.pipeline.foreign_names import ADVICE
+            from map_reduce.client.pipeline.foreign_names import advise_on_method
 
-            advice = f"; write {ADVICE[name]}" if name in ADVICE else ""
+            advice = advise_on_method(name)
             raise AttributeError(f"'Pipeline' object has no attribute {name!r}{advice}")
 
     def collect(self) -> list[T_co]:
@@ -130,7 +131,11 @@ class Actions(Generic[T_co]):
         >>> server.read(range(1_000_000)).take(2)
         [0, 1]
         """
-        count, step = check_count("take", n), self._step
+        return self._take(check_count("take", n))
+
+    def _take(self, count: int, finished: list[EarlierJob] | None = None) -> list[T_co]:
+        """Return the first items, and add the jobs that were run for them to ``finished``."""
+        step = self._step
         if not count:
             return []
         if (
@@ -138,12 +143,14 @@ class Actions(Generic[T_co]):
             and count <= BEST_ITEMS_MAX
             and self._options.seed is None
         ):
-            return self._best(step.inputs[0], step, count, step.key, step.reverse)
+            return self._best(step.inputs[0], step, count, step.key, step.reverse, finished)
         from map_reduce.client.pipeline import preview
 
         with one_run():
             planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
-            return preview.take_first(self._runner, planned, self._options, count, self._start)
+            return preview.take_first(
+                self._runner, planned, self._options, count, self._start, finished
+            )
 
     def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
         """Return the ``n`` largest items, the largest first; equal ones in their order.
@@ -468,14 +475,17 @@ class Actions(Generic[T_co]):
         persists: bool = False,
     ) -> Planned:
         """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
+        finished: list[EarlierJob] = []
 
         def get_items(step: steps.LimitStep | steps.PersistStep) -> Any:
             before: Actions[Any] = Actions(self._runner, step.inputs[0], self._options)
             if isinstance(step, steps.LimitStep):
-                return before.take(step.count) if runs else None
-            return step.persisted.run_once(before._start_to_keep) if runs else step.persisted.handle
+                return before._take(step.count, finished) if runs else None
+            if not runs:
+                return step.persisted.handle
+            return step.persisted.run_once(before._start_to_keep, finished)
 
-        return compile_plan(
+        planned = compile_plan(
             self._step,
             steps.Step(action, find_user_line(), ()) if isinstance(action, str) else action,
             output,
@@ -486,10 +496,13 @@ class Actions(Generic[T_co]):
             runs=runs,
             persists=persists,
         )
+        return planned._replace(earlier_jobs=tuple(finished))
 
     def _start_to_keep(self) -> PipelineHandle[T_co]:
         planned = self._plan("persist()", plan.StoreItems(), persists=True)
-        return self._runner.start_to_keep(planned, self._options)
+        handle = self._runner.start_to_keep(planned, self._options)
+        handle._earlier_jobs = planned.earlier_jobs
+        return handle
 
     def _run(
         self, action: str, output: plan.StageOutput, name: str = "", staging: Staging | None = None
@@ -501,6 +514,7 @@ class Actions(Generic[T_co]):
         self, planned: Planned, name: str = "", staging: Staging | None = None
     ) -> PipelineHandle[Any]:
         handle = self._runner.start(planned, self._options, name, staging)
+        handle._earlier_jobs = planned.earlier_jobs
         self._last_run = handle._monitor
         return handle
 
@@ -513,7 +527,13 @@ class Actions(Generic[T_co]):
             return self._with_schema(self._start(planned))
 
     def _best(
-        self, last: steps.Step, action: steps.Step, count: int, key: plan.ItemKey, reverse: bool
+        self,
+        last: steps.Step,
+        action: steps.Step,
+        count: int,
+        key: plan.ItemKey,
+        reverse: bool,
+        finished: list[EarlierJob] | None = None,
     ) -> list[Any]:
         """Return the first items of a sort, of which each task has kept its own first ones."""
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
@@ -529,6 +549,8 @@ class Actions(Generic[T_co]):
                 best.append(pair)
                 if len(best) > 2 * count:
                     best = choose_best(best, count, reverse)
+            if finished is not None:
+                finished.append(handle._as_earlier_job())
             return [item for _, item in choose_best(best, count, reverse)]
         except IncomparableError as error:
             handle.release()

@@ -340,6 +340,10 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                 no result depends on other items. With the cache, it then gets only new items.
                 ``dedupe`` implies it.
         """
+        if isinstance(function, type):
+            from map_reduce.client.pipeline.foreign_names import refuse_model_class
+
+            refuse_model_class(function)
         name = name_call("map_batches", function)
         policy = choose_step_policy(
             "map_batches", function, concurrency, rate, retry, version, dedupe, calls_max

@@ -16,6 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
+from map_reduce.client.job_control import EarlierJob
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, STREAMING
@@ -71,13 +72,17 @@ class Persisted:
         """The job, if it has succeeded and was not released."""
         return next(iter(self._handles), None)
 
-    def run_once(self, start: Callable[[], PipelineHandle[Any]]) -> PipelineHandle[Any]:
-        """Return the job. If there is none, start it and wait; other threads then wait too."""
+    def run_once(
+        self, start: Callable[[], PipelineHandle[Any]], finished: list[EarlierJob]
+    ) -> PipelineHandle[Any]:
+        """Return the job. If there is none, start it, wait, and add it to ``finished``. Other
+        threads then wait too."""
         with self._lock:
             if not self._handles:
                 handle = start()
                 try:
                     handle.wait()
+                    finished.append(handle._as_earlier_job())
                 except BaseException:
                     handle.release()
                     raise

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from map_reduce.errors import shown
+from map_reduce.errors import FunctionError, shown
 from map_reduce.job import Options
 
 _AGGREGATES = {
@@ -44,10 +44,14 @@ _NAMES = {
     "remove": "filter(lambda item: not function(item))",
     "dropna": "filter(lambda row: None not in row.values())",
     "fillna": 'assign(amount=lambda row: 0 if row["amount"] is None else row["amount"])',
-    "withColumn withColumns": 'assign(double=lambda row: 2 * row["amount"])',
-    "astype": 'assign(amount=lambda row: float(row["amount"]))',
-    "withColumnRenamed withColumnsRenamed": 'rename(city="town")',
-    "selectExpr loc": 'select("city", "amount")',
+    "withColumn withColumns with_column with_columns add_column": (
+        'assign(double=lambda row: 2 * row["amount"])'
+    ),
+    "astype cast_column": 'assign(amount=lambda row: float(row["amount"]))',
+    "withColumnRenamed withColumnsRenamed with_column_renamed with_columns_renamed rename_column "
+    "rename_columns": 'rename(city="town")',
+    "remove_columns drop_columns exclude": 'drop("city", "amount")',
+    "selectExpr loc select_columns": 'select("city", "amount")',
     "pivot pivot_table crosstab unstack": 'aggregate(["city", "year"], total=("amount", '
     'reducers.sum)).to_pandas().pivot(index="city", columns="year", values="total")',
     "describe summary": 'aggregate(rows=reducers.count, mean=("amount", reducers.mean), '
@@ -63,21 +67,23 @@ _NAMES = {
     "sortByKey": "sort(0)",
     "nlargest topk": 'top(5, key="amount")',
     "nsmallest takeOrdered": 'sort("amount").take(5)',
-    "head iloc": "take(5) or show(5) or limit(5)",
-    "columns dtypes printSchema info": "schema() or show(5)",
-    "shape size": "count()",
+    "head iloc take_batch": "take(5) or show(5) or limit(5)",
+    "columns dtypes printSchema info column_names features": "schema() or show(5)",
+    "shape size num_rows count_rows": "count()",
     "isEmpty empty": "take(1) == []",
     "first": "take(1)[0]",
     "random_sample": "sample(0.1)",
-    "repartition coalesce": "rebalance()",
-    "cache checkpoint": "persist()",
+    "repartition coalesce into_partitions": "rebalance()",
+    "cache checkpoint materialize": "persist()",
     "unpersist": "release()",
-    "compute tolist to_list": "collect()",
+    "compute tolist to_list to_pylist take_all": "collect()",
+    "iter_rows to_iterable_dataset": "stream()",
+    "iter_batches batch": "map_batches(lambda batch: [batch], size=64).stream()",
     "toPandas to_dataframe toDF": "to_pandas()",
     "toArrow": "to_arrow()",
-    "write to_parquet": 'save("out", format="parquet")',
-    "to_csv": 'save("out", format="csv")',
-    "to_json": 'save("out", format="jsonl")',
+    "write to_parquet write_parquet save_to_disk": 'save("out", format="parquet")',
+    "to_csv write_csv": 'save("out", format="csv")',
+    "to_json write_json": 'save("out", format="jsonl")',
     "saveAsTextFile to_textfiles": 'map(str).save("out", format="lines")',
     "visualize toDebugString": "explain()",
     **{
@@ -89,18 +95,57 @@ _NAMES = {
 ADVICE = {name: advice for names, advice in _NAMES.items() for name in names.split()}
 """For each foreign name, the calls that do the same here."""
 
+CORPUS_GUIDE = "docs/guides/prepare-a-corpus.md"
+
+_RECIPE_NAMES = {
+    "shuffle random_shuffle randomize_block_order": "shuffle by sorting on a seeded hash",
+    "train_test_split randomSplit random_split split split_proportionately": "split the items "
+    "into train and test",
+    "shard": "save shards of one size",
+    "dedup deduplicate minhash minhash_dedup": "remove exact and near duplicates",
+}
+
+RECIPES = {name: recipe for names, recipe in _RECIPE_NAMES.items() for name in names.split()}
+"""For each foreign name that takes several steps here, what the guide shows."""
+
 _SERVER_NAMES = {
     "starmap": "list(server.map(lambda item: function(*item), items))",
     "imap": "server.map(function, items)",
     "imap_unordered": "server.map(function, items, ordered=False)",
     "map_async": "server.read(items).map(function).start()",
     "submit apply_async": "server.executor().submit(function, item)",
-    "parallelize from_sequence": "server.read(items)",
+    "parallelize from_sequence from_items from_list from_pylist": "server.read(items)",
+    "load_dataset read_json": 'server.read(JsonLines("data/*.jsonl.gz"))',
+    "read_parquet": 'server.read(Parquet("data"))',
+    "read_csv": 'server.read(Csv("data.csv"))',
     "textFile read_text": 'server.read("data.txt")',
 }
 
 SERVER_ADVICE = {name: advice for names, advice in _SERVER_NAMES.items() for name in names.split()}
 """The same for the methods of a pool, an executor or a Spark context."""
+
+
+def advise_on_method(name: str) -> str:
+    """Return the end of the message for a method that pipelines lack; "" if it is unknown."""
+    if name in RECIPES:
+        return f"; {CORPUS_GUIDE} shows how to {RECIPES[name]}"
+    return f"; write {ADVICE[name]}" if name in ADVICE else ""
+
+
+def refuse_model_class(function: object) -> None:
+    """Raise FunctionError for a class whose instances are meant to be called with the batches, as
+    in Ray Data. A class that can make items of a batch is a function like any other."""
+    if not isinstance(function, type) or type(function).__call__ is not type.__call__:
+        return
+    defined = {name for base in function.__mro__[:-1] for name in vars(base)}
+    gives_items = {"__new__", "__iter__", "__getitem__", "__await__", "__arrow_c_stream__"}
+    if "__call__" in defined and not defined & gives_items:
+        name = function.__name__
+        raise FunctionError(
+            f"map_batches needs a function, but {name} is a class. To make one instance in each "
+            f"worker, write get_model = per_worker(lambda: {name}()) and "
+            f"map_batches(lambda batch: get_model()(batch)); see {CORPUS_GUIDE}"
+        )
 
 
 def advise_on_keyword(name: str, value: object) -> str:

@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from map_reduce.client.job_control import EarlierJob
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.flows import Flow, StageBuilder, find_head, merge, name_stage
 from map_reduce.client.pipeline.join_planner import JoinPlanner
@@ -49,13 +50,14 @@ STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceSt
 
 
 class Planned(NamedTuple):
-    """A plan, and the data that its feeds refer to by number. The other fields are as
-    in ``StagePlan``."""
+    """A plan, and the data that its feeds refer to by number. ``earlier_jobs`` were run to
+    make some of that data. The other fields are as in ``StagePlan``."""
 
     plan: PipelinePlan
     sources: tuple[steps.SourceFacts, ...]
     streams: bool = False
     has_loop: bool = False
+    earlier_jobs: tuple[EarlierJob, ...] = ()
 
 
 def plan_pipeline(

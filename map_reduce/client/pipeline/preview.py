@@ -29,6 +29,7 @@ from map_reduce.client.inputs.kinds import (
 from map_reduce.client.inputs.recognition import table_warnings, warn_of_named_partitions
 from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling.costs import SampleInput
+from map_reduce.client.job_control import EarlierJob, JobControl
 from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.pipeline.flows import find_head
 from map_reduce.client.pipeline.frames import with_record_batches
@@ -68,18 +69,24 @@ def take_first(
     options: Options,
     count: int,
     start: Callable[[Planned], PipelineHandle[Any]],
+    finished: list[EarlierJob] | None = None,
 ) -> list[Any]:
     """Run a plan whose output has the limit ``count``, and return its first items.
 
     Args:
         start: starts the plan, if it runs as one job.
+        finished: gets the jobs that were run, if the items are for a later job.
     """
     stages = planned.plan.stages
     head = find_head(stages)
     if head is None:
-        return _first_items(start(planned), count)
+        handle = start(planned)
+        if finished is not None:
+            handle.wait()
+            finished.append(handle._as_earlier_job())
+        return _first_items(handle, count)
     with ExitStack() as cleanup:
-        preview = _Preview(runner, planned, options)
+        preview = _Preview(runner, planned, options, keeps_jobs=finished is not None)
         cleanup.callback(preview.close)
         if head:
             whole = (*stages[: head - 1], replace(stages[head - 1], later=None))
@@ -88,6 +95,8 @@ def take_first(
             preview.set_head(head, handle)
         items = preview.first(len(stages), count)
         preview.warn_of_left_out(has_items=bool(items))
+        if finished is not None:
+            finished += [*planned.earlier_jobs, *preview.list_jobs()]
         return items
 
 
@@ -103,7 +112,9 @@ class _Round(NamedTuple):
 class _Preview:
     """Computes the first items of stages; if a stage keeps origins, as (origin, item) pairs."""
 
-    def __init__(self, runner: PipelineRunner, planned: Planned, options: Options) -> None:
+    def __init__(
+        self, runner: PipelineRunner, planned: Planned, options: Options, *, keeps_jobs: bool
+    ) -> None:
         if options.skip is not None and options.skip.share is not None:
             options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
         self._runner = runner
@@ -113,12 +124,24 @@ class _Preview:
         self._known: dict[int, list[Any]] = {number: [] for number in self._stages}
         self._wanted: dict[int, int] = {}
         self._tallies: dict[tuple[int, int], tuple[str, Tally]] = {}  # by stage and round
+        self._keeps_jobs = keeps_jobs
+        self._jobs: dict[tuple[int, int], EarlierJob] = {}
         self._rest = {number: self._compute(number) for number in self._stages}
 
     def set_head(self, number: int, handle: PipelineHandle[Any]) -> None:
         """Provide the items of a stage that runs as a whole."""
-        self._tallies[number, 0] = handle.id, handle._take_over_left_out()
+        self._finish_round(number, 0, handle)
         self._rest[number] = handle.stream()
+
+    def _finish_round(self, stage: int, index: int, handle: JobControl) -> None:
+        """Wait for a round. If it repeats an earlier one, it counts in place of that."""
+        self._tallies[stage, index] = handle.id, handle._take_over_left_out()
+        if self._keeps_jobs:
+            self._jobs[stage, index] = handle._as_earlier_job()
+
+    def list_jobs(self) -> list[EarlierJob]:
+        """Return the rounds that count, stage by stage."""
+        return [self._jobs[key] for key in sorted(self._jobs)]
 
     def warn_of_left_out(self, *, has_items: bool) -> None:
         """Warn once for all rounds. The warning names the first job that has left something out."""
@@ -159,7 +182,7 @@ class _Preview:
             while True:
                 limit = None if stage.call else given + self._count_missing(number)
                 handle = self._submit(stage, round_, limit)
-                self._tallies[number, index] = handle.id, handle._take_over_left_out()
+                self._finish_round(number, index, handle)
                 if stage.call is not None:
                     stage = _after_calls(stage, handle)
                 items = _first_items(handle, limit)
@@ -194,7 +217,7 @@ class _Preview:
                     places, records = [], [*map(equal_items.join_questions, batches)]
                 split = _as_split(taken, places, records)
                 handle = self._submit(calling, _Round(feed, (split,)), None)
-                self._tallies[number, 2 * taken] = handle.id, handle._take_over_left_out()
+                self._finish_round(number, 2 * taken, handle)
                 calling = _after_calls(calling, handle)
                 for answered in _first_items(handle, None):
                     answers.update(equal_items.split_answers(answered) if size else [answered])
@@ -207,7 +230,7 @@ class _Preview:
                 handle = self._submit(
                     replace(calling, feeds=(copies,)), _Round(copies, (split,)), None
                 )
-                self._tallies[number, 2 * taken + 1] = handle.id, handle._take_over_left_out()
+                self._finish_round(number, 2 * taken + 1, handle)
                 self._options = _with_skips_left(self._options, handle.skipped_total)
                 handle.release()
             keeps_origins = stage.for_nodes().keeps_origins

@@ -9,7 +9,7 @@ import shutil
 import tempfile
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +34,13 @@ class BadRecords:
     The records need not fit in memory together.
     """
 
-    def __init__(self, session: Session, tally: Tally) -> None:
-        """Fetch the records. Users get this object from :meth:`JobHandle.bad_records`."""
+    def __init__(self, session: Session, tally: Tally, earlier: Sequence[BadRecords] = ()) -> None:
+        """Fetch the records. Users get this object from :meth:`JobHandle.bad_records`.
+
+        Args:
+            earlier: those of the earlier jobs of the same action, which come first.
+        """
+        self._earlier = earlier
         self._count = tally.records_skipped + tally.keys_skipped
         self._lock = threading.Lock()  # guards the file's position
         self._file = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES_MAX)  # noqa: SIM115  see below
@@ -61,12 +66,14 @@ class BadRecords:
                 shutil.copyfileobj(block, self._file)
 
     def __repr__(self) -> str:
-        return f"<BadRecords: {self._count:,}>"
+        return f"<BadRecords: {len(self):,}>"
 
     def __len__(self) -> int:
-        return self._count
+        return self._count + sum(map(len, self._earlier))
 
     def __iter__(self) -> Iterator[SkippedRecord]:
+        for records in self._earlier:
+            yield from records
         position = 0
         for _ in range(self._count):
             with self._lock:
