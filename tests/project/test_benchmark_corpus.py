@@ -1,0 +1,24 @@
+"""The benchmark ``speed/corpus`` at a tiny size: its answers and its table, not its times."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+RUN = Path(__file__).parents[2] / "benchmarks/run.py"
+
+
+@pytest.mark.slow
+@pytest.mark.posix
+@pytest.mark.parametrize(
+    ("job", "package"), [("deduplicate", "numpy"), ("score", "numpy"), ("embed", "PIL")]
+)
+def test_the_pipeline_and_the_programs_by_hand_give_the_same_answer(job, package):
+    pytest.importorskip(package)
+    flags = f"--scale 0.025 --rounds 1 --jobs {job}".split()
+    done = subprocess.run(
+        [sys.executable, RUN, "speed/corpus", *flags], capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert {job, "by hand", "pipeline"} <= {line.split("  ")[0] for line in done.stdout.split("\n")}
