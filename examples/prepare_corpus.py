@@ -9,6 +9,7 @@ that shard is signed. docs/guides/prepare-a-corpus.md explains the steps.
 
 import struct
 import sys
+from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b, shake_128
 from typing import Any
@@ -20,6 +21,7 @@ SHINGLE_WORDS = 5
 BANDS, BAND_HASHES = 14, 8
 SEED = 1
 TEST_SHARE = 0.2
+SHARD_ROWS = 4  # for the sample; a real corpus has many thousands in each shard
 
 Row = dict[str, Any]
 
@@ -81,7 +83,7 @@ def draw(purpose: str, doc: Row) -> float:
 server = ServerInterface()
 docs = server.read(JsonLines(SHARDS), options=Options(cache=True))
 judged = docs.assign(verdict=verdict)
-kept = judged.filter(lambda doc: doc["verdict"] == "kept").drop("verdict")
+kept = judged.filter(lambda doc: doc["verdict"] == "kept")
 
 # One pass saves the kept and the rejected documents, with a folder for each verdict.
 judging = judged.map(count_verdict).start(save_as="jsonl.gz", partition_by="verdict")
@@ -98,7 +100,9 @@ print("signatures:", signing.report.cache, file=sys.stderr)
 print("near copies:", len(copies))
 
 survivors = signatures.select("id").filter(lambda row: row["id"] not in copies)
-shuffled = kept.join(survivors, on="id", how="semi").sort(lambda doc: draw("order", doc))
+shuffled = docs.join(survivors, on="id", how="semi").sort(lambda doc: draw("order", doc))
 corpus = shuffled.assign(split=lambda doc: "test" if draw("split", doc) < TEST_SHARE else "train")
-paths = corpus.save("out/corpus", "jsonl.gz", partition_by="split", mode="overwrite")
-print("saved:", *sorted({path.parent.name for path in paths}))
+paths = corpus.start().save(
+    "out/corpus", "jsonl.gz", partition_by="split", rows_per_file=SHARD_ROWS, mode="overwrite"
+)
+print("shards:", dict(Counter(path.parent.name for path in sorted(paths))))

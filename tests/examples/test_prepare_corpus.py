@@ -88,6 +88,9 @@ def run_and_compare(folder):
         saved.setdefault(name, []).extend(rows_of(path))
     docs = [doc for path in sorted(folder.glob("shards/*.jsonl")) for doc in rows_of(path)]
     assert saved == sequential(docs)
+    *full, last = (len(rows_of(path)) for path in sorted(folder.glob("out/corpus/*=train/*.gz")))
+    assert set(full) == {4}
+    assert 0 < last <= 4
     corpus = saved["corpus/split=train"] + saved["corpus/split=test"]
     return {doc["id"] for doc in corpus}, done.stderr
 
