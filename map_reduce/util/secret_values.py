@@ -157,7 +157,6 @@ def _digest(form: bytes) -> bytes:
 
 
 @functools.lru_cache(maxsize=256)
-@functools.lru_cache(maxsize=16)  # each answer of a call asks
 def _list_forms(secrets: Secrets) -> list[tuple[str, int, bytes]]:
     """Return each different form with its variable and its number, the longest first."""
     found: dict[bytes, tuple[str, int, bytes]] = {}

@@ -161,15 +161,14 @@ class TestSelection:
         own, keys = AnswerReader(store, KEY), [*map(key_of, range(4))]
         assert [numbers_of(own.find(keys[start:])) for start in (0, 1)] == [[0], [1, 2]]
 
-    def test_later_answers_need_a_refresh_even_after_a_merge(self, store, add, tmp_path):
+    def test_later_answers_need_a_new_reader_even_after_a_merge(self, store, add, tmp_path):
         add(store, [row(0)])
         own = AnswerReader(store, KEY)
         assert not own.is_empty
         add(store, [row(1)])
         assert merge_all(store, tmp_path)
         assert found(own, 2) == [0, None]
-        own.refresh()
-        assert found(own, 2) == [0, 1]
+        assert found(store, 2) == [0, 1]
 
 
 class TestDamage:

@@ -25,7 +25,7 @@ READS_MAX = 8
 
 
 class AnswerReader:
-    """The answers that were stored under a key when the reader was first used or last refreshed.
+    """The answers that were stored under a key when the reader was first used.
     Later ones are not found, so the equal items of a run do not take each other's answers.
 
     It writes nothing, and is safe to use from many threads.
@@ -36,21 +36,12 @@ class AnswerReader:
         self._key = key
         self._lock = threading.Lock()
         self._index: AnswerIndex | None = None
-        self._loaded_names: set[str] = set()
 
     @property
     def is_empty(self) -> bool:
         """Whether there is no answer at all."""
         with self._lock:
             return not self._load().ids
-
-    def refresh(self) -> None:
-        """Also find the answers that have been stored since the index was loaded."""
-        with self._lock:
-            if self._index is not None:
-                names = {entry.name for entry in list_files(self._store, self._key)}
-                if names != self._loaded_names:
-                    self._index = None
 
     def close(self) -> None:
         """Release the memory of the index."""
@@ -79,12 +70,12 @@ class AnswerReader:
 
     def _load(self) -> AnswerIndex:
         if self._index is None:
-            self._loaded_names = set()
-            self._index = AnswerIndex(self._read_new_indexes(self._loaded_names))
+            self._index = AnswerIndex(self._read_indexes())
         return self._index
 
-    def _read_new_indexes(self, seen: set[str]) -> Iterator[tuple[AnswerFile, FileIndex]]:
-        """Yield the indexes of the files whose names are not in ``seen``, and add their names."""
+    def _read_indexes(self) -> Iterator[tuple[AnswerFile, FileIndex]]:
+        """Yield the index of each file under the key."""
+        seen: set[str] = set()
         for listing in range(LISTINGS_MAX):
             new = [entry for entry in list_files(self._store, self._key) if entry.name not in seen]
             if listing and not new:
@@ -173,7 +164,7 @@ class AnswerReader:
             return  # the cache may only be out of reach for a moment
         gone = {at for at, file in enumerate(index.files) if file.entry.name not in listed}
         if slots := index.list_slots(gone):
-            index.relocate(slots, self._read_new_indexes(set()))
+            index.relocate(slots, self._read_indexes())
 
 
 def _join_ranges(index: AnswerIndex, slots: Iterable[int]) -> list[tuple[int, int]]:
