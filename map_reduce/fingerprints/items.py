@@ -80,7 +80,7 @@ class ItemDigester:
 
     def __init__(self, *, with_code: bool, with_all_tokens: bool = False) -> None:
         self.tokens: set[tuple[str, str]] = set()
-        self._with_code = with_code
+        self.with_code = with_code
         self._with_all_tokens = with_all_tokens
         self._remembered: dict[Hashable, _Remembered] = {}
         self._objects_count = 0
@@ -110,7 +110,7 @@ class ItemDigester:
             return None
         walk = self._make_walk()
         walk.add_part(ITEMS_PART, list(values))
-        parts = complete_parts(walk) if self._with_code else walk.finish()
+        parts = complete_parts(walk) if self.with_code else walk.finish()
         found = walk.unnamed_markers
         if not found or any(
             type(one) is object or markers.get_token(one) in known for one in found
@@ -121,7 +121,7 @@ class ItemDigester:
         )
 
     def _make_walk(self) -> Walk:
-        return (Walk if self._with_code else ContentWalk)(is_input=True)
+        return (Walk if self.with_code else ContentWalk)(is_input=True)
 
     def _digest_completely(self, values: list[Any]) -> bytes:
         walk = self._make_walk()
@@ -129,12 +129,12 @@ class ItemDigester:
         summary, definitions = walk.summarize(), [*walk.definitions]
         known = walk.list_known()
         with walk.watch_lookups() as reached:
-            parts = complete_parts(walk) if self._with_code else walk.finish()
+            parts = complete_parts(walk) if self.with_code else walk.finish()
         self._has_unnamed_markers |= bool(walk.unnamed_markers)
         self.tokens.update(walk.list_tokens())
         self._lookups = self._make_walk()
         self._lookups.borrow_lookups(walk)
-        if self._with_all_tokens and not self._with_code:
+        if self._with_all_tokens and not self.with_code:
             self.tokens.update(fingerprint_items(values).tokens)
         if any(UNKNOWN_PART in name for name in parts):
             return _OtherParts.of(parts).digest(parts.get(ITEMS_PART, b""))

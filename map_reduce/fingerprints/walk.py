@@ -184,6 +184,11 @@ class Walk(ValueDigester):
     def reads_docstrings(self) -> bool:
         return not _DOCSTRING_READERS.isdisjoint(self.words)
 
+    @property
+    def variable_parts(self) -> set[str]:
+        """The names of the parts that have the values of global variables."""
+        return {part for (_, name), part in self._variables.items() if name}
+
     def list_tokens(self) -> ObjectTokens:
         return self.tokens.as_tuple()
 

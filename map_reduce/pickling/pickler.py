@@ -141,6 +141,9 @@ class Pickler(pickle.Pickler):
 
     def _reduce(self, value: Any) -> Any:
         kind: Any = type(value)
+        if (replacement := process_state.PROCESS.from_items.get(id(value))) is not None:
+            # By its name, another worker would import it without the script's changes.
+            return rebuild.find_or_define, replacement[:4]
         if (reduce := _REDUCERS.get(kind)) is not None:
             return reduce(self, value)
         if kind is LAZY_IMPORT:
@@ -185,8 +188,6 @@ class Pickler(pickle.Pickler):
     def _locate(self, value: Any) -> Any:
         """Return the module that has the object under its name, and that name; None if there is
         none."""
-        if id(value) in process_state.PROCESS.from_items:
-            return None  # another worker would import it without the script's changes
         name = getattr(value, "__qualname__", None) or getattr(value, "__name__", None)
         return locate(value, name)
 

@@ -28,6 +28,18 @@ class ImportFailure(NamedTuple):
     text: str
 
 
+class Replacement(NamedTuple):
+    """A class or function that came with items, and has replaced the one that its module defines.
+    The first four fields are the arguments of ``rebuild.find_or_define``."""
+
+    module: str
+    file: str | None
+    qualname: str
+    definition: bytes
+    value: Any
+    imported: Any
+
+
 class ProcessState:
     """The state of an ordinary process, such as a client's, until it becomes a worker."""
 
@@ -68,7 +80,7 @@ class ProcessState:
         """What installed modules had in place of the script's own functions and classes."""
         self.executed_classes: dict[str, Any] = {}
         """Classes that were made by running their statement, by identifier."""
-        self.from_items: dict[int, Any] = {}
+        self.from_items: dict[int, Replacement] = {}
         """Classes and functions that came with items and replace those of a module, by ``id``."""
         self.restorer: Any = None
         """Has the objects of the user's modules for the functions that are being unpickled."""

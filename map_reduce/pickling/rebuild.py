@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.pickling import aliases, classes, cloudpickle_internals, ownership
 from map_reduce.pickling.legacy import serve_former_names
-from map_reduce.pickling.process_state import PROCESS
+from map_reduce.pickling.process_state import PROCESS, Replacement
 
 Namespace = dict[str, Any]
 
@@ -369,8 +369,10 @@ def find_or_define(
                 raise
         else:
             if definition is not None and _lacks_state(module_name, value):
-                value = pickle.loads(definition)
-                PROCESS.from_items[id(value)] = value
+                imported, value = value, pickle.loads(definition)
+                PROCESS.from_items[id(value)] = Replacement(
+                    module_name, file, qualname, definition, value, imported
+                )
                 setattr(owner, name, value)  # so that plain pickle finds it
             return value
     return load(definition)

@@ -14,9 +14,11 @@ from msgspec.structs import replace
 
 from map_reduce.execution.calls.other_forms import list_other_forms
 from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.fingerprints.passed_on import PassedOnDigester
 from map_reduce.messages.answers import AnswerKey, FindAnswers, StoredAnswer, is_script_digest
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.pickling.aliases import find_aliases, load_with_aliases
+from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.secret_values import reveal
 
 log = logging.getLogger(__name__)
@@ -58,6 +60,7 @@ class AnswerLookup:
     ) -> None:
         self._find = find
         self._digester = digester
+        self._passed_on = PassedOnDigester()
         self._tokens = tokens
         self._unpickle = unpickle
         self._aliases: dict[ObjectTokens, dict[str, str]] = {}
@@ -86,15 +89,23 @@ class AnswerLookup:
             else:
                 break
         others = [
-            (place, replace(question.key, digest=self._digester.digest(form)))
+            (place, replace(question.key, digest=digest))
             for place, (question, answer) in enumerate(zip(questions, found, strict=False))
             if answer is None and not is_script_digest(question.key.digest)
-            for form in list_other_forms(question.values)
+            for digest in self._list_other_digests(question)
         ]
         keys = [key for _, key in others]
         for (place, key), own in zip(others, self._find_all(keys), strict=True):
             found[place] = found[place] or self._load(key, own)
         return found
+
+    def _list_other_digests(self, question: Question) -> Iterator[bytes]:
+        """Yield the further digests under which an item can have an answer."""
+        yield from map(self._digester.digest, list_other_forms(question.values))
+        if PROCESS.from_items and self._digester.with_code and question.values:
+            digest = self._passed_on.digest(question.values)
+            if digest != question.key.digest:
+                yield digest
 
     def _follow_other_links(self, key: AnswerKey, link: StoredAnswer) -> FoundAnswer | None:
         """Try the further links of an item, after one that has led to no answer."""

@@ -1,0 +1,79 @@
+"""Digests items in the form in which workers of the releases up to 0.5.0 have passed them on.
+
+A worker replaces a class whose module did not come with the job by the script's definition
+(``pickling/rebuild.py``). These releases sent such a class to the next worker with only the names
+of its methods. That worker imported the methods, or did not import the module at all if there were
+none. So answers can be stored under the digest of that form.
+"""
+
+from __future__ import annotations
+
+import functools
+import types
+from typing import Any
+
+from map_reduce.fingerprints.items import ItemDigester
+from map_reduce.fingerprints.walk import Walk
+from map_reduce.pickling.introspection import locate, owning_module
+from map_reduce.pickling.process_state import PROCESS
+
+
+class PassedOnDigester(ItemDigester):
+    """Gives the digests of that form, with the code of the classes."""
+
+    def __init__(self) -> None:
+        super().__init__(with_code=True)
+
+    def _make_walk(self) -> Walk:
+        return _PassedOnWalk()
+
+
+class _PassedOnWalk(Walk):
+    """Sees the imported methods and globals in place of those that have replaced them."""
+
+    def __init__(self) -> None:
+        super().__init__(is_input=True)
+        self._has_imported = False
+
+    def digest(self, value: Any) -> bytes:
+        if type(value) is types.FunctionType and (method := _find_imported_method(value)):
+            value, self._has_imported = method, True
+        return super().digest(value)
+
+    def run(self) -> None:
+        super().run()
+        if not self._has_imported:
+            replaced = {one.module for one in PROCESS.from_items.values()}
+            self.modules -= replaced - self.whole_modules
+
+    def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
+        replacement = PROCESS.from_items.get(id(namespace.get(name)))
+        if replacement is not None and owning_module(namespace) is not None:
+            return (replacement.imported,)
+        return super()._refer_to_variable(namespace, name)
+
+
+@functools.lru_cache(maxsize=1024)
+def _find_imported_method(function: types.FunctionType) -> types.FunctionType | None:
+    """Return the method that a function has replaced. Return None if the script has changed what
+    it uses, because the answers of the imported method are then wrong."""
+    if (place := locate(function)) is None:
+        return None
+    owner, _, name = place[1].rpartition(".")
+    for one in [*PROCESS.from_items.values()]:
+        if (one.module, one.qualname) == (place[0].__name__, owner):
+            method = getattr(one.imported, name, None)
+            if type(method) is types.FunctionType and _has_same_state(function, method):
+                return method
+    return None
+
+
+def _has_same_state(function: types.FunctionType, method: types.FunctionType) -> bool:
+    """Whether the method reaches all definitions and global values that the function does."""
+    own, imported = Walk(), Walk()
+    own.add_part("", function)
+    imported.add_part("", method)
+    own_parts, imported_parts = own.finish(), imported.finish()
+    return own_parts.keys() <= imported_parts.keys() and all(
+        own_parts[name] == imported_parts[name] for name in own.variable_parts
+    )
