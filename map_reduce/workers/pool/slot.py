@@ -76,6 +76,10 @@ START_WAIT_S = 60.0
 FAST_ATTEMPT_S = 0.02
 """After an attempt shorter than this, the process can get its next attempts ahead."""
 
+CALLS_START_S = 5.0
+"""An attempt with limits on calls times each call itself. It gets this much longer for its first
+report, since it imports modules and starts threads before its first call."""
+
 SLOW_ATTEMPT_S = 0.05
 """If an attempt takes longer than this, no other waits behind it."""
 
@@ -286,7 +290,7 @@ class Slot:
         folder = worker.folder_for(task)
         worker.attempts += 1
         began_s = awake_s()
-        deadline_s = began_s + task.order.rules.timeout_s
+        deadline_s = _first_deadline_s(task, began_s)
         if not worker.recalling:
             self._send_ahead(task)
         is_preempted = False  # as far as the process knows
@@ -340,7 +344,7 @@ class Slot:
                         return None, None
                     self._send_run(task)
                     began_s = awake_s()
-                    deadline_s = began_s + task.order.rules.timeout_s
+                    deadline_s = _first_deadline_s(task, began_s)
                 if is_late and awake_s() - began_s < SLOW_ATTEMPT_S:
                     self._send_ahead(task)
             if worker.inbox:
@@ -544,6 +548,10 @@ class Slot:
             with self._lock:
                 self._idle.discard(self._worker)
             self._worker = self._sent_ahead = None
+
+
+def _first_deadline_s(task: Assignment, began_s: float) -> float:
+    return began_s + task.order.rules.timeout_s + (0.0 if task.calls is None else CALLS_START_S)
 
 
 def _deadline_s(worker: WorkerHandle, task: Assignment, record_deadline_s: float) -> float:
