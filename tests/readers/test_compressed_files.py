@@ -26,7 +26,10 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput, describe_record
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
+from map_reduce.readers.storage.decompressors import has_long_window
 from map_reduce.readers.storage.unpacking import detect_packing
+from map_reduce.system.machine import read_process_memory
+from map_reduce.system.memory_limits import MemoryBound
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -269,6 +272,41 @@ def test_a_large_packed_file_is_read_by_several(
     assert len(parts) == 4
     assert [pair for part in parts for pair in part] == list(enumerate(LINES))
     assert min(map(len, parts)) > len(LINES) // 12
+
+
+def compress_with_window(data: bytes, window_log: int) -> bytes:
+    """Compress as a stream, since a known size would shrink the window."""
+    packer = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: window_log})
+    return packer.compress(data) + packer.flush()
+
+
+@pytest.mark.parametrize(
+    ("text", "window_log", "count"),
+    [(TEXT, 27, 4), (TEXT, 28, 1), (TEXT, 31, 1), (tarred({"a": TEXT}), 31, 1)],
+    ids=["usual", "long", "longest", "tar"],
+)
+def test_a_long_window_is_read_by_one_worker(
+    small_parts: None, tmp_path: Path, text: bytes, window_log: int, count: int
+) -> None:
+    path = tmp_path / "a"
+    path.write_bytes(compress_with_window(text, window_log))
+    parts = values_of(path)
+    assert len(parts) == count
+    assert [pair for part in parts for pair in part] == list(enumerate(LINES))
+
+
+@pytest.mark.parametrize(("size", "is_long"), [(1 << 27, False), ((1 << 27) + 1, True)])
+def test_the_window_of_a_single_segment_is_its_size(size: int, is_long: bool) -> None:
+    assert has_long_window(b"\x28\xb5\x2f\xfd\xa4" + size.to_bytes(4, "little")) == is_long
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits reserved memory")
+def test_a_window_that_does_not_fit_in_memory_is_not_damage(tmp_path: Path) -> None:
+    path = tmp_path / "a"
+    path.write_bytes(compress_with_window(TEXT, 31))
+    used_bytes = read_process_memory(os.getpid())
+    with pytest.raises(MemoryError, match="long window"), MemoryBound(256, used_bytes):
+        line_records(path)
 
 
 @pytest.mark.parametrize("text", [TEXT.decode().encode("utf-16"), tarred({"a": TEXT})])

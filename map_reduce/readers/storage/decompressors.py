@@ -13,6 +13,9 @@ from map_reduce.readers.storage.streams import DeferredErrorStream, ReadIntoStre
 from map_reduce.util import advice
 from map_reduce.writers.compressors import import_zstd
 
+_SINGLE_SEGMENT = 0x20
+_USUAL_WINDOW_LOG_MAX = 27
+
 
 def _open_gzip(source: Any, path: str) -> Any:
     import gzip
@@ -72,9 +75,25 @@ def _open_xz(source: Any, path: str) -> Any:
 
 def _open_zstd(source: Any, path: str) -> Any:
     try:
-        return import_zstd().ZstdFile(source)
+        zstd = import_zstd()
     except ImportError as error:
         raise _not_installed_error(path, "zstd") from error
+    window = zstd.DecompressionParameter.window_log_max  # by default, 128 MiB are the limit
+    return zstd.ZstdFile(source, options={window: window.bounds()[1]})
+
+
+def has_long_window(head: bytes) -> bool:
+    """Whether a reader of the Zstandard file with these first bytes needs more than 128 MiB.
+
+    The *window* is the recent text that a reader keeps in memory. A frame with a single segment
+    declares none, and the size of its content counts instead (RFC 8878, section 3.1.1.1).
+    """
+    descriptor, window = head[4:6].ljust(2, b"\0")
+    if not descriptor & _SINGLE_SEGMENT:
+        return window > (_USUAL_WINDOW_LOG_MAX - 10) << 3
+    start = 5 + (0, 1, 2, 4)[descriptor & 3]  # after the number of a dictionary
+    content_size = head[start : start + (1 << (descriptor >> 6))]
+    return int.from_bytes(content_size, "little") > 1 << _USUAL_WINDOW_LOG_MAX
 
 
 def _open_lz4(source: Any, path: str) -> Any:

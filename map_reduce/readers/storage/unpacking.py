@@ -155,6 +155,12 @@ class _DamageReporter:
         except Exception as error:  # each library has its own kinds
             if isinstance(error, OSError) and error.errno:
                 raise  # an error of the disk, not of the archive
+            if self._packing == "zstd" and "not enough memory" in str(error):
+                raise MemoryError(
+                    f"there is not enough memory to decompress {self._path!r}. A Zstandard file "
+                    "with a long window needs up to 2 GiB; allow more memory, or compress it "
+                    "again without --long"
+                ) from error
             raise InputUnreadableError(
                 f"{self._path!r} is a damaged {self._packing} file: {error}"
             ) from error

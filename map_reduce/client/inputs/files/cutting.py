@@ -35,6 +35,7 @@ from map_reduce.readers.split_reader import (
     read_pipe_texts,
     read_text_streams,
 )
+from map_reduce.readers.storage.decompressors import has_long_window
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.storage.unpacking import detect_packing
 from map_reduce.readers.text.encoding import DETECTION_BYTES
@@ -272,6 +273,8 @@ def _cut_file(
         first = file.read_at(0, DETECTION_BYTES)
         packing = detect_packing(first, path)
         if packing and packing not in FAST_COMPRESSIONS:
+            return [whole]
+        if packing == "zstd" and has_long_window(first):  # each part would need that memory
             return [whole]
         if packing or kind.is_scanned:
             return _split_by_scanning(whole, file, packing, processes)
