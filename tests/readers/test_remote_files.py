@@ -43,6 +43,7 @@ from map_reduce.errors import (
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
+from map_reduce.readers import split_reader
 from map_reduce.readers.storage import connections, range_reader, time_limits
 from map_reduce.testing.input_records import read_records
 from map_reduce.util.redaction import redact_address
@@ -155,6 +156,8 @@ def test_archives(s3: S3Server) -> None:
     address = s3.put("a.zip", packed.getvalue())
     found = records(Files(address, storage_options=s3.options))
     assert found == [*enumerate(LINES), (0, "x"), (1, "y")]
+    found = records(WholeFiles(address, binary=True, unpack=True, storage_options=s3.options))
+    assert found == [(f"{address}/one.txt", TEXT), (f"{address}/two.txt", b"x\ny")]
 
 
 def test_every_kind_of_file(web: WebServer) -> None:
@@ -259,6 +262,35 @@ def test_many_small_files_share_splits_and_few_questions(web: WebServer) -> None
     assert len(splits) == 8
     assert [int(line) for _, line in records_of(splits)] == list(range(60))
     assert max(web.asked[name] for name in web.files) == 2
+
+
+@pytest.mark.parametrize("kind", [Files, JsonLines, WholeFiles])
+def test_a_small_listed_object_costs_one_request(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch, kind: Any
+) -> None:
+    from moto.server import DomainDispatcherApplication as Application
+
+    names = [f"{number:02}.txt" for number in range(20)]
+    for name in names:
+        s3.put(name, b"1\n")
+    requests, answer = [], Application.__call__
+
+    def note(application: Any, request: dict[str, Any], respond: Any) -> Any:
+        requests.append((request["REQUEST_METHOD"], request["PATH_INFO"].removeprefix("/books/")))
+        return answer(application, request, respond)
+
+    monkeypatch.setattr(Application, "__call__", note)
+    assert len(records(kind("s3://books/*.txt", storage_options=s3.options))) == len(names)
+    assert sorted(one for one in requests if one[1] in names) == [("GET", name) for name in names]
+
+
+@pytest.mark.parametrize("new", [b"new\n", b"old\nand more\n", b""])
+def test_a_small_listed_object_that_changed_is_an_error(s3: S3Server, new: bytes) -> None:
+    s3.put("a.txt", b"old\n")
+    splits = splits_of(Files("s3://books/*.txt", storage_options=s3.options))
+    s3.put("a.txt", new)
+    with pytest.raises(InputChangedError, match=r"s3://books/a\.txt has changed"):
+        records_of(splits)
 
 
 def test_small_files_are_prefetched(web: WebServer) -> None:
@@ -455,7 +487,8 @@ def test_a_file_that_changed_after_submission_is_an_error(
 
 
 @pytest.mark.usefixtures("small")
-def test_a_change_while_a_part_is_read(s3: S3Server) -> None:
+def test_a_change_while_a_part_is_read(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(split_reader, "PIECE_BYTES", 500)  # some ranges come after the change
     split = splits_of(Files(s3.put("a.txt", TEXT), storage_options=s3.options))[1]
     batches = read_batches(split, None)
     next(batches)

@@ -131,7 +131,7 @@ class RemoteFile:
             self.read(1)
             self.seek(split.start)
         if self._unchecked:
-            status = self._store.check(split)
+            status = self._store.check_ranges(split)
             self.is_encoded = status is not None and status.is_encoded(split.format)
             self._unchecked = False
 

@@ -17,7 +17,7 @@ from map_reduce.readers.storage.content_encoding import PIECE_BYTES, decode_cont
 from map_reduce.readers.storage.hdfs import NATIVE_SCHEMES
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.storage.s3 import KEY_VARIABLES
-from map_reduce.readers.storage.store import RemoteStore
+from map_reduce.readers.storage.store import RemoteStore, S3Store
 from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util import advice
@@ -66,6 +66,8 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
             raise InputUnreadableError(_install_advice(scheme, address, error)) from None
         failure = error
     else:
+        if scheme in S3_SCHEMES:
+            return S3Store(connections, address, storage)
         return (WebStore if scheme in WEB_SCHEMES else RemoteStore)(connections, address, storage)
     raise read_error(address, failure, storage, tries=1)
 

@@ -18,6 +18,7 @@ class S3Corrections:
 
     protocol = S3_SCHEMES
     kwargs: dict[str, Any]
+    retries: int
     _call_s3: Any
     _info: Any
 
@@ -37,12 +38,34 @@ class S3Corrections:
         bucket, key, version = self.split_path(path)
         if not key:
             return await self._info(path)
-        where = {"Bucket": bucket, "Key": key} | ({"VersionId": version} if version else {})
         try:
-            head = await self._call_s3("head_object", self.kwargs, **where)
+            head = await self._call_s3("head_object", self.kwargs, **_locate(bucket, key, version))
         except FileNotFoundError:
             return await self._info(path)  # it can be a folder
         return {**head, "type": "file", "size": head["ContentLength"]}
+
+    async def _object_range(self, path: str, start: int, end: int) -> tuple[bytes, dict[str, Any]]:
+        """Like ``cat_file``, but also return what the response says about the whole object."""
+        from s3fs.core import _error_wrapper  # repeats a request whose body is cut off
+
+        where = _locate(*self.split_path(path))
+
+        async def get() -> tuple[bytes, dict[str, Any]]:
+            response = await self._call_s3("get_object", Range=f"bytes={start}-{end - 1}", **where)
+            body = response.pop("Body")
+            try:
+                data = await body.read()
+            finally:
+                body.close()
+            size = response.get("ContentRange", "").rpartition("/")[2]
+            return data, {**response, "size": int(size) if size.isdecimal() else None}
+
+        result: tuple[bytes, dict[str, Any]] = await _error_wrapper(get, retries=self.retries)
+        return result
+
+
+def _locate(bucket: str, key: str, version: str | None) -> dict[str, str]:
+    return {"Bucket": bucket, "Key": key} | ({"VersionId": version} if version else {})
 
 
 def is_archived(error: BaseException) -> bool:

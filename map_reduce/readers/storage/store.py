@@ -49,6 +49,8 @@ class RemoteStore:
     ``fails_fast``: give up early if no server answers there, since the address may be wrong.
     """
 
+    _info_method = "info"
+
     def __init__(self, connections: StoreConnections, address: str, storage: Storage) -> None:
         self.files = connections.first
         self.address = address
@@ -185,9 +187,8 @@ class RemoteStore:
 
     def stat(self) -> StoredFile | None:
         """Return the file at the address itself, or None if there is none."""
-        method = "object_info" if self._scheme in S3_SCHEMES else "info"
         try:
-            info = self.retry(lambda: self.ask(method, self.path))
+            info = self.retry(lambda: self.ask(self._info_method, self.path))
         except InputMissingError:
             return None
         if info["type"] == "directory":
@@ -207,6 +208,10 @@ class RemoteStore:
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
         return self.ask("cat_file", self.path, start=start, end=end)
 
+    def check_ranges(self, split: FileText) -> StoredFile | None:
+        """Like :meth:`check`, to confirm that the ranges read so far are from the split's file."""
+        return self.check(split)
+
     def check(self, split: FileText) -> StoredFile | None:
         """Return the file's current state. Raises InputChangedError if it has changed since it
         was cut."""
@@ -218,3 +223,31 @@ class RemoteStore:
         if status.mark != split.ending:
             raise changed_error(split.path, "it was rewritten")
         return status
+
+
+class S3Store(RemoteStore):
+    """S3 sends an object's size and ETag with each range. If all of these are as expected, no
+    further request is needed to check the object."""
+
+    _info_method = "object_info"
+
+    def __init__(self, connections: StoreConnections, address: str, storage: Storage) -> None:
+        super().__init__(connections, address, storage)
+        self._seen: frozenset[StoredFile] = frozenset()  # replaced by the thread of fsspec
+
+    def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
+        async def fetch() -> bytes:
+            data: bytes
+            data, info = await self.files._object_range(self.path, start, end)
+            self._seen |= {status_from_info(self.address, info)}
+            return data
+
+        return PendingRequest(self.run(fetch()))
+
+    def check_ranges(self, split: FileText) -> StoredFile | None:
+        seen = self._seen
+        if split.ending and {(one.size, one.mark) for one in seen} == {
+            (split.file_size, split.ending)
+        }:
+            return next(iter(seen))
+        return self.check(split)
