@@ -156,11 +156,13 @@ class _DamageReporter:
             if isinstance(error, OSError) and error.errno:
                 raise  # an error of the disk, not of the archive
             if self._packing == "zstd" and "not enough memory" in str(error):
-                raise MemoryError(
+                reason = InputUnreadableError(
                     f"there is not enough memory to decompress {self._path!r}. A Zstandard file "
                     "with a long window needs up to 2 GiB; allow more memory, or compress it "
                     "again without --long"
-                ) from error
+                )
+                # An InputError could be skipped as a bad record. A failed task shows the cause.
+                raise MemoryError(str(reason)) from reason
             raise InputUnreadableError(
                 f"{self._path!r} is a damaged {self._packing} file: {error}"
             ) from error
