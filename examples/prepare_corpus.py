@@ -92,10 +92,10 @@ print("verdicts:", dict(sorted(judging.counters.items())))
 
 # Signing is the slow step. It comes before any group, so the cache keeps it for each shard.
 signing = kept.map(sign).start()
-signatures = server.read(signing).distinct("digest")
+signatures = server.read(signing).distinct("digest").persist()
 bands = signatures.flat_map(lambda row: [(band, row["id"]) for band in row["bands"]])
-buckets = bands.reduce_by_key(reducers.collect).map(lambda pair: pair[1])
-copies = find_copies(buckets.filter(lambda ids: len(ids) > 1))
+buckets = bands.reduce_by_key(reducers.collect).filter(lambda pair: len(pair[1]) > 1)
+copies = find_copies(ids for _, ids in buckets)
 print("signatures:", signing.report.cache, file=sys.stderr)
 print("near copies:", len(copies))
 

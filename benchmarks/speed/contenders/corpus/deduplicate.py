@@ -131,16 +131,16 @@ def with_pipeline(folder: Path) -> Mapping[str, int]:
 
     with open_server() as server:
         docs = server.read(JsonLines(folder / "*.gz"))
-        signing = docs.filter(is_kept).map(sign).start()
-        signatures = server.read(signing).distinct("digest")
+        signatures = docs.filter(is_kept).map(sign).distinct("digest").persist()
         bands = signatures.flat_map(lambda row: [(band, row["id"]) for band in row["bands"]])
-        buckets = bands.reduce_by_key(reducers.collect).map(lambda pair: pair[1])
-        copies = find_copies(buckets.filter(lambda ids: len(ids) > 1))
+        buckets = bands.reduce_by_key(reducers.collect).filter(lambda pair: len(pair[1]) > 1)
+        run = buckets.start()
+        copies = find_copies(ids for _, ids in run)
         survivors = signatures.select("id").filter(lambda row: row["id"] not in copies)
         shuffled = docs.join(survivors, on="id", how="semi").sort(partial(draw, "order"))
         corpus = shuffled.assign(split=split_of)
         corpus.save(folder / "out", "jsonl.gz", partition_by="split", rows_per_file=SHARD_ROWS)
-        return {**signing.counters, "near copies": len(copies)}
+        return {**run.counters, "near copies": len(copies)}
 
 
 CONTENDERS: dict[str, Callable[[Path], Mapping[str, int]]] = {
