@@ -6,10 +6,9 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
-from waiting import hang
+from waiting import hang, take_time
 
 from map_reduce import Csv, Options, origin, reducers
 from map_reduce.errors import (
@@ -183,7 +182,7 @@ def test_a_timeout_names_its_step(read, letters):
 
 
 def slowly(item):
-    time.sleep(0.3)
+    take_time(0.3)
     return item
 
 

@@ -157,7 +157,8 @@ def _row_type(method: str, row: Any) -> type[dict[str, Any]]:
     """Return the class of a row that is made of this one. Raises TypeError if it is no row."""
     if type(row) is not dict and not isinstance(row, Mapping):
         raise _no_row_error(method, row)
-    return type(row) if type(row) in SPELLING_ROWS else dict
+    kind: Any = type(row)
+    return kind if kind in SPELLING_ROWS else dict
 
 
 def _no_row_error(method: str, item: Any) -> TypeError:
