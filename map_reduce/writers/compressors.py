@@ -7,6 +7,9 @@ from typing import Any, Protocol
 from map_reduce.errors import ConfigError
 from map_reduce.util import advice
 
+_GZIP_WBITS = 16 + 15
+"""The header of gzip, and the largest window."""
+
 
 class Compressor(Protocol):
     """Compresses data piece by piece."""
@@ -20,9 +23,7 @@ def make_compressor(packing: str) -> Compressor:
     """Return a compressor for one of ``formats.COMPRESSIONS``. Raises ConfigError if it is not
     installed."""
     if packing == "gz":
-        import zlib
-
-        return zlib.compressobj(wbits=16 + zlib.MAX_WBITS)
+        return _make_gzip_compressor()
     try:
         compressor: Compressor = import_zstd().ZstdCompressor()
     except ImportError:
@@ -31,6 +32,17 @@ def make_compressor(packing: str) -> Compressor:
             "gz needs nothing"
         ) from None
     return compressor
+
+
+def _make_gzip_compressor() -> Compressor:
+    """Use isal if it is installed. ``docs/decisions/0001`` has the measurements."""
+    try:
+        from isal import isal_zlib
+    except ImportError:  # not available for all machines
+        import zlib
+
+        return zlib.compressobj(wbits=_GZIP_WBITS)
+    return isal_zlib.compressobj(isal_zlib.ISAL_BEST_COMPRESSION, wbits=_GZIP_WBITS)
 
 
 def import_zstd() -> Any:
