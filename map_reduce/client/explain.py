@@ -61,6 +61,7 @@ class JobReport(msgspec.Struct, frozen=True):
         reading_share: the part of the workers' time that was spent in reading the input and making
             records of it; None if it could not be measured.
         grouping_share: the same for the rest: grouping, shuffling, and writing results.
+        writing_share: the same for encoding and writing results. ``grouping_share`` includes it.
         cache: what the job has reused from the cache, and why it has mapped the rest; "" if it has
             no cache.
         records_reused: the input records whose output came from the cache.
@@ -95,6 +96,7 @@ class JobReport(msgspec.Struct, frozen=True):
     calls_retried: int = 0
     workers: int = 0
     busy_workers: float = 0.0
+    writing_share: float | None = None
 
     @classmethod
     def of(
@@ -125,6 +127,7 @@ class JobReport(msgspec.Struct, frozen=True):
             masters=job.epoch,
             reading_share=_library_share(figures, figures.reading_s),
             grouping_share=_library_share(figures, figures.grouping_s),
+            writing_share=_library_share(figures, figures.writing_s),
             cache=describe_cache(figures),
             records_reused=figures.records_reused,
             calls=figures.calls_started,
@@ -192,12 +195,19 @@ def _library_share(figures: Figures, seconds: float) -> float | None:
     return seconds / figures.watched_s
 
 
+def _share_without_writing(job: JobReport | Explanation) -> float | None:
+    if job.grouping_share is None:
+        return None
+    return max(0.0, job.grouping_share - (job.writing_share or 0.0))
+
+
 def _format_shares(job: JobReport | Explanation) -> str:
     """Describe how the workers' time is divided; "" if that is unknown."""
     shares = (
         (job.reading_share, "reading"),
         (job.user_code_share, "in your functions"),
-        (job.grouping_share, "grouping"),
+        (_share_without_writing(job), "grouping"),
+        (job.writing_share or None, "writing"),
     )
     return ", ".join(f"{share:.0%} {name}" for share, name in shares if share is not None)
 
@@ -282,7 +292,7 @@ class Explanation:
             so with a combiner, or with few keys, it is an upper bound.
         cpu_s: processor time of the worker processes. An estimate is in proportion, too.
         slots: number of worker processes in the cluster.
-        user_code_share, reading_share, grouping_share: see
+        user_code_share, reading_share, grouping_share, writing_share: see
             :class:`~map_reduce.client.explain.JobReport`.
         advice: changes that could help.
         functions: with ``Options(profile=True)``, the time spent in each of your functions, the
@@ -317,6 +327,7 @@ class Explanation:
     types: tuple[str, ...] = ()
     steps: tuple[StepInfo, ...] = ()
     records_reused: int = 0
+    writing_share: float | None = None
 
     def _with_types(self, types: tuple[str, ...]) -> Explanation:
         """Return the same with these inferred types."""
@@ -484,6 +495,7 @@ def _build_explanation(
         records_reused=figures.records_reused,
         reading_share=_library_share(figures, figures.reading_s),
         grouping_share=_library_share(figures, figures.grouping_s),
+        writing_share=_library_share(figures, figures.writing_s),
         cache=describe_cache(figures),
     )
     return dataclasses.replace(explanation, advice=tuple(_advice(explanation, combines)))
@@ -553,7 +565,12 @@ def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str
             "Options(profile=True) shows which of them",
         ),
         (
-            explanation.grouping_share,
+            explanation.writing_share,
+            "writing takes",
+            "drop the columns that you do not need before the results are written",
+        ),
+        (
+            _share_without_writing(explanation),
             "grouping takes",
             "let map return fewer or smaller pairs"
             + (", or pass combine=" if combines is False else ""),

@@ -1,8 +1,8 @@
-"""Measures how the time of an attempt is divided: reading, the user's functions, and grouping.
+"""Measures how the time of an attempt is divided: reading, user code, writing, and grouping.
 
-Grouping is all other work of the library, so it includes shuffling and writing. The watcher thread
-samples the main thread. It sees that thread only where it gives up the interpreter lock, so the
-time of compiled code tends to count for the Python code that runs next.
+Grouping is all other work of the library, so it includes shuffling. The watcher thread samples the
+main thread. It sees that thread only where it gives up the interpreter lock, so the time of
+compiled code tends to count for the Python code that runs next.
 
 For a profile, the watcher thread samples a hundred times a second. It adds the time since its last
 sample to the functions that run then, callers before callees.
@@ -37,6 +37,13 @@ def _in_package(*names: str) -> tuple[str, ...]:
 
 _WORKER_FILES = _in_package("execution/", "workers/", "readers/")
 _READER_FILES = _in_package("readers/", "execution/batch_reader.py", "execution/text_batches.py")
+_WRITER_FILES = _in_package(
+    "writers/",
+    "execution/reduce/output_writer.py",
+    "execution/reduce/file_writers.py",
+    "execution/pipeline/partitions.py",
+    "execution/pipeline/staging.py",
+)
 _AWAITING_CALLS_FILES = _in_package("execution/calls/reorder_buffer.py")
 _HELPER_FILES = _in_package("messages/", "pickling/", "util/", "writers")
 _STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
@@ -51,6 +58,7 @@ class Activity(enum.Enum):
     READING = enum.auto()
     USER_CODE = enum.auto()
     GROUPING = enum.auto()
+    WRITING = enum.auto()
 
 
 def find_activity(files: Sequence[str]) -> Activity:
@@ -60,7 +68,10 @@ def find_activity(files: Sequence[str]) -> Activity:
     caller = next((file for file in files if file.startswith(_WORKER_FILES)), "")
     if caller.startswith(_AWAITING_CALLS_FILES):  # the user's function runs in other threads
         return Activity.USER_CODE
-    return Activity.READING if caller.startswith(_READER_FILES) else Activity.GROUPING
+    if caller.startswith(_READER_FILES):
+        return Activity.READING
+    is_writing = any(file.startswith(_WRITER_FILES) for file in files)
+    return Activity.WRITING if is_writing else Activity.GROUPING
 
 
 def _count_user_frames(files: Sequence[str]) -> int:

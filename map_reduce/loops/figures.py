@@ -70,6 +70,7 @@ class LoopFigures:
             map_s=Spread(self._counted, sums["wall_s"], times[len(times) // 2], self._longest_s),
             reading_s=sums["reading_s"],
             grouping_s=sums["grouping_s"],
+            writing_s=sums["writing_s"],
             calls_started=self.calls_started,
             calls_retried=self.calls_retried,
         )

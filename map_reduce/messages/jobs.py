@@ -85,6 +85,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     calls_retried: int = 0
     intermediate_bytes: int = 0  # of stored_bytes, data between stages, which has fewer copies
     calls_charged: int = 0  # against a calls_max, with all that lost attempts were allowed
+    writing_s: float = 0.0  # of grouping_s, in encoding and writing results
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

@@ -383,6 +383,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     entries_unusable: Count = 0  # of the cache, so that their records were mapped
     calls_started: Count = 0  # of a function with a concurrency, a rate or retries
     calls_retried: Count = 0
+    writing_s: float = 0.0  # of grouping_s, in encoding and writing results
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

@@ -14,6 +14,7 @@ from map_reduce.execution.profiler import (
     find_activity,
     running_user_frames,
 )
+from map_reduce.execution.reduce import file_writers
 from map_reduce.execution.shuffle import partitions
 
 OURS = mapper.__file__
@@ -78,6 +79,7 @@ def test_real_frames():
         ([OURS, READER, INSTALLED, LIBRARY], Activity.READING),
         ([OURS, HELPER], Activity.GROUPING),
         ([OURS, LIBRARY], Activity.GROUPING),
+        ([OURS, file_writers.__file__, OURS], Activity.WRITING),
         ([OURS, AWAITING_CALLS, LIBRARY], Activity.USER_CODE),
         ([OURS, USERS, HELPER], Activity.USER_CODE),
         ([INSTALLED, LIBRARY], Activity.USER_CODE),
@@ -96,4 +98,4 @@ def test_each_sample_counts_the_time_since_the_last():
     watch.sample(frame(OURS, READER), 15.5)
     watch.end()
     watch.sample(frame(OURS), 20.0)
-    assert [*watch.seconds.values()] == [2.0, 0.5, 3.0]
+    assert [*watch.seconds.values()] == [2.0, 0.5, 3.0, 0.0]

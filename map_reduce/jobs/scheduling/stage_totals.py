@@ -81,6 +81,7 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         in_user_code_s=earlier.in_user_code_s + current.in_user_code_s,
         reading_s=earlier.reading_s + current.reading_s,
         grouping_s=earlier.grouping_s + current.grouping_s,
+        writing_s=earlier.writing_s + current.writing_s,
         input_bytes=earlier.input_bytes + max(0, current.input_bytes - stored.size_bytes),
         shuffled_bytes=earlier.shuffled_bytes + current.shuffled_bytes,
         spilled_bytes=earlier.spilled_bytes + current.spilled_bytes,

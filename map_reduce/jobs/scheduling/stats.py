@@ -65,6 +65,7 @@ def compute_figures(
         in_user_code_s=sum(count.in_user_code_s for count in counts),
         reading_s=sum(count.reading_s for count in counts),
         grouping_s=sum(count.grouping_s for count in counts),
+        writing_s=sum(count.writing_s for count in counts),
         input_bytes=sum(count.bytes_in for count in reading),
         shuffled_bytes=sum(ledger.partition_bytes),
         spilled_bytes=sum(count.spilled_bytes for count in counts),

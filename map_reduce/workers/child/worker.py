@@ -461,7 +461,8 @@ def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: TimeSample
             watched_s=sum(watch.seconds.values()),
             in_user_code_s=watch.seconds[Activity.USER_CODE],
             reading_s=watch.seconds[Activity.READING],
-            grouping_s=watch.seconds[Activity.GROUPING],
+            grouping_s=watch.seconds[Activity.GROUPING] + watch.seconds[Activity.WRITING],
+            writing_s=watch.seconds[Activity.WRITING],
         )
         outcome = msgspec.structs.replace(outcome, counts=counts)
         if watch.profile is not None:

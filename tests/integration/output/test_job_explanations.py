@@ -93,6 +93,11 @@ def test_the_share_of_user_code_is_seen(server, tmp_path):
             (0.7, 0.1, 0.2),
             "reading takes 70%",
         ),
+        (
+            Figures(9.0, 10.0, 1.0, reading_s=1.0, grouping_s=8.0, writing_s=7.0),
+            (0.1, 0.1, 0.8),
+            "writing takes 70%",
+        ),
         (Figures(9.0, 10.0, 8.0), (None, 0.8, None), "your functions take 80%"),  # an old history
     ],
 )
