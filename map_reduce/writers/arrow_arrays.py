@@ -25,9 +25,19 @@ import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.errors import shown
+from map_reduce.writers.empty_dicts import PLACEHOLDER
 
-CONVERSION_ERRORS = (pa.ArrowException, OverflowError, TypeError, ValueError)
-"""What the functions of this module raise if values do not fit."""
+CONVERSION_ERRORS = (
+    pa.ArrowCapacityError,
+    pa.ArrowIndexError,
+    pa.ArrowKeyError,
+    pa.ArrowNotImplementedError,
+    OverflowError,
+    TypeError,
+    ValueError,
+)
+"""What the functions of this module raise if values do not fit. ``ArrowException`` would also
+include a lack of memory."""
 
 
 _SAFE_TOGETHER = ({int, float}, {int, Decimal}, {str}, {bytes}, {bool}, {date}, {timedelta})
@@ -66,7 +76,7 @@ def exact_cast(column: Any, kind: Any) -> Any:
         return pa.array(_floats_as_decimals(column.to_pylist()), kind)
     try:
         cast = column.cast(kind)
-    except pa.ArrowException:  # ints become Decimals only if the type has room for any int
+    except CONVERSION_ERRORS:  # ints become Decimals only if the type has room for any int
         return array_of_type(column.to_pylist(), kind)
     is_checked_by_pyarrow = (
         kind == column.type
@@ -153,7 +163,10 @@ def _is_same(value: Any, stored: Any) -> bool:
     if isinstance(stored, list | tuple):
         return len(value) == len(stored) and all(map(_is_same, value, stored))
     if isinstance(stored, dict):
-        return all(key in stored and _is_same(item, stored[key]) for key, item in value.items())
+        return all(
+            (key in stored or key == PLACEHOLDER) and _is_same(item, stored.get(key))
+            for key, item in value.items()
+        )
     if type(value).__module__ == "numpy" and value.dtype.kind in "biuf":
         value = value.item()  # NumPy would compare with fewer digits
     if value is None or value != value:  # NaN or NaT

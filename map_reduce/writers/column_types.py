@@ -20,6 +20,7 @@ from pyarrow import types
 from map_reduce.util.schema import Column
 from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, array_of_type, exact_cast
 from map_reduce.writers.columns import TableUse
+from map_reduce.writers.empty_dicts import without_placeholders
 
 DECIMAL_DIGITS = 38
 """The most that DuckDB, Polars and Spark read as exact numbers."""
@@ -188,7 +189,8 @@ def _as_written(kind: Any) -> Any:
     """Return a type without dictionaries, since rows do not have their order, and without views."""
     if types.is_dictionary(kind):
         return _as_written(kind.value_type)
-    return _replace_parts(_WITHOUT_VIEWS.get(str(kind), kind), _as_written)
+    kind = without_placeholders(_WITHOUT_VIEWS.get(str(kind), kind))
+    return _replace_parts(kind, _as_written)
 
 
 def _for_gaps(kind: Any, gaps: int) -> Any:

@@ -20,8 +20,8 @@ from map_reduce.writers.columns import (
     name_columns,
     split_item,
 )
-from map_reduce.writers.unwritable import unwritable_item_error
-from map_reduce.writers.values import frame_rows
+from map_reduce.writers.unwritable import ENCODING_ERRORS, OBJECT_ADVICE, unwritable_item_error
+from map_reduce.writers.values import frame_rows, json_encoder
 
 _TABLE_SCALARS = frozenset((str, float, bool, bytes, date, datetime, timedelta, type(None)))
 
@@ -162,4 +162,8 @@ def rows_to_table(
 
 def _table_error(item: Any, reason: str) -> OutputError:
     advice = 'Convert the column to one type with map(), or save the items as "jsonl"'
+    try:
+        json_encoder()(item)
+    except ENCODING_ERRORS:
+        advice = OBJECT_ADVICE
     return unwritable_item_error("a row of a table", item, reason, advice)

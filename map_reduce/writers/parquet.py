@@ -22,6 +22,9 @@ from map_reduce.writers.arrow_table import array_of_cells, build_table, require_
 GROUP_ROWS_MIN = 1 << 17
 """Rows in a group, which are read together, if the file has enough."""
 
+GROUP_BYTES = 32 << 20
+"""A group also ends when its values need this much memory, since it is held as a whole."""
+
 DISTINCT_SHARE_MAX = 0.9
 """A column gets no dictionary if this share of the values in a group are different."""
 
@@ -85,7 +88,7 @@ def align_schemas(
         kept = {at: name for at, name in enumerate(names[path]) if name is not None}
         return table.select([*kept]).rename_columns([*kept.values()])
 
-    written = {path: parquet.read_schema(path).remove_metadata() for path in paths}
+    written = {path: read_schema(path).remove_metadata() for path in paths}
     schemas = {
         path: file_schema if names is None else renamed(file_schema.empty_table(), path).schema
         for path, file_schema in written.items()
@@ -110,11 +113,9 @@ def align_schemas(
 def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
     """Give a file these columns, if it has others. Its own types can only become wider. See
     :func:`align_schemas`."""
-    from pyarrow import parquet
-
     from map_reduce.writers.type_notes import OwnTypes, are_read_alike
 
-    written = parquet.read_schema(path)
+    written = read_schema(path)
     schema = OwnTypes([schema, written]).note_in(schema)
     if not are_read_alike(written, schema):
         fetch(path)
@@ -136,10 +137,9 @@ def _rewrite(path: Path, schema: Any, convert: Callable[[Any], Any]) -> None:
 
 def join_parquet(paths: Sequence[Path], joined: Path) -> None:
     """Write the rows of files with equal columns into one. Raises OSError."""
-    from pyarrow import parquet
 
     def tables() -> Iterable[Any]:
-        yield parquet.read_schema(paths[0]).empty_table()  # the files can have no rows
+        yield read_schema(paths[0]).empty_table()  # the files can have no rows
         for path in paths:
             yield from read_tables(path)
 
@@ -170,6 +170,20 @@ def _list_deciding_schemas(tables: Sequence[Any]) -> set[Any]:
     return {pa.schema(choose(table, field) for field in table.schema) for table in tables}
 
 
+def read_schema(path: Path) -> Any:
+    """Return the columns of a file as they were given to :func:`write_parquet`."""
+    from pyarrow import parquet
+
+    return _without_placeholders(parquet.read_schema(path))
+
+
+def _without_placeholders(schema: Any) -> Any:
+    from map_reduce.writers.empty_dicts import without_placeholders
+
+    fields = [field.with_type(without_placeholders(field.type)) for field in schema]
+    return require_pyarrow().schema(fields, schema.metadata)
+
+
 def read_tables(path: Path, fetch: Callable[[Path], object] = bool) -> Iterator[Any]:
     """Yield the rows of a file, some at a time. ``fetch``: see :func:`align_schemas`.
 
@@ -182,7 +196,8 @@ def read_tables(path: Path, fetch: Callable[[Path], object] = bool) -> Iterator[
     for group in range(metadata.num_row_groups):
         with parquet.ParquetFile(path, metadata=metadata) as file:
             table = file.read_row_group(group)
-        yield table
+        schema = _without_placeholders(table.schema)
+        yield table if schema == table.schema else _cast_table(table, schema)
 
 
 def unify_schemas(schemas: set[Any], tables: Callable[[], Iterable[Any]]) -> Any:
@@ -253,7 +268,7 @@ def _dictionary_columns(group: Sequence[Any]) -> list[str] | bool:
     """
     import pyarrow as pa
 
-    if sum(map(len, group)) < GROUP_ROWS_MIN:
+    if not _is_full(sum(map(len, group)), sum(map(_count_bytes, group))):
         return True
     table = pa.concat_tables(group)
     if any(
@@ -290,7 +305,9 @@ def _write(
     incomplete."""
     import pyarrow as pa
 
-    stored, file = schema.with_metadata(metadata) if metadata else schema, None
+    from map_reduce.writers.type_notes import to_stored_field
+
+    stored, file = pa.schema(map(to_stored_field, schema), metadata or schema.metadata), None
     with ExitStack() as opened:
         for group in _in_groups(tables):
             if any(table.schema != schema for table in group):
@@ -298,19 +315,46 @@ def _write(
             if file is None:
                 file = opened.enter_context(_open_writer(path, stored, _dictionary_columns(group)))
             if group:
-                file.write_table(pa.concat_tables(group))
+                rows = pa.concat_tables(group)
+                file.write_table(rows if stored == schema else _cast_table(rows, stored))
+                del rows  # frees this group before the next one is built
     return True
 
 
 def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield the tables of each row group. The last list can be short or empty."""
     group: list[Any] = []
-    for table in tables:
+    rows = size_bytes = 0
+    for table in chain.from_iterable(map(_cut_to_size, tables)):
         group.append(table)
-        if sum(map(len, group)) >= GROUP_ROWS_MIN:
+        rows, size_bytes = rows + len(table), size_bytes + _count_bytes(table)
+        if _is_full(rows, size_bytes):
             yield group
             group.clear()
+            rows = size_bytes = 0
     yield group
+
+
+def _is_full(rows: int, size_bytes: int) -> bool:
+    return rows >= GROUP_ROWS_MIN or size_bytes >= GROUP_BYTES
+
+
+def _count_bytes(table: Any) -> int:
+    """Return the memory that these rows need, without the dictionaries that all slices share."""
+    try:
+        return int(table.nbytes - table.slice(0, 0).nbytes)
+    except TypeError:  # pyarrow cannot measure views
+        return 0
+
+
+def _cut_to_size(table: Any) -> Iterator[Any]:
+    """Yield a large table, such as the frame of a user, in pieces that fit into a group."""
+    half = len(table) // 2
+    if not half or _count_bytes(table) <= GROUP_BYTES:
+        yield table
+    else:
+        yield from _cut_to_size(table[:half])
+        yield from _cut_to_size(table[half:])
 
 
 def _cast_table(table: Any, schema: Any) -> Any:

@@ -27,6 +27,7 @@ from map_reduce.writers.arrow_arrays import (
     prefer_decimals,
 )
 from map_reduce.writers.column_types import can_become, is_list, type_for_no_values
+from map_reduce.writers.empty_dicts import with_placeholders, without_placeholders
 
 NOTE_KEY = b"map_reduce.own_type"
 """Its value is a serialized Arrow schema with one field, in Base64. This is a stored format."""
@@ -51,7 +52,15 @@ def has_note(field: Any) -> bool:
 def restored_type(field: Any) -> Any:
     """Return the type in which this library reads a column of a file."""
     own = _read_note(field)
-    return field.type if own is None else _combine(field.type, own)
+    return field.type if own is None else _combine(without_placeholders(field.type), own)
+
+
+def to_stored_field(field: Any) -> Any:
+    """Return a field with a type that Parquet can hold (``empty_dicts.py``)."""
+    kind, own = with_placeholders(field.type), _read_note(field)
+    if kind == field.type:
+        return field
+    return with_note(field.with_type(kind), field.type if own is None else own)
 
 
 def restore_batch(batch: Any) -> Any:
@@ -138,7 +147,7 @@ def _cast_if_exact(column: Any, kind: Any) -> Any:
         with suppress(*CONVERSION_ERRORS):
             return exact_cast(column, kind)
         return column
-    with suppress(pa.ArrowException):
+    with suppress(*CONVERSION_ERRORS):
         return column.cast(kind)
     with suppress(*CONVERSION_ERRORS):  # pyarrow lacks some casts
         return array_of_type(column.to_pylist(), kind)

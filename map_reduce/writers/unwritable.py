@@ -9,7 +9,16 @@ from map_reduce.errors import OutputError, shortened, shown
 ENCODING_ERRORS = (TypeError, ValueError, RecursionError)
 """What the conversion of a value to text can raise."""
 
-CONVERT_ADVICE = "Convert the value with map(), or save the items in another format"
+CONVERT_ADVICE = (
+    "Convert the value with map() to text, numbers, lists or dicts. To save an image or other "
+    'binary data, convert it to bytes, and save the items as "parquet"'
+)
+
+OBJECT_ADVICE = (
+    "Use map() to give the column values of one type: text, numbers, bytes, lists or dicts. For "
+    "example, save a PIL image into an io.BytesIO, and keep the bytes of getvalue()"
+)
+"""For a row that neither a table nor JSON can hold."""
 
 
 def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputError:

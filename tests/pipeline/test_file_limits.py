@@ -106,3 +106,23 @@ def test_what_cannot_be_limited_is_refused(server, tmp_path, monkeypatch):
     monkeypatch.setattr(arranging, "PARTS_MAX", 4)
     with pytest.raises(OutputError, match="cannot save 5 files"):
         rows.save(tmp_path, rows_per_file=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"partition_by": "half"}], ids=["plain", "partitions"])
+def test_few_large_rows_wait_for_the_writer(server, tmp_path, options):
+    def images(_):
+        import tracemalloc
+
+        tracemalloc.start()
+        try:
+            for _ in range(600):
+                yield {"half": 0, "image": bytes(200_000), "peak": 0}
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        yield {"half": 0, "image": b"", "peak": peak}
+
+    [path] = server.read([0]).flat_map(images).save(tmp_path, "parquet", **options)
+    assert max(parquet.read_table(path, columns=["peak"])["peak"].to_pylist()) < 50 << 20
+    assert parquet.read_metadata(path).num_row_groups > 2

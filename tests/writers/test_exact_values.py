@@ -40,6 +40,7 @@ from map_reduce.readers.text.lines import Undecodable
 from map_reduce.writers.arrow_table import build_table
 from map_reduce.writers.formats import result_encoder
 from map_reduce.writers.pandas_frames import to_pandas
+from map_reduce.writers.parquet import write_parquet
 
 DAY = date(2024, 3, 9)
 NOON = datetime(2024, 3, 9, 12, 30, 0, 7)
@@ -494,8 +495,9 @@ def test_no_column_replaces_another() -> None:
 
 
 def test_a_type_that_parquet_lacks(tmp_path: Path) -> None:
+    table = pa.table({"value": pa.array([(1, 1, 1)], pa.month_day_nano_interval())})
     with pytest.raises(OutputError, match="column 'value'"):
-        written([[{}]], "one batch", tmp_path)
+        write_parquet(tmp_path / "a.parquet", lambda: [table])
 
 
 @pytest.mark.parametrize(

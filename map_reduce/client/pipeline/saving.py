@@ -38,7 +38,9 @@ from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import Header, item_encoder, look_up_format
 
-ITEMS_AT_A_TIME = 1 << 12
+ITEMS_AT_FIRST, ITEMS_AT_A_TIME = 1 << 6, 1 << 12
+
+BYTES_AT_A_TIME = 16 << 20
 
 
 @contextmanager
@@ -139,11 +141,14 @@ def save_items(
 
 
 def _write(items: Iterable[Any], encode: Callable[[Any], Any], writer: ResultWriter) -> None:
-    encoded = map(encode, items)
-    while values := list(islice(encoded, ITEMS_AT_A_TIME)):
+    encoded, count = map(encode, items), ITEMS_AT_FIRST
+    while values := list(islice(encoded, count)):
+        bytes_before = writer.encoded_bytes
         writer.values += values
         writer.keys += [None] * len(values)
         writer.flush()
+        fitting = len(values) * BYTES_AT_A_TIME // max(1, writer.encoded_bytes - bytes_before)
+        count = max(1, min(fitting, ITEMS_AT_A_TIME))
 
 
 @contextmanager

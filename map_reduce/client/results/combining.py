@@ -112,7 +112,6 @@ def common_schema(
         earlier: returns the files that have the model's types.
     """
     import pyarrow as pa
-    from pyarrow import parquet
 
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, exact_cast
     from map_reduce.writers.column_types import can_become
@@ -147,7 +146,7 @@ def common_schema(
             raise mismatch  # it has more digits than other programs can read
         return common
 
-    old, new = (parquet.read_schema(file).remove_metadata() for file in (model, paths[0]))
+    old, new = (parquet_files.read_schema(file).remove_metadata() for file in (model, paths[0]))
     _check_same_names(old.names, new.names)
     schema = pa.schema([choose(field, new.field(field.name)) for field in old])
     return OwnTypes([old, new]).note_in(schema), schema != old

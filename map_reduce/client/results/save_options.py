@@ -64,10 +64,10 @@ def check_save_options(
     return SaveOptions(mode, names, single_file, rows, size_bytes)
 
 
-def _check_limit(name: str, limit: int | None, example: str) -> int | None:
+def _check_limit(name: str, limit: object, example: str) -> int | None:
     if limit is None:
         return None
-    if isinstance(limit, bool) or not isinstance(limit, Integral) or limit < 1:
+    if isinstance(limit, bool) or not isinstance(limit, Integral) or int(limit) < 1:
         raise ConfigError(
             f"{name} is {shown(limit)}; it is an int of at least 1, such as {example}"
         )

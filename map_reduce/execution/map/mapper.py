@@ -51,6 +51,10 @@ BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX = 1 << 6, 1 << 14
 CHUNK_PAIRS_AT_FIRST, CHUNK_PAIRS_MAX = 1 << 10, 1 << 18
 """How many pairs of a stream are added between two checks of memory."""
 
+WAITING_BYTES_MAX = 16 << 20
+"""About this much waits for a writer. The growth of memory does not show how large those pairs are,
+because they are freed before each check."""
+
 
 class Mapper:
     """Maps the records of one split.
@@ -77,7 +81,9 @@ class Mapper:
         self._is_ready_made = context.may_skip_combiner
         self._tracker = tracker
         self._batch_sizer = context.spiller.sizer(BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX)
-        self._chunk_sizer = context.spiller.sizer(CHUNK_PAIRS_AT_FIRST, CHUNK_PAIRS_MAX)
+        self._written_bytes = context.written_bytes
+        first_chunk = BATCH_RECORDS_AT_FIRST if self._written_bytes else CHUNK_PAIRS_AT_FIRST
+        self._chunk_sizer = context.spiller.sizer(first_chunk, CHUNK_PAIRS_MAX)
 
     def run(self) -> EncodedSegments:
         """Map all records, and return the task's output.
@@ -174,10 +180,13 @@ class Mapper:
     def _checkpoint(self, sizer: BatchSizer, done: int, new_pairs: int) -> None:
         """Let the collector optimize, and spill if memory is short."""
         self._tracker.origin = return_none  # a combiner's values are from several records
+        bytes_before = self._written_bytes() if self._written_bytes else 0
         self._collector = self._collector.optimize(new_pairs)
         if sizer.advance(done):
             with self._tracker.window.paused():  # otherwise the current record would look slow
                 self._collector = self._collector.spill()
+        if self._written_bytes and (waited_bytes := self._written_bytes() - bytes_before):
+            sizer.size = max(1, min(sizer.size, done * WAITING_BYTES_MAX // waited_bytes))
         self._tracker.origin = self._cursor.origin
 
     def _failure(self, error: BaseException, pair: Any = NO_PAIR) -> Exception:

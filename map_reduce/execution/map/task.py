@@ -115,7 +115,8 @@ class MapPhase:
         from map_reduce.execution.map.collectors.part import PartCollector
 
         collector = PartCollector(writer, self._functions.limit, self._tracker.window.end_early)
-        return self._map(collector, self._functions.map, self._new_context())
+        context = self._new_context()._replace(written_bytes=lambda: writer.encoded_bytes)
+        return self._map(collector, self._functions.map, context)
 
     def _can_count_text(self) -> bool:
         work, functions = self._work, self._functions

@@ -143,14 +143,15 @@ class PartitionWriter(ResultWriter):
         )
 
     def _write(self, keys: list[Any], values: list[Any]) -> None:
-        if not self._names:
+        if self._names:
+            groups = defaultdict(list)
+            for partition, row in values:
+                groups[partition].append(row)
+            for partition, rows in groups.items():
+                self._rows[partition].add(rows)
+        else:
             self._rows["", ""].add(values)
-            return
-        groups = defaultdict(list)
-        for partition, row in values:
-            groups[partition].append(row)
-        for partition, rows in groups.items():
-            self._rows[partition].add(rows)
+        self.encoded_bytes = self._waiting.tell()
 
     def finish(self) -> OutputPart:
         self.flush()
@@ -222,7 +223,7 @@ def partition_names(parts: Iterable[OutputPart]) -> tuple[str, ...]:
 def written_limits(parts: Iterable[OutputPart]) -> FileLimits:
     """Return the limits with which these parts were written."""
     text = dict(next((part.columns for part in parts), ())).get(_LIMITS_SIDE)
-    return NO_LIMITS if text is None else msgspec.json.decode(text, type=FileLimits)
+    return NO_LIMITS if text is None else FileLimits(*msgspec.json.decode(text))
 
 
 def has_several_files(part: OutputPart) -> bool:

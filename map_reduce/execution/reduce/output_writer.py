@@ -54,6 +54,7 @@ class ResultWriter:
     Attributes:
         keys, values: results not written yet, to which callers append.
         records: how many results were written.
+        encoded_bytes: the size of the results that ``flush`` has taken, before any compression.
 
     Args:
         path: the file for results of more than ``INLINE_BYTES_MAX``.
@@ -68,6 +69,7 @@ class ResultWriter:
         self.values: list[Any] = []
         self.records = 0
         self.bytes = 0
+        self.encoded_bytes = 0
         self._path = path
         self._inline = b""
         self._file: BinaryIO | None = None
@@ -109,7 +111,9 @@ class ResultWriter:
 
     def _write(self, keys: list[Any], values: list[Any]) -> None:
         """Write a part. Subclasses override this to keep their rows elsewhere."""
-        self._append(self.encode_part(keys, values))
+        data = self.encode_part(keys, values)
+        self.encoded_bytes += len(data)
+        self._append(data)
 
     def encode_part(self, keys: list[Any], values: list[Any]) -> bytes:
         """Return the bytes of a part without writing them. Raises as :meth:`flush`."""
@@ -212,6 +216,7 @@ class TextWriter(ResultWriter):
     def flush(self) -> None:
         super().flush()
         if self._texts:
+            self.encoded_bytes += sum(map(len, self._texts))
             self._append(b"".join(self._texts))
             self.records += self._keys_of_texts
             self._texts.clear()

@@ -72,6 +72,7 @@ class CollectorContext(NamedTuple):
         survives_combiner: whether values stay uncombined if the combiner raises for them.
         may_skip_combiner: whether pairs are shuffled, and the combiner is that of a ready-made
             reducer, which gives the same results without it.
+        written_bytes: if the collector passes its pairs on to a writer, returns their size so far.
     """
 
     spiller: Spiller
@@ -80,6 +81,7 @@ class CollectorContext(NamedTuple):
     sorts: bool
     survives_combiner: bool = False
     may_skip_combiner: bool = False
+    written_bytes: Callable[[], int] | None = None
 
 
 class RestartNeeded(Exception):
