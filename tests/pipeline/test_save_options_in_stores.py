@@ -128,3 +128,13 @@ def test_a_failed_run_leaves_no_files_and_no_credentials(s3, server, monkeypatch
         wide_rows(server, 1, 0).save("s3://books/failed.parquet", storage_options=s3.options)
     assert (s3.files.find("books/failed.parquet"), uploads_in(s3)) == ([], [])
     assert [s3.options["secret"].encode() in copy for copy in copies] == [False]
+
+
+def test_files_are_limited_in_size(s3, server):
+    lines = [f"{number:999}" for number in range(2500)]  # enough for a task to upload its files
+    made = server.read([0]).flat_map(lambda _: lines)
+    paths = made.save("s3://books/shards.txt", bytes_per_file=10**6, storage_options=s3.options)
+    files = [s3.files.cat(path) for path in paths]
+    assert len(files) == 3
+    assert max(map(len, files)) <= 10**6
+    assert b"".join(files).decode().splitlines() == lines
