@@ -233,11 +233,6 @@ class PerTask:
         """Return the function for the next task. The previous task can have ended early."""
         raise NotImplementedError
 
-    def begin_record_by_record(self) -> TaskFunction:
-        """Return the function for a task that skips bad records. If it can, it gives all pairs
-        of a record before it is called for the next one."""
-        return self.begin()
-
     def __call__(self, key: Any, value: Any) -> Iterator[Any]:
         """Map a record as a task of its own."""
         function = self.begin()

@@ -28,9 +28,10 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
         return list(tally.warnings)
     text = (
         f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} skipped, as on_bad_record allows. "
-        f"{_describe_most_frequent(tally)}. To see the first ones: map-reduce show "
-        f"{short_id(job_id)}{flags}. For all: job.bad_records(), "
-        "pipeline.start().bad_records(), or in the shell --bad-records FILE"
+        f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
+        f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "
+        "For all: job.bad_records(), pipeline.start().bad_records(), "
+        "or in the shell --bad-records FILE"
     )
     return [(left_out_subject(job_id), text), *tally.warnings]
 
@@ -47,6 +48,17 @@ def _count(tally: Tally) -> str:
     copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
     equal = f" ({copies:,} as equal to a failed item)" if copies else ""
     return f"{' and '.join(parts)}{equal} {verb}"
+
+
+def _describe_lost_items(tally: Tally) -> str:
+    if not (count := tally.items_lost):
+        return ""
+    items = "1 other item was" if count == 1 else f"{count:,} other items were"
+    return (
+        f"At least {items} discarded too, because a bad record takes along all items that were "
+        "made from it. To keep them, write rebalance() after the flat_map, or read the members of "
+        "archives as records. "
+    )
 
 
 def _describe_most_frequent(tally: Tally) -> str:

@@ -32,13 +32,24 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from map_reduce.counters import counting, providing_origins
-from map_reduce.errors import ClusterError, InputError, MapError, MapReduceError, ReduceError
+from map_reduce.errors import (
+    BadKeyError,
+    BadPairError,
+    BadRecordsError,
+    ClusterError,
+    InputError,
+    MapError,
+    MapReduceError,
+    ReduceError,
+)
 from map_reduce.execution.bad_record_file import BadRecordFile
+from map_reduce.execution.bad_records import BadRecordFilter, Caution
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.doubts import DoubtfulRecords, UnconfirmedRecords
 from map_reduce.execution.error_text import format_attempt, memory_advice
 from map_reduce.execution.failures import (
+    ItemsEscaped,
     UserCodeFailure,
     classify_library_error,
     release_frames,
@@ -93,7 +104,6 @@ from map_reduce.util.running_task import running
 from map_reduce.util.user_warnings import logged_warnings, warnings_so_far
 
 if TYPE_CHECKING:
-    from map_reduce.execution.bad_records import BadRecordFilter
     from map_reduce.execution.cache import attempt as cached_attempt
     from map_reduce.execution.cache import reader as cached_reader
     from map_reduce.execution.calls import attempt as call_attempt
@@ -218,7 +228,8 @@ class _Attempt:
         self._counters = counters
         self._gauge = gauge
         self._skipping = order.skipping
-        self._traces_records = order.careful
+        is_traced = order.careful or bool(order.skipping and order.skipping.known)
+        self._caution = Caution.ALL if is_traced else Caution.NONE
         self._bad_records: BadRecordFilter | None = None
         self._bad_file = BadRecordFile(output)
         self._doubts = None if order.skipping is None else DoubtfulRecords(order.skipping)
@@ -271,7 +282,7 @@ class _Attempt:
         return calls.add_to(output), path
 
     def _map_once(self) -> tuple[MapOutput, Path | None]:
-        skipping = self._skipping
+        skipping, self._caution = self._skipping, Caution.ALL
         output, path = self._run_filtered(skipping, pickling=True) if skipping else self._run()
         assert isinstance(output, MapOutput)
         return output, path
@@ -338,48 +349,43 @@ class _Attempt:
         assert isinstance(mapped, MapOutput)
         if (bad_records := self._bad_records) is None:
             return cached_attempt.MappedPiece(mapped)
-        is_storable = not bad_records.doubts.has_bad_file
+        is_storable = bad_records.is_storable and not bad_records.doubts.has_bad_file
         return cached_attempt.MappedPiece(mapped, bad_records.settled, is_storable)
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
-        """Run the work, and start over with a filter if a record fails and may be skipped."""
-        skipping = self._skipping
+        """Run the work. Start over with more caution if a bad record has been found too late."""
+        skipping, pickling = self._skipping, False
         if skipping is None:
             return self._run()
-        pickling = False
-        if not self._traces_records and self._bad_records is None:
+        while True:
+            is_last = self._caution is Caution.ALL
             try:
-                return self._run()
+                return self._run_filtered(skipping, pickling=pickling)
+            except ItemsEscaped as escaped:
+                if is_last:  # the record has passed its rehearsal
+                    raise escaped.failure from escaped.failure.__cause__
+                self._caution = Caution(self._caution + 1)
             except UserCodeFailure as failure:
-                affects_whole_job = failure.affects_whole_job and not isinstance(
-                    failure, UnsortableKeys
-                )
-                if failure.is_out_of_memory or affects_whole_job:
+                needs_pickling = failure.unpicklable and not pickling
+                if (is_last and not needs_pickling) or _is_hopeless(failure):
                     raise
-                # If two keys have no order, one may be from a bad record.
-                pickling = failure.unpicklable
-            except InputError as error:
-                if classify_library_error(error) is Fault.NODE:
-                    raise  # otherwise everything readable is mapped
-        try:
-            return self._run_filtered(skipping, pickling=pickling)
-        except UserCodeFailure as failure:
-            if pickling or not failure.unpicklable or failure.affects_whole_job:
-                raise
-        return self._run_filtered(skipping, pickling=True)
+                self._caution, pickling = Caution.ALL, failure.unpicklable
+            except InputError as error:  # in counting words, which takes no bad lines
+                if is_last or classify_library_error(error) is Fault.NODE:
+                    raise
+                self._caution = Caution.ALL
+            self._restart()
 
     def _run_filtered(self, skipping: Skipping, *, pickling: bool) -> tuple[Outcome, Path | None]:
-        """Start over, and skip what cannot be processed."""
-        from map_reduce.execution.bad_records import BadRecordFilter
-
-        self._restart()
-        delete_file(self._output)  # from the failed run
-        self._bad_file.restart_piece()
+        """Run the work, and skip what cannot be processed."""
+        delete_file(self._output)  # from a failed run
         is_cached = self._reader is not None and self._calls is None
         self._bad_records = BadRecordFilter(
             skipping,
             self._counters,
             self._bad_file,
+            caution=self._caution,
+            can_repeat=self._calls is None,
             pickling=pickling,
             doubts=self._doubts,
             on_unsettled=self._tracker.window.end_piece if is_cached else return_none,
@@ -478,6 +484,8 @@ class _Attempt:
     def _restart(self) -> None:
         """Forget the side effects of the user's functions so far, which are called again."""
         self._counters.clear()
+        if self._bad_records is not None:
+            self._bad_records.forget()
         if self._tracker.steps is not None:
             self._tracker.steps.forget_counts()
         self._tracker.on_restart()
@@ -553,6 +561,18 @@ class _Attempt:
             spilled_bytes=spilled_bytes,
             memory_bytes_max=self._gauge.bound_bytes,
         )
+
+
+def _is_hopeless(failure: UserCodeFailure) -> bool:
+    """Whether no bad record can be the reason for a failure that has named none, or a good one."""
+    if failure.is_out_of_memory or failure.kind is BadRecordsError:
+        return True
+    # If two keys have no order, one may be from a bad record. So may a pair of the last batch.
+    is_from_pair = isinstance(failure, UnsortableKeys) or failure.kind in (
+        BadPairError,
+        BadKeyError,
+    )
+    return failure.affects_whole_job and not (is_from_pair and failure.fault is not Fault.NODE)
 
 
 def _providing_converters(functions: LoadedFunctions) -> AbstractContextManager[object]:

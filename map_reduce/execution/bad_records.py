@@ -1,8 +1,9 @@
 """Decides which records and keys are skipped, if the job allows bad ones.
 
-An attempt starts like any other, so ``on_bad_record`` costs nothing until a record fails. Then the
-attempt starts over with wrappers around the user's functions (``wrappers.py`` in ``map/`` and
-``reduce/``), which report each failure to a :class:`BadRecordFilter`.
+The user's functions run inside wrappers (``map/skipping.py``, ``reduce/wrappers.py``), which catch
+an exception at its record or key, report it to a :class:`BadRecordFilter`, and go on. Some faults
+are found only when the record's results have joined those of others. Then the attempt starts over
+with more :class:`Caution`.
 
 These are skipped: a record whose map raises or returns something other than pairs, or whose keys
 are unusable, or (if that is the problem) do not pickle; a line that is invalid in its encoding; a
@@ -17,7 +18,9 @@ If a combiner raises for some values, nothing is skipped: reduce gets the values
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import IntEnum
 
 from msgspec.structs import replace
 
@@ -38,6 +41,19 @@ from map_reduce.messages.tally import (
 LISTED_RECORDS_MAX = 5
 
 
+class Caution(IntEnum):
+    """What an attempt checks before it lets the results of a record go on."""
+
+    NONE = 0
+    """That no function has raised, as long as the record's items fit in memory."""
+
+    LARGE_RECORDS = 1
+    """A record with more items is mapped twice, first to see whether it fails."""
+
+    ALL = 2
+    """Also each pair and key. Each record is mapped alone, without batches."""
+
+
 class BadRecordFilter:
     """Decides and notes what one attempt skips.
 
@@ -45,6 +61,7 @@ class BadRecordFilter:
         skipping: the rules in the attempt's order.
         counters: the counters of user code.
         file: gets all that is skipped.
+        can_repeat: whether a record can be mapped a second time.
         pickling: whether to check that all results of user code pickle.
         doubts: those of the attempt, which can have several filters, one after another.
         on_unsettled: called for a record that has failed for a reason that can pass.
@@ -52,6 +69,8 @@ class BadRecordFilter:
 
     Attributes:
         settled: the tally as it was before the last such record, without counters.
+        is_storable: False if such a record was found after later ones had been mapped.
+        is_looking_back: whether records are searched that were mapped before.
     """
 
     def __init__(
@@ -60,25 +79,47 @@ class BadRecordFilter:
         counters: dict[str, int],
         file: BadRecordFile,
         *,
+        caution: Caution,
+        can_repeat: bool,
         pickling: bool,
         doubts: DoubtfulRecords | None = None,
         on_unsettled: Callable[[], None] = lambda: None,
         on_failure: Callable[[UserCodeFailure], None] | None = None,
     ) -> None:
+        self.caution = caution
+        self.can_repeat = can_repeat
         self.pickling = pickling
+        self.counters = counters
+        self.has_known = bool(skipping.known)
+        self.is_looking_back = False
         self.doubts = doubts or DoubtfulRecords(skipping)
-        self.settled: Tally | None = None
         self._on_unsettled = on_unsettled
         self._on_failure = on_failure
         self._skips_left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
-        self._counters = counters
         self._file = file
+        self._lists_positions = skipping.lists_positions
+        self.forget()
+
+    def forget(self) -> None:
+        """Forget what was skipped, since the records are mapped again."""
+        self.settled: Tally | None = None
+        self.is_storable = True
         self._skipped = {"map": 0, "reduce": 0}
+        self._items_lost = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
-        self._lists_positions = skipping.lists_positions
         self._positions: list[int] = []
+        self._file.restart_piece()
+
+    @contextmanager
+    def looking_back(self) -> Iterator[None]:
+        """Inside the ``with`` block, earlier records than the task's current one are mapped."""
+        before, self.is_looking_back = self.is_looking_back, True
+        try:
+            yield
+        finally:
+            self.is_looking_back = before
 
     def known(self, phase: str, position: int) -> Suspect | None:
         """What earlier attempts have shown about this record or key."""
@@ -89,6 +130,7 @@ class BadRecordFilter:
 
     def _note_unsettled(self) -> None:
         self.settled = self.tally(())
+        self.is_storable &= not self.is_looking_back
         self._on_unsettled()
 
     def skip(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> None:
@@ -98,6 +140,7 @@ class BadRecordFilter:
             UserCodeFailure: the job does not allow this many.
         """
         self._skipped[phase] += 1
+        self._items_lost += reason.items_lost if isinstance(reason, UserCodeFailure) else 0
         kind = shortened(self._file.add(phase, bad, given, reason))
         self._errors[kind] += 1
         if self._lists_positions and given.origin is not None:
@@ -116,8 +159,22 @@ class BadRecordFilter:
                 f"Those of this task:{listing}",
             )
 
+    def needs_second_try(self, record: tuple[str, int | str], failure: UserCodeFailure) -> bool:
+        """Whether to confirm the failure of a record or key by trying it again at once."""
+        return self.can_repeat and self.doubts.needs_second_try(record, failure.fault)
+
+    def expect(self, failure: UserCodeFailure) -> None:
+        """Note that the current record has failed. :meth:`failed` can follow after later ones."""
+        if self.can_repeat and failure.fault is not Fault.RECORD:
+            self._on_unsettled()
+
     def failed(
-        self, phase: str, record: int | str, failure: UserCodeFailure, given: TaskInput
+        self,
+        phase: str,
+        record: int | str,
+        failure: UserCodeFailure,
+        given: TaskInput,
+        is_confirmed: bool = False,
     ) -> None:
         """Skip a record or key that has failed, or raise the error if that would not help."""
         if failure.is_out_of_memory or failure.affects_whole_job:
@@ -126,7 +183,8 @@ class BadRecordFilter:
             self._on_failure(failure)
         if failure.is_final or failure.fault is not Fault.RECORD:
             self._note_unsettled()
-        if failure.is_final or self.doubts.is_bad((phase, record), failure.fault, failure):
+        is_bad = is_confirmed or failure.is_final
+        if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure):
             self.skip(phase, failure.bad_record(), given, failure)
 
     def is_bad_file(self, path: str, error: InputError) -> bool:
@@ -138,12 +196,12 @@ class BadRecordFilter:
 
     def snapshot_counters(self) -> dict[str, int]:
         """A copy of the counters, for :meth:`restore_counters`."""
-        return dict(self._counters)
+        return dict(self.counters)
 
     def restore_counters(self, before: dict[str, int]) -> None:
         """Restore the counters to an earlier copy."""
-        self._counters.clear()
-        self._counters.update(before)
+        self.counters.clear()
+        self.counters.update(before)
 
     def tally(self, counters: tuple[tuple[str, int], ...]) -> Tally:
         skipped = self._skipped["map"], self._skipped["reduce"], tuple(self._reported)
@@ -154,4 +212,5 @@ class BadRecordFilter:
             uncertain=int(is_uncertain),
             errors=rank_errors(self._errors),
             left_out=tuple(self._positions),
+            items_lost=self._items_lost,
         )

@@ -1,7 +1,8 @@
 """Collects the records of one attempt whose errors need confirmation by other attempts.
 
 If a record raises an OSError, for example, the cause can be the record, the process or the node.
-The attempt continues without it, so that one pass finds all such records, and then fails with their
+If there is no other node, a second try of the record confirms the error. Otherwise the attempt
+continues without the record, so that one pass finds all such records, and then fails with their
 identifiers. The master decides which of them later attempts can skip
 (``jobs/scheduling/evidence.py``).
 """
@@ -13,6 +14,10 @@ from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.execution.faults import Fault
 from map_reduce.messages.tally import DOUBTFUL_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest
+
+STREAK_MAX = 4
+"""If more neighbouring records fail twice, their process can be at fault, as with a connection that
+it has lost. Then another attempt tries them in a new process."""
 
 
 class UnconfirmedRecords(Exception):
@@ -54,7 +59,21 @@ class DoubtfulRecords:
         self._doubtful: dict[int, None] = {}
         self._first: UserCodeFailure | MapReduceError | None = None
         self._is_local = False
+        self._streak = range(0)  # the latest neighbouring records that have failed twice
         self.has_bad_file = False
+
+    def needs_second_try(self, record: tuple[str, int | str], fault: Fault) -> bool:
+        """Whether a second try in this attempt can confirm the error of a record."""
+        is_open = fault.is_temporary and hash(record) not in self._confirmed
+        return is_open and not self._has_other_nodes
+
+    def confirms(self, number: int, fault: Fault) -> bool:
+        """Whether it is proof enough that the record or key of this number has failed twice."""
+        if self._has_other_nodes or fault is not Fault.ENVIRONMENT:
+            return fault is Fault.TEMPORARY and not self._has_other_nodes
+        first = self._streak.start if number == self._streak.stop else number
+        self._streak = range(first, number + 1)
+        return len(self._streak) <= STREAK_MAX
 
     def is_bad(
         self, record: tuple[str, int | str], fault: Fault, error: UserCodeFailure | MapReduceError

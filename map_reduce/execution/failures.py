@@ -102,6 +102,7 @@ class UserCodeFailure(Exception):
         self.unpicklable = unpicklable
         self.step: StepLabel | None = None  # of a pipeline, if ``where`` names it
         self.items: tuple[Any, ...] = ()  # the item that this step got, if that is known
+        self.items_lost = 0  # how many other items were made from the record, at least
         self.is_final = False  # the function was called for the record as often as the job wants
 
     def name_step(self, step: StepLabel | None) -> None:
@@ -186,6 +187,14 @@ class UserCodeFailure(Exception):
         return Failure(
             self.kind.__name__, sanitize_text("\n".join(lines)), pickled_error, call=call
         )
+
+
+class ItemsEscaped(Exception):
+    """A record that could be skipped has failed after some of its items had gone on."""
+
+    def __init__(self, failure: UserCodeFailure) -> None:
+        super().__init__(failure)
+        self.failure = failure
 
 
 def _list_explanations(error: BaseException | None) -> list[str]:

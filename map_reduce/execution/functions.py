@@ -54,6 +54,7 @@ class LoadedFunctions(NamedTuple):
         converters: the functions in ``types=`` of the job's inputs, by their numbers.
         group_keys: gets the keys that are reduced, for a warning.
         unread: columns that the rows for ``map`` can lack, unless a bad one has to be shown.
+        has_steps: whether a reduce that flattens runs functions of the user.
     """
 
     map: Callable[[Any, Any], Any]
@@ -71,6 +72,7 @@ class LoadedFunctions(NamedTuple):
     converters: Mapping[int, Callable[[str], Any]] | None = None
     group_keys: GroupKeys | None = None
     unread: tuple[str, ...] = ()
+    has_steps: bool = False
 
 
 def load_functions(

@@ -23,12 +23,12 @@ def prepare_functions(functions: LoadedFunctions, folder: Path) -> None:
             function.prepare(folder)
 
 
-def begin_task(function: Any, *, record_by_record: bool = False) -> TaskFunction:
-    """Start a map or reduce function for one task. See :class:`PerTask` for the argument."""
+def begin_task(function: Any) -> TaskFunction:
+    """Start a map or reduce function for one task."""
     if isinstance(function, PerTask):
-        return function.begin_record_by_record() if record_by_record else function.begin()
+        return function.begin()
     if isinstance(function, CountingMap):
-        counted = begin_task(function.map, record_by_record=record_by_record)
+        counted = begin_task(function.map)
         stream = counted.stream and CountingMap(counted.stream)
         return TaskFunction(CountingMap(counted.call), lambda: with_ones(counted.end()), stream)
     if isinstance(function, SortingReduce):

@@ -135,7 +135,7 @@ class BatchScheduler(LoopScheduler):
         id_ = AttemptId(self._terms.job_id, "map", task.index, task.attempts_begun, 1, task.first)
         patience_s = PATIENCE * item_s or HEAVY_S
         work = MapWork(batch.split, 1, first=task.first, last=task.last, patience_s=patience_s)
-        careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
+        careful = bool(task.endings or task.known_bad or task.unfit)
         task.attempts_begun += 1
         task.attempts += (self._begin(id_, task, node, work, careful=careful),)
         running = min(len(node.attempts), node.slots)

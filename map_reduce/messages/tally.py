@@ -124,7 +124,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage all
     "records" or all "keys" were skipped, or that some were and no "items" remain. ``steps`` are
     those of a pipeline. ``answers`` are those of cached calls without ``dedupe``. ``left_out`` has
-    the numbers of all items that an attempt of a loop has skipped.
+    the numbers of all items that an attempt of a loop has skipped. ``items_lost``: how many other
+    items, at least, were discarded with bad records.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -141,6 +142,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     steps: tuple[StepFigures, ...] = ()
     answers: AnswerIds | None = None
     left_out: tuple[int, ...] = ()
+    items_lost: int = 0
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

@@ -264,7 +264,7 @@ def test_exceeding_the_limit_of_bad_records_ends_the_attempt(tmp_path: Path) -> 
         assert [line.split(":")[0].strip() for line in lines] == named
 
 
-def test_records_with_temporary_errors_are_not_skipped(tmp_path: Path) -> None:
+def test_records_with_temporary_errors_are_left_to_other_nodes(tmp_path: Path) -> None:
     def unlucky(index: int, item: str) -> Any:
         if item == "lost":
             raise ConnectionResetError("gone")
@@ -272,12 +272,12 @@ def test_records_with_temporary_errors_are_not_skipped(tmp_path: Path) -> None:
 
     functions = LoadedFunctions(unlucky, listed, None)
     for items in (["a", "lost"], ["raises", "lost"]):
-        outcome, _ = attempt(WholeWork(items_split(items)), functions, tmp_path / "o", skipping=ANY)
+        work, on_a_ring = WholeWork(items_split(items)), Skipping(has_other_nodes=True)
+        outcome, _ = attempt(work, functions, tmp_path / "o", skipping=on_a_ring)
         assert isinstance(outcome, Failed)
         assert outcome.retry
         assert len(outcome.doubtful) == 1
-        confirmed = Skipping(confirmed=outcome.doubtful)
-        work = WholeWork(items_split(items))
+        confirmed = Skipping(confirmed=outcome.doubtful, has_other_nodes=True)
         outcome, _ = attempt(work, functions, tmp_path / "o", skipping=confirmed)
         assert told(outcome).skipped[-1].where == "item 1"
 

@@ -197,7 +197,7 @@ def test_a_record_that_failed_for_a_passing_reason_is_the_only_one_tried_again(t
         return [(0, 10 // (number - 8) * 0 + number)]
 
     functions = LoadedFunctions(fetch, as_list, None)
-    assert isinstance(cache.run(functions, skipping=Skipping()), Failed)  # it needs confirmation
+    assert isinstance(cache.run(functions, skipping=Skipping(has_other_nodes=True)), Failed)
     calls.clear()
     down.clear()
     results = cache.run(functions, skipping=Skipping(), ranges=cache.ranges(place="ab"))

@@ -54,7 +54,9 @@ def test_large_items_of_a_generator_do_not_pile_up(where):
 
 
 def test_a_batch_has_no_origin_even_if_its_results_are_taken_at_once():
-    chain = fusion.in_batches(lambda _: [origin()], 1, LABEL, fusion.all_or_none(fusion.AS_PAIRS))
+    chain = fusion.in_batches(
+        lambda _: [origin()], 1, LABEL, fusion.AS_PAIRS._replace(many=lambda items: iter([*items]))
+    )
     with providing_origins(lambda: Origin("a.txt", 0)), pytest.raises(StepFailure, match="origin"):
         list(chain.one("a line"))
 

@@ -16,6 +16,7 @@ from map_reduce.errors import (
     FunctionError,
     MapError,
     MapReduceError,
+    MapReduceWarning,
     TaskTimeoutError,
     WorkerDiedError,
 )
@@ -289,3 +290,20 @@ def test_the_command_replays_the_failed_step(read):
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert "ZeroDivisionError" in done.stderr
     assert "1 // n" in done.stderr
+
+
+def test_a_filter_on_a_table_skips_whole_rows_whatever_share_it_keeps(server, tmp_path):
+    parquet = pytest.importorskip("pyarrow.parquet")
+    rows = [{"a": number, "b": -number} for number in range(3000)]
+    parquet.write_table(
+        pytest.importorskip("pyarrow").Table.from_pylist(rows), tmp_path / "t.parquet"
+    )
+    table = server.read(tmp_path / "t.parquet", options=Options(on_bad_record="skip"))
+    handle = table.filter(lambda row: 1 / (row["a"] % 700) and row["a"] > 100).start()
+    with pytest.warns(MapReduceWarning, match="5 bad records"):
+        assert handle.result() == [row for row in rows if row["a"] % 700 and row["a"] > 100]
+    assert [bad.record for bad in handle.bad_records()] == rows[::700]
+    handle = table.map(lambda row: 1 / (row["a"] % 700)).start()
+    with pytest.warns(MapReduceWarning, match="5 bad records"):
+        assert len(handle.result()) == 2995
+    assert [bad.record for bad in handle.bad_records()] == rows[::700]

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from itertools import count, islice
 
 import pytest
 from random_pipelines import JOINS, OPTIONS, Case, draw_case, draw_options, join_lists
@@ -61,6 +62,14 @@ def test_the_cases_have_all_combinations_of_options():
 def test_embedded(server, broadcasts, seeds):
     for seed in seeds:
         seed = 2 * seed + broadcasts
+        check(draw_case(server, seed), seed)
+
+
+@pytest.mark.long
+@seeds(6, 40)
+def test_with_bad_records(server, seeds):
+    drawn = (seed for seed in count(5000) if "on_bad_record" in draw_options(seed))
+    for seed in islice(drawn, seeds.start, seeds.stop):
         check(draw_case(server, seed), seed)
 
 

@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from functools import partial, reduce
 from importlib.util import find_spec
 from statistics import median
 from typing import Any, NamedTuple
 
 from map_reduce import Options, Retry, counter, reducers
+from map_reduce.counters import counting
 
 STEPS_MAX = 8
 ITEMS_MAX = 4000
@@ -163,6 +165,8 @@ class _Drawer:
         kinds += ["step_join"] * 3 + ["step_sort", "step_concat"]
         if not {"on_bad_record", "limits"}.isdisjoint(self.chosen):
             kinds += ["step_map", "step_filter", "step_flat_map"] * 2
+        if "on_bad_record" in self.chosen:
+            kinds += ["fail_around_batches"] * 8
         case = self.read()
         for number in range(self.random.randint(1, STEPS_MAX)):
             kind = self.random.choice(kinds)
@@ -261,6 +265,40 @@ class _Drawer:
         shifted = case.pipeline.map_batches(shift_frame, size, format=self.format)
         rows = shifted.map_batches(lambda frame: frame, 50, format=self.format)
         return self.then(case, rows.map(lambda row: (row["key"], row["value"])), items)
+
+    def fail_around_batches(self, case):
+        """Steps of one stage, with bad items before, inside and after batches and flat_maps."""
+        draw, name, steps = self.random, self.name, []
+        pipeline = case.pipeline.rebalance()
+
+        def spread(copies, divisor, item):
+            counter(name).add()
+            for copy in range(item[1] % copies + 1):
+                if divisor and (item[1] + copy) % divisor == 1:
+                    raise ValueError("a bad item")
+                yield item[0], item[1] + copy + 1
+
+        # With a seed, map_batches has stages of its own, and so other records.
+        for _ in range(1 if "seed" in self.chosen else draw.randint(2, 4)):
+            method = draw.choice(("map", "flat_map", "map_batches"))
+            copies = 1 if method == "map" else draw.choice((1, 2))
+            steps.append(step := partial(spread, copies, draw.choice((0, 13, 41))))
+            if method == "map_batches":
+                pipeline = pipeline.map_batches(partial(flat_map, step), draw.choice((1, 7, 50)))
+            elif method == "map":
+                pipeline = pipeline.map(lambda item, step=step: next(step(item)))
+            else:
+                pipeline = pipeline.flat_map(step)
+        items, calls, bad = [], 0, 0
+        for record in case.items:
+            try:
+                with counting() as counts:
+                    items += reduce(lambda made, step: flat_map(step, made), steps, [record])
+                calls += counts[name]
+            except ValueError:
+                bad += 1
+        after = self.then(case, pipeline, items, calls=calls)
+        return after._replace(calls=after.calls | {LEFT_OUT + name: bad})
 
     def step_sample(self, case):
         fraction = self.random.choice((0, 1, 1, 1))

@@ -64,7 +64,7 @@ class MappedPiece(NamedTuple):
     Attributes:
         settled: the tally without the last record, if that was skipped for a reason that can pass,
             such as a lost connection. A later run tries that record again.
-        is_storable: False if a file was skipped for such a reason.
+        is_storable: False if a file or an earlier record was skipped for such a reason.
     """
 
     output: MapOutput
@@ -283,4 +283,5 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         uncertain=uncertain,
         warnings=join_warnings(*(tally.warnings for tally in tallies)),
         errors=rank_errors(errors),
+        items_lost=sum(tally.items_lost for tally in tallies),
     )

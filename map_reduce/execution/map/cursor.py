@@ -124,6 +124,11 @@ class SplitCursor:
         """The number by which another attempt finds the current record."""
         return self.batch.positions[self._index()]
 
+    @property
+    def number(self) -> int:
+        """How many records of the split come before the last one that was taken."""
+        return self._tracker.window.record_number()
+
     def name(self) -> str:
         """Describe the current record's place, such as "line 17 of a.txt"."""
         return describe_record(self._split, self.batch, self._index())

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.counters import TaskFunction
 from map_reduce.errors import BadPairError
-from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
 from map_reduce.execution.map.collectors.contract import (
     Collector,
     CollectorContext,
@@ -195,7 +195,7 @@ class Mapper:
         Raises:
             RestartNeeded: an earlier record has an unusable key, and is the one to report.
         """
-        if isinstance(error, UserCodeFailure | RestartNeeded):
+        if isinstance(error, UserCodeFailure | RestartNeeded | ItemsEscaped):
             raise error
         cause = error.error if isinstance(error, StepFailure) else error
         if isinstance(cause, Exception) and not isinstance(cause, MemoryError):

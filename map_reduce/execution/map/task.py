@@ -6,7 +6,7 @@ There are up to three passes over the split. Nearly all tasks need only one:
 2. The map loop runs with the fastest collector, which converts itself if it has to.
 3. If the collector cannot go on (:class:`RestartNeeded`), the loop runs with the general one.
 
-An attempt that skips bad records only makes the last pass. One that shuffles nothing has a single
+An attempt that checks each pair only makes the last pass. One that shuffles nothing has a single
 collector (:meth:`MapPhase.write`). In each pass of the map loop, ``maps.fields`` and an
 ``aggregate`` by names get their plain rows as columns (``column_groups.py``).
 """
@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import TaskFunction
+from map_reduce.execution.bad_records import BadRecordFilter, Caution
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.functions import LoadedFunctions, has_optional_combiner
@@ -35,7 +36,7 @@ from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.collectors.sums import SumTableCollector
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.mapper import Mapper
+from map_reduce.execution.map.mapper import BATCH_RECORDS_MAX, Mapper
 from map_reduce.execution.map.unfinished import ChangeDetector
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
@@ -48,7 +49,6 @@ from map_reduce.readers.columns.cells import FIELDS_MAX, FigureFields, WantedCel
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
-    from map_reduce.execution.bad_records import BadRecordFilter
     from map_reduce.execution.cache.reader import ResumingReader
     from map_reduce.execution.map.column_groups import ColumnGrouper
 
@@ -90,6 +90,8 @@ class MapPhase:
         self._spiller = spiller
         self._note = note
         self._bad_records = bad_records
+        self._checks_pairs = bad_records is not None and bad_records.caution is Caution.ALL
+        self._is_narrow = bool(functions.unread) and note is None and not self._checks_pairs
 
     def run(self, on_restart: Callable[[], None]) -> MappedSplit:
         """Map the split. ``on_restart`` is called before records are mapped a second time.
@@ -99,7 +101,7 @@ class MapPhase:
             InputError: the split cannot be read.
             OSError: pairs that do not fit in memory cannot be written.
         """
-        if self._bad_records is not None:
+        if self._checks_pairs:
             return self._map_generally()
         first_passes = [self._count_text] if self._can_count_text() else []
         for fast_pass in [*first_passes, self._map_fast]:
@@ -157,27 +159,53 @@ class MapPhase:
     def _map(
         self, collector: Collector, function: Callable[[Any, Any], Any], context: CollectorContext
     ) -> MappedSplit:
-        note, bad_records = self._note, self._bad_records
-        function, end, stream = begin_task(function, record_by_record=bad_records is not None)
+        note = self._note
         wanted, grouper = self._find_wanted_cells(), None
         if wanted is not None and wanted.scans:
             grouper = self._new_grouper(wanted.function)
         cursor = SplitCursor(
             self._work.split, self._read(wanted), self._tracker, note, self._functions.step
         )
-        if note is not None:
-            from map_reduce.execution.map.wrappers import TracingMap
+        if self._bad_records is not None:
+            mapping = self._begin_skipping(function, cursor, collector, self._bad_records)
+        else:
+            mapping = begin_task(function)
+            if note is not None:
+                from map_reduce.execution.map.wrappers import TracingMap
 
-            function = TracingMap(function, cursor, note)
-        if bad_records is not None:
-            from map_reduce.execution.map.wrappers import SkippingMap
-
-            groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
-            function = SkippingMap(function, cursor, bad_records, groups, context.sorts, note)
-        is_wrapped = note is not None or bad_records is not None
-        mapping = TaskFunction(function, end, None if is_wrapped else stream)
+                mapping = TaskFunction(TracingMap(mapping.call, cursor, note), mapping.end)
         segments = Mapper(mapping, cursor, collector, context, self._tracker, grouper).run()
         return MappedSplit(segments, cursor.records, cursor.bytes_in)
+
+    def _begin_skipping(
+        self,
+        function: Callable[[Any, Any], Any],
+        cursor: SplitCursor,
+        collector: Collector,
+        bad_records: BadRecordFilter,
+    ) -> TaskFunction:
+        from map_reduce.execution.map import good_records, rereading, skipping, wrappers
+
+        functions, split, tracker = self._functions, self._work.split, self._tracker
+        steps = wrappers.begin_steps(function, has_batches=not self._checks_pairs)
+        if self._checks_pairs:
+            groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
+            checks = {"sorts": functions.sorts, "pickling": bad_records.pickling}
+            head = wrappers.CheckedHead(steps, cursor, groups, self._note, **checks)
+            steps = steps._replace(head=head)
+        read = partial(
+            read_batches, split, self._block, keep_bad=True, is_bad=bad_records.is_bad_file
+        )
+        sizer = self._spiller.sizer(BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
+        context = good_records.SkipContext(
+            bad_records,
+            tracker,
+            partial(wrappers.begin_steps, function, has_batches=False),
+            partial(rereading.Rereader, split, read, tracker, functions.step, sizer),
+            self._is_narrow,
+            functions.limit,
+        )
+        return skipping.skip_bad_records(steps, cursor, context)
 
     def _new_grouper(self, fields: Fields | FigureFields) -> ColumnGrouper:
         bound_bytes = self._spiller.gauge.bound_bytes
@@ -193,7 +221,7 @@ class MapPhase:
         function = unwrap_map(self._functions)
         if type(function) not in (Fields, FigureFields):
             return None
-        checks_keys = self._bad_records is not None and self._functions.sorts
+        checks_keys = self._checks_pairs and self._functions.sorts
         needs_records = self._note is not None or checks_keys
         scans = compiled is not None and not needs_records and len(function.all) <= FIELDS_MAX
         return WantedCells(function, scans)
@@ -201,14 +229,14 @@ class MapPhase:
     def _read(self, wanted: WantedCells | None) -> Iterator[Batch]:
         work, bad_records = self._work, self._bad_records
         split, unread = work.split, self._functions.unread
-        if unread and bad_records is None and self._note is None:  # these show whole rows
+        if self._is_narrow:
             split = without_columns(split, unread, decodes=True)
         read = partial(read_batches, split, self._block, wanted=wanted)
         if bad_records is not None:
             read = partial(read, keep_bad=True, is_bad=bad_records.is_bad_file)
         if self._reader is None or not isinstance(work, MapWork):
             return read()
-        return self._reader.read(work.first, (wanted, bad_records is None), read)
+        return self._reader.read(work.first, (wanted, self._is_narrow), read)
 
     def _new_context(self) -> CollectorContext:
         functions = self._functions

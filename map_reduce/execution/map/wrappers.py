@@ -2,25 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
-from map_reduce.execution.bad_records import BadRecordFilter
-from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.error_text import format_value
-from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.map.counting import CountingMap, with_ones
 from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
+from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, RejectedPair
 from map_reduce.execution.progress import TraceRecord
+from map_reduce.execution.record_steps import DividedMap, DivisibleMap
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.ranges import compare_with_itself
 from map_reduce.execution.shuffle.serialization import SCALARS, explain_unpicklable, pickling_error
-from map_reduce.messages.tally import BadRecord
-from map_reduce.readers.text.lines import Undecodable
+
+CHECKED_AT_A_TIME = 1 << 8
 
 MapCallable = Callable[[Any, Any], Any]
+
+
+def begin_steps(function: MapCallable, has_batches: bool) -> DividedMap:
+    """Start a map function for a task that skips bad records. See :class:`DivisibleMap`."""
+    if isinstance(function, DivisibleMap):
+        return function.begin_steps(has_batches)
+    if isinstance(function, CountingMap) and isinstance(function.map, DivisibleMap):
+        steps = function.map.begin_steps(has_batches)
+        rest = steps.rest or iter
+        return steps._replace(
+            rest=lambda items: with_ones(rest(items)), end=lambda: with_ones(steps.end())
+        )
+    call, end, _ = begin_task(function)
+
+    def call_each(inputs: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
+        try:
+            for key, record in inputs:
+                yield call(key, record)
+        except StopIteration as error:
+            raise RejectedPair(NO_PAIR, error) from None
+
+    return DividedMap(lambda inputs: chain.from_iterable(call_each(inputs)), True, end)
 
 
 def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
@@ -44,76 +67,70 @@ class TracingMap:
         self._note = note
 
     def __call__(self, key: Any, record: Any) -> Any:
-        position, name = self._cursor.position, self._cursor.name()
-        if type(record) not in (str, bytes):  # its repr is user code, which can crash too
-            self._note("map", position, name, "")
-        self._note("map", position, name, format_value(record))
+        _note_record(self._note, self._cursor, record)
         return self._function(key, record)
 
 
-class SkippingMap:
-    """Gives no pairs for a bad record, instead of raising an error.
+def _note_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
+    position, name = cursor.position, cursor.name()
+    if type(record) not in (str, bytes):  # its repr is user code, which can crash too
+        note("map", position, name, "")
+    note("map", position, name, format_value(record))
 
-    It returns either all pairs of a record or none, and takes back what a failed record has
-    counted. Each key is looked up in the groups, and in a job that sorts compared with itself. So a
-    key whose own methods raise is found at its record.
+
+class CheckedHead:
+    """The head of steps without batches, which raises for a record that has an unusable pair.
+
+    Each key is looked up in the groups, and in a job that sorts compared with itself. So a key
+    whose own methods raise is found at its record.
 
     Args:
         groups: the pairs of the earlier records.
-        note: ends the note of a :class:`TracingMap`, if there is one.
+        pickling: whether to check that the pairs pickle.
+        note: notes each record for a crash report, if not None.
     """
 
     def __init__(
         self,
-        function: MapCallable,
+        steps: DividedMap,
         cursor: SplitCursor,
-        bad_records: BadRecordFilter,
         groups: Groups,
-        sorts: bool,
         note: TraceRecord | None,
+        *,
+        sorts: bool,
+        pickling: bool,
     ) -> None:
-        self._function = function
+        self._steps = steps
         self._cursor = cursor
-        self._bad_records = bad_records
         self._groups = groups
-        self._sorts = sorts
         self._note = note
+        self._sorts = sorts
+        self._pickling = pickling
 
-    def __call__(self, key: Any, record: Any) -> list[tuple[Any, Any]]:
-        cursor, bad_records = self._cursor, self._bad_records
-        known = bad_records.known("map", cursor.position)
-        if (bad := self._unreadable(record) if known is None else known.bad) is not None:
-            bad_records.skip("map", bad, cursor.task_input(), known)
-            return []
-        counters, pair = bad_records.snapshot_counters(), NO_PAIR
+    def __call__(self, inputs: Iterable[Any]) -> Iterator[Any]:
+        steps, note = self._steps, self._note
+        for given in inputs:
+            if note is not None:
+                _note_record(note, self._cursor, given[1] if steps.is_keyed else given)
+            try:
+                results = steps.head([given])
+                while some := [*islice(results, CHECKED_AT_A_TIME)]:
+                    self._check([(None, item) for item in some] if steps.packs else some)
+                    yield from some
+            finally:
+                if note is not None:
+                    note("", -1, "", "")
+
+    def _check(self, pairs: list[Any]) -> None:
+        pair = NO_PAIR
         try:
-            pairs = []
-            for pair in self._function(key, record):
-                pairs.append(check_pair(pair, self._sorts))
+            for pair in pairs:
+                check_pair(pair, self._sorts)
             self._try_keys([key for key, _ in pairs])
-            if bad_records.pickling:
-                self._try_pickling(pairs)
-        except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
-            failure = (
-                error if isinstance(error, UserCodeFailure) else map_failure(cursor, error, pair)
-            )
-            bad_records.restore_counters(counters)
-            # Positions shift on a node that cannot read an earlier file of the split.
-            identifier = cursor.name() if cursor.batch.path else cursor.position
-            bad_records.failed("map", identifier, failure, cursor.task_input())
-            return []
-        finally:
-            if self._note is not None:
-                self._note("", -1, "", "")
-        return pairs
-
-    def _unreadable(self, record: Any) -> BadRecord | None:
-        """Describe a record that could not be read."""
-        if type(record) is Undecodable:
-            return BadRecord(self._cursor.name(), format_value(record.data), record.reason)
-        if type(record) is UnreadableInput:
-            return BadRecord(self._cursor.name(), "", record.reason)
-        return None
+        except Exception as error:
+            raise RejectedPair(pair, error) from error
+        if self._pickling:
+            self._try_pickling(pairs)
 
     def _try_pickling(self, pairs: list[tuple[Any, Any]]) -> None:
         """Raise UserCodeFailure if a key or value cannot be pickled."""

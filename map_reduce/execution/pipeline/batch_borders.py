@@ -29,7 +29,7 @@ def cut_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
                 del held[: len(batch)]
                 yield batch
 
-    return fusion.over_batches(keep_batch, fill, lambda: held, label, rest)
+    return fusion.over_batches(keep_batch, size, fill, lambda: held, label, rest)
 
 
 def _choose_length(items: list[Any], size: int) -> int:

@@ -22,6 +22,7 @@ from map_reduce.execution.pipeline import fusion
 from map_reduce.execution.pipeline.fusion import ItemChain, ItemFunction
 from map_reduce.execution.pipeline.returned_frames import as_frame_or_items
 from map_reduce.execution.pipeline.step_marks import ROWS_READ
+from map_reduce.execution.record_steps import StepCount
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.readers.tables.arrow_values import simplify
 from map_reduce.util.schema import UNKNOWN, Schema
@@ -67,10 +68,11 @@ def in_frames(
         reads_batches: whether each item is a record batch, whose rows are meant.
     """
     held: list[Any] = []
-    missing, rows_read = size, fusion.StepCount(ROWS_READ)
+    missing, rows_read = size, StepCount(ROWS_READ)
 
     def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
         nonlocal held, missing
+        missing = missing if held else size  # an incomplete batch can have been taken away
         for item in items:
             if reads_batches and type(item) is not ArrowRows:
                 item = ArrowRows(simplify(pa.Table.from_batches([item])))
@@ -84,6 +86,6 @@ def in_frames(
                     batch, held, missing = held, [], size
                     yield batch
 
-    batched = fusion.over_batches(function, fill, lambda: held, label, rest)
+    batched = fusion.over_batches(function, size, fill, lambda: held, label, rest)
     counts = (rows_read, *batched.counts) if reads_batches else batched.counts
     return batched._replace(frame=batched.one, counts=counts)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import itemgetter
@@ -23,6 +23,7 @@ from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
 from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.pipeline.step_marks import running_as
+from map_reduce.execution.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -38,23 +39,6 @@ _SEVERAL: Any = object()
 
 ItemFunction = Callable[[Any], Any]
 ItemPairs = Iterable[Any]
-ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
-
-
-class StepCount:
-    """How many items a step has passed on, in the streams that have ended.
-
-    Attributes:
-        has_moved: set when a call of its function begins. The watcher thread clears it, and starts
-            the time limit again.
-        filling: the list that a generator of its function is filling, which also shows progress.
-    """
-
-    def __init__(self, label: StepLabel) -> None:
-        self.label = label
-        self.items_out = 0
-        self.has_moved = False
-        self.filling: Sized = ()
 
 
 class ItemChain(NamedTuple):
@@ -67,6 +51,7 @@ class ItemChain(NamedTuple):
         counts: those of its steps, in their order.
         lookup: that of a join which gets all items, and before which no function sees them.
         join_at: the position of that join among the steps.
+        batcher: that of its first step, if this was made by :func:`over_batches`.
     """
 
     many: ItemStream
@@ -75,6 +60,7 @@ class ItemChain(NamedTuple):
     counts: tuple[StepCount, ...] = ()
     lookup: Lookup | None = None
     join_at: int = 0
+    batcher: Batcher | None = None
 
     def one(self, item: Any) -> Iterator[Any]:
         """Return the pairs of a single item."""
@@ -219,10 +205,13 @@ def _expand(
             except BaseException as error:
                 raise StepFailure(label, item, error) from error
             if type(results) is list:
-                passed += len(results)
+                count.latest = length = len(results)
+                passed += length
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
+                count.latest = 0
                 for some in _in_lists(results, label, item, count):
+                    count.latest += len(some)
                     passed += len(some)
                     yield from some
                     del some  # this reference would count as one of the generator
@@ -354,7 +343,7 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
             count.filling = ()
             if len(held) < wanted:
                 break
-            length = _choose_length(held, start_s)
+            length = choose_length(held, start_s)
             finished = _count_finished(held) if may_change else wanted
             items, held = held[:finished], held[finished:]
             yield items
@@ -366,14 +355,14 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
     yield held
 
 
-def _choose_length(items: list[Any], start_s: float) -> int:
+def choose_length(items: list[Any], start_s: float) -> int:
     """Return the length of the list after this one, which was filled since ``start_s``."""
     in_time = len(items) * LIST_S_MAX / max(time.perf_counter() - start_s, 1e-9)
-    fitting = min(int(in_time), LIST_BYTES_MAX // _estimate_bytes(items[-1]))
+    fitting = min(int(in_time), LIST_BYTES_MAX // estimate_bytes(items[-1]))
     return max(2, min(8 * len(items), fitting, ITEMS_AT_A_TIME))
 
 
-def _estimate_bytes(item: Any) -> int:
+def estimate_bytes(item: Any) -> int:
     """Return about the size of an item, from the first objects of its upper levels."""
     level, total = [item], 1
     for _ in range(3):
@@ -427,11 +416,12 @@ def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemCh
             batch, held = held, []
             yield batch
 
-    return over_batches(function, fill, lambda: held, label, rest)
+    return over_batches(function, size, fill, lambda: held, label, rest)
 
 
 def over_batches(
     function: ItemFunction,
+    size: int,
     fill: Callable[[Iterable[Any]], Iterable[list[Any]]],
     get_held: Callable[[], list[Any]],
     label: StepLabel,
@@ -439,19 +429,20 @@ def over_batches(
 ) -> ItemChain:
     """Call the function for each batch that ``fill`` makes of items, and for the incomplete one."""
     expanded, fill = expand(function, label, rest), running_as(label, fill)
-    run = partial(_without_origin, expanded.one)
+    batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
 
     def end() -> ItemPairs:
-        if held := get_held():
-            yield from run(held)
+        yield from batcher.flush()
         yield from rest.end()
 
-    return expanded._replace(many=lambda items: chain.from_iterable(map(run, fill(items))), end=end)
+    return expanded._replace(
+        many=lambda items: chain.from_iterable(map(run, fill(items))), end=end, batcher=batcher
+    )
 
 
-def all_or_none(rest: ItemChain) -> ItemChain:
-    """Pass on no item of a record for which an earlier step fails, since ``rest`` would hold it."""
-    return rest._replace(many=lambda items: rest.many([*items]))
+def leading_to(rest: ItemChain) -> ItemChain:
+    """Return the end of a chain that gives items to ``rest``, and frames if it takes them."""
+    return ItemChain(iter, frame=None if rest.frame is None else lambda rows: (rows,))
 
 
 def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:
@@ -466,7 +457,7 @@ def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> 
                 some = list(islice(pairs, length))
             if len(some) < length:
                 break
-            length = _choose_length(some, start_s)
+            length = choose_length(some, start_s)
             yield some
         yield some
 

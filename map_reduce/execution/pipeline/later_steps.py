@@ -20,10 +20,11 @@ from typing import Any, NamedTuple
 from map_reduce.errors import MapError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
-from map_reduce.execution.pipeline.fusion import ItemChain, StepCount
+from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.packing import unpack_items
 from map_reduce.execution.pipeline.plan import LaterSteps
 from map_reduce.execution.placed import without_place
+from map_reduce.execution.record_steps import StepCount
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import are_plain
 from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load

@@ -11,7 +11,7 @@ from types import GeneratorType
 from typing import Any, TypeVar
 
 from map_reduce import maps, reducers
-from map_reduce.counters import PerTask, TaskFunction
+from map_reduce.counters import TaskFunction
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
@@ -20,6 +20,7 @@ from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, ke
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
+from map_reduce.execution.record_steps import Batcher, DividedMap, DivisibleMap, StepCount
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
@@ -89,20 +90,26 @@ def _function_to_replay(part: Any) -> Callable[..., Any]:
     return function
 
 
-class _FusedMap(PerTask):
-    """The map function of a feed. ``fuse`` returns its chain, with batches or without."""
+class _FusedMap(DivisibleMap):
+    """The map function of a feed.
 
-    def __init__(self, fuse: Callable[[bool], ItemChain], is_keyed: bool) -> None:
+    Args:
+        fuse: returns its chain.
+        divide: returns its parts, with batches or without.
+    """
+
+    def __init__(
+        self, fuse: Callable[[], ItemChain], divide: Callable[[bool], DividedMap], is_keyed: bool
+    ) -> None:
         self._fuse = fuse
+        self._divide = divide
         self._is_keyed = is_keyed
 
+    def begin_steps(self, has_batches: bool) -> DividedMap:
+        return self._divide(has_batches)
+
     def begin(self) -> TaskFunction:
-        return self._begin(self._fuse(True))
-
-    def begin_record_by_record(self) -> TaskFunction:
-        return self._begin(self._fuse(False))
-
-    def _begin(self, chain: ItemChain) -> TaskFunction:
+        chain = self._fuse()
         many = chain.many
         if self._is_keyed:
             return TaskFunction(
@@ -139,8 +146,8 @@ class _StageProgram:
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         output = self._stage.output
-        fuse = self._fuse_for_groups if isinstance(output, plan.CollectGroups) else self._fuse_feed
-        mapper = _FusedMap(partial(fuse, task), task.is_keyed)
+        fuse, divide = partial(self._fuse_feed, task), partial(self._divide_feed, task)
+        mapper = _FusedMap(fuse, divide, task.is_keyed)
         if isinstance(output, plan.Shuffle):
             functions = self._shuffle_functions(mapper, output, task)
             if task.input is None:
@@ -176,10 +183,13 @@ class _StageProgram:
             case plan.CollectGroups(operations=()):
                 return LoadedFunctions(mapper, lambda key, values: values, None)
             case plan.CollectGroups():
-                steps = self._fuse(output.operations, fusion.AS_VALUES, task, True)
+                steps = self._fuse(output.operations, fusion.AS_VALUES, task)
                 one = _watched(fusion.transform(tuple, output.label, steps), task).one
                 functions = LoadedFunctions(
-                    mapper, lambda key, values: map(itemgetter(1), one((key, values))), None
+                    mapper,
+                    lambda key, values: map(itemgetter(1), one((key, values))),
+                    None,
+                    has_steps=True,
                 )
             case plan.FirstOfGroups():
                 functions = LoadedFunctions(mapper, _first_item, reducers.first.combine)
@@ -207,14 +217,14 @@ class _StageProgram:
 
         output = self._stage.output
         end = fusion.AS_MARKS if later.is_counted else fusion.AS_VALUES
-        steps = None if task.note_step else self._fuse(later.operations, end, task, True)
+        steps = None if task.note_step else self._fuse(later.operations, end, task)
         form = later_steps.ReducedItems(
             has_keys=isinstance(output, plan.ReduceGroups | plan.CountGroups),
             is_packed=self._gets_packed_items,
             needs_copies=isinstance(output, plan.ReduceGroups) and output.gives_user_results,
         )
         writer = _choose_writer(self._stage)(path, digests)
-        count = fusion.StepCount(output.label)
+        count = StepCount(output.label)
         if task.meter is not None:
             task.meter.watch([count])
         return later_steps.LaterStepsWriter(writer, form, steps, later, task.note_life, count)
@@ -271,10 +281,12 @@ class _StageProgram:
 
         return chain._replace(end=end)
 
-    def _fuse_for_groups(self, task: StageTask, has_batches: bool) -> ItemChain:
-        """Return a feed whose first keys are checked. Groups are spread over so many reduce tasks
-        that each may see only one key."""
-        fused, keys = self._fuse_feed(task, has_batches), _watch_groups(self._stage)
+    def _end_of_feed(self, task: StageTask) -> ItemChain:
+        """Return the end of a feed. If it makes groups, it checks its first keys: groups are spread
+        over so many reduce tasks that each may see only one key."""
+        output = self._stage.output
+        fused = _end_of_chain(output, task)
+        keys = _watch_groups(self._stage) if isinstance(output, plan.CollectGroups) else None
         if keys is None:
             return fused
 
@@ -294,38 +306,69 @@ class _StageProgram:
 
         return fused._replace(many=many, end=end)
 
-    def _fuse_feed(self, task: StageTask, has_batches: bool) -> ItemChain:
+    def _fuse_feed(self, task: StageTask) -> ItemChain:
         assert task.input is not None
-        feed, end = self._stage.feeds[task.input], _end_of_chain(self._stage.output, task)
+        feed, end = self._stage.feeds[task.input], self._end_of_feed(task)
         if isinstance(output := self._stage.output, plan.CountCalls):
             assert self._managed is not None
             needs_call = partial(self._managed.needs_call, output.has_batches)
             return fusion.select(needs_call, feed.operations[0].label, end)
         later = self._stages[feed.input.stage - 1].later if feed.input.stage else None
         if later is None:
-            return self._fuse(feed.operations, end, task, has_batches)
+            return self._fuse(feed.operations, end, task)
         from map_reduce.execution.pipeline import later_steps
 
-        rest = self._fuse(feed.operations[len(later.operations) :], end, task, has_batches)
-        return later_steps.resume(self._fuse(later.operations, rest, task, has_batches), rest)
+        rest = self._fuse(feed.operations[len(later.operations) :], end, task)
+        return later_steps.resume(self._fuse(later.operations, rest, task), rest)
+
+    def _divide_feed(self, task: StageTask, has_batches: bool) -> DividedMap:
+        """Return the parts of a feed. Plans that skip bad records have no later steps."""
+        assert task.input is not None
+        if isinstance(self._stage.output, plan.CountCalls):
+            chain = self._fuse_feed(task)
+            return DividedMap(chain.many, task.is_keyed, chain.end)
+        head, batched, rest = _divide(self._stage.feeds[task.input].operations, has_batches)
+        batchers: list[Batcher] = []
+        chains: dict[str, ItemChain] = {}
+        end = self._end_of_feed(task)
+        if rest:
+            chains["rest"] = self._fuse(rest, end, task)
+            end = fusion.leading_to(chains["rest"])
+        if batched:
+            chains["batched"] = self._fuse(batched, end, task, batchers=batchers)
+            end = fusion.leading_to(chains["batched"])
+        first = self._fuse(head, end, task, has_batches=False)
+        ends = [first.end, *(chain.end for chain in reversed(chains.values()))]
+        return DividedMap(
+            first.many,
+            task.is_keyed,
+            lambda: itertools.chain.from_iterable(end() for end in ends),
+            chains["batched"].many if batched else None,
+            tuple(reversed(batchers)),
+            chains["rest"].many if rest else None,
+            first.counts + (chains["batched"].counts if batched else ()),
+            packs=bool(rest),
+        )
 
     def _fuse(
         self,
         operations: tuple[plan.ItemOperation, ...],
         end: ItemChain,
         task: StageTask,
-        has_batches: bool,
+        *,
+        has_batches: bool = True,
+        batchers: list[Batcher] | None = None,
     ) -> ItemChain:
+        """Return the chain of some operations. ``batchers`` gets theirs, the last one first."""
         chain = end
         for operation in reversed(operations):
             label = operation.label
             if isinstance(operation, plan.MapBatches):
-                cannot_fail = operation.function is plan.keep_batch
-                size = operation.size if has_batches or cannot_fail else 1
+                size = operation.size if has_batches else 1
                 function = _traced(operation.function, label, task, expands=True)
                 chain = _choose_batching(operation)(function, size, label, chain)
-                if cannot_fail and not has_batches:
-                    chain = fusion.all_or_none(chain)
+                if batchers is not None and chain.batcher is not None:
+                    batchers.append(chain.batcher)
             elif isinstance(operation, plan.RecutBatches):
                 from map_reduce.execution.pipeline.batch_borders import cut_by_content
 
@@ -400,6 +443,21 @@ class _StageProgram:
             self._side_values[stage] = read()
         value: _Value = self._side_values[stage]
         return value
+
+
+def _divide(
+    operations: tuple[plan.ItemOperation, ...], has_batches: bool
+) -> tuple[tuple[plan.ItemOperation, ...], ...]:
+    """Return the operations of the head, the batched ones, and the rest (``record_steps.py``)."""
+    batched = rest = len(operations)
+    for number, operation in reversed([*enumerate(operations)]):
+        is_batched = isinstance(operation, plan.MapBatches)
+        packs = getattr(operation, "function", None) is plan.keep_batch
+        if packs or isinstance(operation, plan.RecutBatches):
+            batched = rest = number
+        elif is_batched and has_batches:
+            batched = number
+    return operations[:batched], operations[batched:rest], operations[rest:]
 
 
 def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:

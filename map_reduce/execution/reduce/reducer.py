@@ -13,9 +13,11 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from map_reduce.counters import PlainSum
 from map_reduce.errors import ReduceError
+from map_reduce.execution.bad_records import BadRecordFilter, Caution
 from map_reduce.execution.error_text import describe_key
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
@@ -43,9 +45,6 @@ from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import warn
 
-if TYPE_CHECKING:
-    from map_reduce.execution.bad_records import BadRecordFilter
-
 KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX = 1 << 10, 1 << 14
 """How many keys are reduced between two checks of memory."""
 
@@ -56,6 +55,15 @@ _STOP_ITERATION = (
     "StopIteration: raised in reduce by next() at the end of an iterator; pass a default value to "
     "next()"
 )
+
+
+def _can_have_bad_keys(functions: LoadedFunctions, caution: Caution) -> bool:
+    """Whether to expect bad keys. The library's own functions are much faster without that."""
+    if caution is Caution.ALL or functions.has_steps:
+        return True
+    return not (
+        functions.flattens or isinstance(unwrap_reduce(functions.reduce), Reducer | PlainSum)
+    )
 
 
 class ReducePhase:
@@ -90,6 +98,8 @@ class ReducePhase:
         self._step, self._flattens = functions.step, functions.flattens
         self._group_keys = functions.group_keys
         self._has_watched_sums = False
+        if bad_records is not None and not _can_have_bad_keys(functions, bad_records.caution):
+            bad_records = None  # if a key fails all the same, the attempt starts over
         self._skips = bad_records is not None
         self._sizer = BatchSizer(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
         self._has_combiner = functions.combine is not None
@@ -104,7 +114,9 @@ class ReducePhase:
         if note is not None:
             self._function = TracingReduce(self._function, tracker, note)
         if bad_records is not None:
-            self._function = SkippingReduce(self._function, bad_records, note, functions.step)
+            self._function = SkippingReduce(
+                self._function, bad_records, note, functions.step, functions.flattens
+            )
         if functions.flattens:
             self._function = FlatteningReduce(self._function, results)
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from map_reduce.errors import ReduceError, with_article
 from map_reduce.execution.bad_record_file import TaskInput
-from map_reduce.execution.bad_records import BadRecordFilter
+from map_reduce.execution.bad_records import BadRecordFilter, Caution
 from map_reduce.execution.error_text import describe_key, sanitize_text
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
@@ -21,6 +21,7 @@ from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
 from map_reduce.execution.shuffle.serialization import SCALARS, pickling_error, read_iterator
+from map_reduce.execution.shuffle.values_in_use import can_change
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.messages.tally import Suspect
 
@@ -77,6 +78,8 @@ class SkippingReduce:
     Args:
         note: ends the note of a :class:`TracingReduce`, if there is one.
         step: the step of a pipeline that reduces.
+        flattens: whether the function returns any number of results. If there are many, they are
+            handed on unfinished, and a later error makes the attempt start over.
     """
 
     def __init__(
@@ -85,7 +88,10 @@ class SkippingReduce:
         bad_records: BadRecordFilter,
         note: TraceRecord | None,
         step: StepLabel | None = None,
+        flattens: bool = False,
     ) -> None:
+        self._streams = flattens and bad_records.caution is not Caution.ALL
+        self._keys = 0
         self._step = step
         self._function = function
         self._bad_records = bad_records
@@ -93,34 +99,50 @@ class SkippingReduce:
 
     def __call__(self, key: Any, values: list[Any]) -> Any:
         bad_records = self._bad_records
-        known = bad_records.known("reduce", key_position(key))
+        self._keys += 1
+        known = bad_records.known("reduce", key_position(key)) if bad_records.has_known else None
         if known is not None and _is_same_key(known, key):
             bad_records.skip("reduce", known.bad, _task_input(key, values), known)
             return SKIPPED
-        counters = bad_records.snapshot_counters()
+        original = values[:] if type(values) is list else None
+        result, failure = self._try(key, values)
+        if failure is None:
+            return result
+        position, is_confirmed = key_position(key), False
+        is_doubtful = bad_records.needs_second_try(("reduce", position), failure)
+        if is_doubtful and original is not None and not can_change(original):
+            result, failure = self._try(key, original)
+            if failure is None:
+                return result
+            is_confirmed = bad_records.doubts.confirms(self._keys, failure.fault)
+        bad_records.failed("reduce", position, failure, _task_input(key, values), is_confirmed)
+        return SKIPPED
+
+    def _try(self, key: Any, values: list[Any]) -> tuple[Any, UserCodeFailure | None]:
+        """Return the result of a key, or its failure."""
+        bad_records = self._bad_records
+        counters = bad_records.counters.copy()
         try:
-            result = read_iterator(self._function(key, values))
-            if (
-                bad_records.pickling
-                and type(result) not in SCALARS
-                and (reason := pickling_error(result))
-            ):
+            result = self._function(key, values)
+            if self._streams:
+                rest = iter(result)
+                first = [*islice(rest, FLATTENED_AT_A_TIME)]
+                return first if len(first) < FLATTENED_AT_A_TIME else chain(first, rest), None
+            if type(result) in SCALARS:
+                return result, None
+            result = read_iterator(result)
+            if bad_records.pickling and (reason := pickling_error(result)):
                 kind = with_article(type(result).__name__)
-                headline = f"the result, {kind}, cannot be pickled: {reason}"
-                raise reduce_failure(key, None, headline)
+                raise reduce_failure(key, None, f"the result, {kind}, cannot be pickled: {reason}")
         except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
             bad_records.restore_counters(counters)
-            failure = (
-                error
-                if isinstance(error, UserCodeFailure)
-                else reduce_failure(key, values, "", error, self._step)
-            )
-            bad_records.failed("reduce", key_position(key), failure, _task_input(key, values))
-            return SKIPPED
+            if isinstance(error, UserCodeFailure):
+                return None, error
+            return None, reduce_failure(key, values, "", error, self._step)
         finally:
             if self._note is not None:
                 self._note("", -1, "", "")
-        return result
+        return result, None
 
 
 def _task_input(key: Any, values: list[Any]) -> TaskInput:

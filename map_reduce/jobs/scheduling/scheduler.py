@@ -589,7 +589,7 @@ class JobScheduler:
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
-        careful = bool(task.endings or task.known_bad or task.unfit or task.evidence.nodes)
+        careful = bool(task.endings or task.known_bad or task.unfit)
         skipping = self.retry_policy.skipping(task, node)
         self._effects.append(Start(node.member, id_, work, careful, skipping))
 

@@ -57,6 +57,7 @@ class JobTally:
         self.records_skipped = 0
         self.keys_skipped = 0
         self._uncertain = 0
+        self._items_lost = 0
         self._errors: Counter[str] = Counter()
         self._total_loss = ""
         self._warnings: Warnings = ()
@@ -92,6 +93,7 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self._uncertain += tally.uncertain
+        self._items_lost += tally.items_lost
         self._errors.update(dict(tally.errors))
         self._total_loss = self._total_loss or tally.total_loss
         if tally.warnings:
@@ -141,6 +143,7 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self._uncertain -= tally.uncertain
+        self._items_lost -= tally.items_lost
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
             self._steps.take_back(tally.steps)
@@ -173,6 +176,7 @@ class JobTally:
             errors=rank_errors(self._errors),
             total_loss=self._total_loss,
             steps=() if self._steps is None else self._steps.shown(),
+            items_lost=self._items_lost,
         )
 
     def final(self) -> Tally:

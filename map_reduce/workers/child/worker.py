@@ -49,6 +49,7 @@ from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.lanes import LaneAnswers
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
+from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import (
     Failed,
     LaneWork,
@@ -287,7 +288,9 @@ class WorkerProcess:
             )
         concurrency = 0 if calls is None else calls.limits.concurrency
         recycle = (
-            _flush() or leftovers.reason_to_recycle(concurrency) or self._reason_to_recycle(outcome)
+            _flush()
+            or leftovers.reason_to_recycle(concurrency)
+            or self._reason_to_recycle(outcome, order.skipping)
         )
         self._output.warn_of_overwriting()
         written = self._output.position()
@@ -335,11 +338,13 @@ class WorkerProcess:
         _flush()
         self._connection.send(Answered(run.number, answers, self._output.position()))
 
-    def _reason_to_recycle(self, outcome: Outcome) -> str:
-        """Why the next attempt must run in another process, or ""."""
+    def _reason_to_recycle(self, outcome: Outcome, skipping: Skipping | None) -> str:
+        """Why the next attempt must run in another process, or "". Doubtful records get one anyway
+        if there are other nodes."""
+        is_shared = skipping is not None and skipping.has_other_nodes
         if self._functions is None:
             return "the functions of its job could not be loaded"
-        if isinstance(outcome, Failed) and outcome.retry:
+        if isinstance(outcome, Failed) and outcome.retry and not (outcome.doubtful and is_shared):
             return (
                 f"an attempt failed in it ({outcome.failure.kind}), and the next attempt needs a "
                 "new process"

@@ -1,0 +1,266 @@
+"""Runs the head of a map function (``record_steps.py``), and leaves out the records that fail.
+
+The items of a record wait until the record is finished. If a step raises, they are dropped, the
+record's counts are taken back, and a new stream goes on with the next record. An error that needs
+confirmation is confirmed by mapping that one record again.
+
+Items that take too much memory go on without waiting (``holding.py``). If their record fails after
+that, the task has to start again with more :class:`Caution`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from functools import cached_property, partial
+from itertools import islice
+from traceback import clear_frames
+from typing import Any, NamedTuple
+
+from map_reduce.execution.bad_records import BadRecordFilter, Caution
+from map_reduce.execution.batches import UnreadableInput
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.map.explain import map_failure
+from map_reduce.execution.map.holding import HoldingLimit
+from map_reduce.execution.map.rereading import Rereader
+from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.pipeline.lazy_rows import keep_lazy
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.record_steps import DividedMap
+from map_reduce.execution.shuffle.values_in_use import can_change
+from map_reduce.execution.step_failures import StepFailure
+from map_reduce.messages.tally import BadRecord
+from map_reduce.readers.text.lines import Undecodable
+from map_reduce.util.native import kinds_of
+
+_UNREADABLE = frozenset((Undecodable, UnreadableInput))
+
+ItemLists = Generator[list[Any], None, None]
+
+SkipReport = Callable[[], None]
+"""Tells the attempt's filter about a bad record."""
+
+
+class SkipContext(NamedTuple):
+    """What is needed to skip records in one pass over a split.
+
+    Attributes:
+        begin_unbatched: returns the task's steps without batches.
+        is_narrow: whether rows lack columns, so that a bad one has to be read again.
+        limit: how many pairs the task needs at most; None: all.
+    """
+
+    bad_records: BadRecordFilter
+    tracker: ProgressTracker
+    begin_unbatched: Callable[[], DividedMap]
+    new_rereader: Callable[[], Rereader]
+    is_narrow: bool
+    limit: int | None
+
+
+class _Run:
+    """The state of one stream of the head.
+
+    Attributes:
+        wanted: the stream ends after the record that completes so many items.
+        start: where the items of the current record begin; negative if some have gone on.
+        counters: as they were before the current record.
+    """
+
+    __slots__ = ("counters", "current", "is_exhausted", "items", "start", "wanted")
+
+    def __init__(self, wanted: int) -> None:
+        self.wanted = wanted
+        self.items: list[Any] = []
+        self.start = 0
+        self.current: Any = None
+        self.counters: dict[str, int] = {}
+        self.is_exhausted = False
+
+    def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
+        """Yield the inputs, and note where the items and the counts of each begin."""
+        items, wanted = self.items, self.wanted
+        for given in inputs:
+            if counters:
+                self.counters = counters.copy()
+            self.current = given
+            yield given
+            if self.start < 0 or (start := len(items)) >= wanted:
+                return
+            self.start = start
+        self.is_exhausted = True
+
+
+class GoodRecords:
+    """Gives the items of the records for which the head does not fail.
+
+    Args:
+        report: makes a report, at once or later.
+
+    Attributes:
+        is_exhausted: whether the last call of :meth:`take` has found no further record.
+    """
+
+    def __init__(
+        self, steps: DividedMap, context: SkipContext, report: Callable[[SkipReport], None]
+    ) -> None:
+        self.is_exhausted = False
+        self._steps = steps
+        self._context = context
+        self._bad_records = context.bad_records
+        self._report = report
+        self._length = 1
+
+    @cached_property
+    def _rereader(self) -> Rereader:
+        return self._context.new_rereader()
+
+    def inputs(
+        self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]
+    ) -> Iterator[Any]:
+        """Return the head's inputs for the cursor's batch, without records known to be bad."""
+        values = cursor.batch.values
+        inputs = zip(keys, records, strict=False) if self._steps.is_keyed else records
+        has_unreadable = isinstance(values, list) and not _UNREADABLE.isdisjoint(kinds_of(values))
+        if has_unreadable or self._bad_records.has_known:
+            return filter(partial(self._admit, cursor), inputs)
+        return inputs
+
+    def _admit(self, cursor: SplitCursor, given: Any) -> bool:
+        bad_records, record = self._bad_records, given[1] if self._steps.is_keyed else given
+        known = bad_records.known("map", cursor.position) if bad_records.has_known else None
+        if known is not None:
+            bad = known.bad
+        elif type(record) is Undecodable:
+            bad = BadRecord(cursor.name(), format_value(record.data), record.reason)
+        elif type(record) is UnreadableInput:
+            bad = BadRecord(cursor.name(), "", record.reason)
+        else:
+            return True
+        self._report(partial(bad_records.skip, "map", bad, cursor.task_input(), known))
+        return False
+
+    def take(self, cursor: SplitCursor, inputs: Iterator[Any], enough: int | None) -> ItemLists:
+        """Yield the items of some records. A bad one is the last; so is one that gives ``enough``.
+
+        Raises:
+            UserCodeFailure: skipping a record would not help, or is not allowed.
+        """
+        bad_records, self.is_exhausted = self._bad_records, False
+        is_alone = self._context.limit is not None or bad_records.caution is Caution.ALL
+        run = _Run(1 if is_alone else min(self._length, enough or self._length))
+        start_s, rehearses = time.perf_counter(), bad_records.caution > Caution.NONE
+        failure = yield from self._map(cursor, inputs, run, rehearses)
+        self.is_exhausted = run.is_exhausted
+        if run.items:
+            if not is_alone and (enough is None or self._length < enough):
+                self._length = choose_length(run.items, start_s)
+            yield run.items
+        if failure is None:
+            return
+        is_doubtful = bad_records.needs_second_try(("map", _identify(cursor)), failure)
+        if is_doubtful or self._context.is_narrow:
+            yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
+        else:
+            self._note(cursor, failure, is_repeated=False)
+
+    def _map(
+        self, cursor: SplitCursor, inputs: Iterator[Any], run: _Run, rehearses: bool
+    ) -> Generator[list[Any], None, UserCodeFailure | None]:
+        """Fill ``run.items``, and yield the items that cannot wait. Returns a record's failure.
+
+        Args:
+            rehearses: whether a record with too many items is first mapped just to see if it fails.
+        """
+        bad_records, tracker, items = self._bad_records, self._context.tracker, run.items
+        stream = self._steps.head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
+        length, limit = run.wanted + ITEMS_AT_FIRST, HoldingLimit(self._context.limit)
+        while True:
+            start_s, count = time.perf_counter(), len(items)
+            outer = tracker.origin, tracker.locate
+            tracker.origin, tracker.locate = cursor.origin, cursor.locate
+            try:
+                items += islice(stream, length)
+                if len(items) < count + length:
+                    return None
+                length = choose_length(items[count:], start_s)
+                is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
+                if not (is_full and bad_records.can_repeat):
+                    continue
+                if rehearses:
+                    _rehearse(stream, run)
+            except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
+                del stream
+                return self._fail(cursor, run, error)
+            finally:
+                tracker.origin, tracker.locate = outer
+            if rehearses:
+                bad_records.restore_counters(run.counters)
+            else:
+                run.start = -1
+            yield items[:]
+            items.clear()
+            if rehearses:
+                yield from self._repeat(cursor, run.current, rehearses=False, has_failed=False)
+                return None
+
+    def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure:
+        """Discard the items and the counts of the current record, and return its failure."""
+        failure = error if isinstance(error, UserCodeFailure) else map_failure(cursor, error)
+        if isinstance(error, StepFailure):
+            failure.items_lost = self._count_other_items(error)
+            clear_frames(error.__traceback__)  # the earlier steps end, and add up their items
+        if failure.is_out_of_memory or failure.affects_whole_job:
+            raise failure
+        if run.start < 0:
+            raise ItemsEscaped(failure)
+        del run.items[run.start :]
+        self._bad_records.restore_counters(run.counters)
+        return failure
+
+    def _count_other_items(self, failed: StepFailure) -> int:
+        """Return how many items, at least, the steps before the failed one have made besides."""
+        counts = self._steps.counts
+        numbers = [count.label.number for count in counts]
+        before = numbers.index(failed.label.number) if failed.label.number in numbers else 0
+        return sum(max(0, count.latest - 1) for count in counts[:before])
+
+    def _repeat(
+        self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
+    ) -> ItemLists:
+        """Map the current record again, as it was read."""
+        inputs, run = iter([given]), _Run(1)
+        if self._context.is_narrow or can_change([given]):
+            cursor, batches = self._rereader.read(cursor.number, cursor.number + 1)
+            inputs = self.inputs(cursor, *next(batches))
+        self._context.tracker.is_alive = True
+        failure = yield from self._map(cursor, inputs, run, rehearses)
+        if failure is None:
+            yield run.items
+        else:
+            self._note(cursor, failure, is_repeated=has_failed)
+
+    def _note(self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool) -> None:
+        bad_records, given = self._bad_records, cursor.task_input()
+        is_confirmed = is_repeated and bad_records.doubts.confirms(cursor.number, failure.fault)
+        bad_records.expect(failure)
+        record = _identify(cursor)
+        self._report(partial(bad_records.failed, "map", record, failure, given, is_confirmed))
+
+
+def _rehearse(stream: Iterator[Any], run: _Run) -> None:
+    """Finish the current record, and keep none of its items."""
+    del run.items[run.start :]
+    run.start = -1  # so the stream ends with this record
+    try:
+        deque(stream, maxlen=0)
+    finally:
+        run.start = len(run.items)
+
+
+def _identify(cursor: SplitCursor) -> int | str:
+    """Positions shift on a node that cannot read an earlier file of the split, but names do not."""
+    return cursor.name() if cursor.batch.path else cursor.position

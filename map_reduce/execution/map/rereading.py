@@ -1,0 +1,59 @@
+"""Reads single records of a split again, since the user's functions can have changed them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from map_reduce.execution.batches import Batch
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.shuffle.memory import BatchSizer
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.messages.splits import Split
+
+
+class Rereader:
+    """A second reader of a split. It reads the split only once if records are asked for in order.
+
+    Args:
+        read: returns the batches of the split, with all columns.
+        sizer: gives the most records that a cursor hands out at a time.
+    """
+
+    def __init__(
+        self,
+        split: Split,
+        read: Callable[[], Iterator[Batch]],
+        tracker: ProgressTracker,
+        step: StepLabel | None,
+        sizer: BatchSizer,
+    ) -> None:
+        from map_reduce.execution.cache.reader import ResumingReader  # late: it loads the readers
+
+        self._split = split
+        self._tracker = tracker
+        self._step = step
+        self._sizer = sizer
+        self._read = partial(ResumingReader().read, mode=None, open_batches=read)
+
+    def read(
+        self, first: int, last: int
+    ) -> tuple[SplitCursor, Iterator[tuple[Iterator[Any], Iterator[Any]]]]:
+        """Return a cursor for the records first … last - 1, and their keys and values."""
+        own = ProgressTracker()
+        own.window = RecordWindow(first, last)
+        cursor = SplitCursor(self._split, self._read_up_to(first, last), own, None, self._step)
+        return cursor, cursor.read(self._sizer)
+
+    def _read_up_to(self, first: int, last: int) -> Iterator[Batch]:
+        """Yield no batch after the one with the last record, which the next call can need."""
+        records = 0
+        for batch in self._read(first):
+            self._tracker.is_alive = True
+            yield batch
+            records += len(batch.values)
+            if records >= last:
+                return

@@ -1,0 +1,93 @@
+"""Divides a map function into the parts between which a bad record's items can be discarded.
+
+::
+
+    records ─▶ head ─▶ items ─▶ batched ─▶ items ─▶ rest ─▶ pairs
+
+Each item of the *head* comes from one record. The *batched* steps begin with the first
+``map_batches``, so their items come from several. The *rest* only packs items into lists for a
+later stage, and cannot fail. Most map functions have only a head.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sized
+from itertools import chain
+from typing import Any, NamedTuple
+
+from map_reduce.counters import PerTask
+from map_reduce.execution.step_failures import StepLabel
+
+ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
+
+
+class StepCount:
+    """How many items a step has passed on, in the streams that have ended.
+
+    Attributes:
+        latest: how many items a ``flat_map`` has made of the item that it got last, so far.
+        has_moved: set when a call of its function begins. The watcher thread clears it, and starts
+            the time limit again.
+        filling: the list that a generator of its function is filling, which also shows progress.
+    """
+
+    def __init__(self, label: StepLabel) -> None:
+        self.label = label
+        self.items_out = 0
+        self.latest = 0
+        self.has_moved = False
+        self.filling: Sized = ()
+
+
+class Batcher(NamedTuple):
+    """A step that holds items until it has a batch.
+
+    Attributes:
+        get_held: returns the list of these items. Clearing it discards them.
+        run: returns what the step and those after it make of a batch.
+    """
+
+    size: int
+    get_held: Callable[[], list[Any]]
+    run: Callable[[list[Any]], Iterable[Any]]
+
+    def flush(self) -> Iterable[Any]:
+        """Run the incomplete batch, if there is one."""
+        held = self.get_held()
+        batch = held[:]
+        held.clear()
+        return self.run(batch) if batch else ()
+
+
+class DividedMap(NamedTuple):
+    """The parts of a map function for one task.
+
+    Attributes:
+        is_keyed: whether the head takes (key, record) pairs, and not only records.
+        end: returns the last pairs, after the batchers have been flushed.
+        batchers: those among the batched steps, in their order.
+        packs: whether the rest makes the pairs, and does not get them.
+        counts: those of the head and the batched steps, in their order.
+    """
+
+    head: ItemStream
+    is_keyed: bool
+    end: Callable[[], Iterable[Any]]
+    batched: ItemStream | None = None
+    batchers: tuple[Batcher, ...] = ()
+    rest: ItemStream | None = None
+    counts: tuple[StepCount, ...] = ()
+    packs: bool = False
+
+    def flush(self) -> Iterator[Any]:
+        """Return what the batched steps make of all items that they hold."""
+        return chain.from_iterable(map(Batcher.flush, self.batchers))
+
+
+class DivisibleMap(PerTask):
+    """A map function that consists of steps."""
+
+    def begin_steps(self, has_batches: bool) -> DividedMap:
+        """Return the parts for the next task. Without batches, each ``map_batches`` gets one item
+        at a time, and belongs to the head."""
+        raise NotImplementedError

@@ -1,0 +1,194 @@
+"""A bad record costs only itself: what is called how often, and that nothing of it is left."""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from functools import partial
+
+import pytest
+from execution_runs import attempt, folder, items_split, results_of
+from hypothesis import given
+from hypothesis import strategies as st
+
+from map_reduce import counter, origin
+from map_reduce.counters import counting
+from map_reduce.execution.doubts import STREAK_MAX
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map import holding
+from map_reduce.execution.pipeline import fusion
+from map_reduce.execution.record_steps import DividedMap, DivisibleMap
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.messages import Failed, Skipping, WholeWork
+
+
+class Steps(DivisibleMap):
+    """Steps as (function, size): a ``flat_map`` if the size is 0, and otherwise ``map_batches``."""
+
+    def __init__(self, *steps):
+        self.steps = steps
+
+    def begin_steps(self, has_batches):
+        chain, batched, batchers = fusion.AS_VALUES, None, []
+        first = next((at for at, (_, size) in enumerate(self.steps) if size and has_batches), None)
+        for number, (function, size) in reversed([*enumerate(self.steps)]):
+            label = StepLabel(number, f"step {number}")
+            if size:
+                chain = fusion.in_batches(function, size if has_batches else 1, label, chain)
+                batchers.insert(0, chain.batcher)
+            else:
+                chain = fusion.expand(function, label, chain)
+            if number == first:
+                batched, chain = chain.many, fusion.leading_to(chain)
+        return DividedMap(chain.many, False, tuple, batched, tuple(batchers), None, chain.counts)
+
+
+def run(function, records, reduce=lambda key, values: values):
+    """Return the results of a task that skips, and its tally."""
+    with folder() as here:
+        functions, work = LoadedFunctions(function, reduce, None), WholeWork(items_split(records))
+        outcome, path = attempt(work, functions, here / "output", skipping=Skipping())
+        return dict(results_of(outcome, path)), outcome.tally
+
+
+def change(name, copies, divisor, item):
+    """Yield copies of an item, which is changed in place first, and fail for some items."""
+    counter(name).add()
+    item[0] += 1
+    for copy in range(copies if item[0] % 3 else 1):
+        if divisor and (item[0] + copy) % divisor == 0:
+            raise ValueError(name)
+        yield [item[0] + 5 * copy]
+
+
+def change_all(function, batch):
+    return [new for item in batch for new in function(item)]
+
+
+STEP = st.tuples(
+    st.sampled_from([0, 0, 1, 4, 7]), st.integers(0, 4), st.sampled_from([0, 0, 5, 37])
+)
+
+
+@given(st.lists(STEP, min_size=1, max_size=4), st.integers(0, 90), st.sampled_from([3, 20, 10**6]))
+def test_the_results_are_those_of_each_record_alone(drawn, length, held_items_max):
+    functions = [partial(change, f"step {at}", *step[1:]) for at, step in enumerate(drawn)]
+    items, counts, bad = [], Counter(), []
+    for number in range(length):
+        try:
+            with counting() as counted:
+                made = [[number]]
+                for function in functions:
+                    made = change_all(function, made)
+        except ValueError:
+            bad.append(f"item {number}")
+        else:
+            items += made
+            counts.update(counted)
+    steps = [
+        (partial(change_all, function) if size else function, size)
+        for function, (size, _, _) in zip(functions, drawn, strict=True)
+    ]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(holding, "HELD_ITEMS_MAX", held_items_max)
+        results, tally = run(Steps(*steps), [[number] for number in range(length)])
+    assert results.get(None, []) == items
+    assert dict(tally.counters) == counts
+    assert [skipped.where.partition(",")[0] for skipped in tally.skipped] == bad
+
+
+@pytest.mark.parametrize("copies", [1, 3])
+@pytest.mark.parametrize(("error", "tries"), [(ValueError, 1), (OSError, 2)])
+def test_good_items_are_called_once_and_batches_stay_full(copies, error, tries):
+    calls, sizes = Counter(), []
+
+    def decode(item):
+        calls[item] += 1
+        if item[0] % 50 == 7 and item[1] == copies - 1:
+            raise error("damaged")
+        return [item]
+
+    def model(batch):
+        sizes.append(len(batch))
+        return batch
+
+    members = (lambda number: [(number, copy) for copy in range(copies)], 0)
+    results, tally = run(Steps(members, (decode, 0), (model, 16)), [*range(300)])
+    assert len(results[None]) == sum(sizes) == 294 * copies
+    assert set(sizes[:-1]) == {16}
+    assert all(count == (tries if item[0] % 50 == 7 else 1) for item, count in calls.items())
+    assert (tally.records_skipped, tally.items_lost) == (6, 6 * (copies - 1))
+
+
+def test_only_the_batch_that_fails_is_searched():
+    batches = []
+
+    def model(batch):
+        batches.append(batch)
+        return [1 // (number - 13) for number in batch]
+
+    _, tally = run(Steps((lambda _: [origin().number], 0), (model, 10)), [[]] * 30)
+    alone = [[number] for number in range(10, 20)]
+    assert batches == [[*range(10)], [*range(10, 20)], *alone, [*range(20, 30)]]
+    assert [(bad.where, bad.record) for bad in tally.skipped] == [("item 13, in step 1", "[]")]
+
+
+def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
+    monkeypatch.setattr(holding, "HELD_ITEMS_MAX", 100)
+    alive, most = weakref.WeakSet(), 0
+
+    class Frame:
+        pass
+
+    def frames(length):
+        nonlocal most
+        for _ in range(length):
+            alive.add(frame := Frame())
+            most = max(most, len(alive))
+            yield frame
+            del frame
+        if length % 2:
+            raise ValueError("cut off")
+
+    results, tally = run(Steps((frames, 0), (lambda batch: [len(batch)], 8)), [30_000, 30_001, 2])
+    assert (sum(results[None]), tally.records_skipped) == (30_002, 1)
+    assert most < 15_000
+
+
+def test_a_second_try_gets_the_record_as_it_was_read():
+    errors = [ConnectionResetError()]
+
+    def fetch(_, row):
+        name = row.pop("name")
+        if name == "b" and errors:
+            raise errors.pop()
+        return [(name, 1)]
+
+    results, tally = run(fetch, [{"name": name} for name in "abc"])
+    assert ([*results], tally.records_skipped) == ([*"abc"], 0)
+
+
+def test_many_failures_in_a_row_are_left_to_a_new_process(tmp_path):
+    def fetch(_, item):
+        raise BrokenPipeError
+
+    work = WholeWork(items_split([*range(STREAK_MAX + 1)]))
+    outcome, _ = attempt(
+        work, LoadedFunctions(fetch, max, None), tmp_path / "o", skipping=Skipping()
+    )
+    assert isinstance(outcome, Failed)
+    assert outcome.doubtful
+
+
+def test_a_bad_key_costs_only_itself():
+    calls = Counter()
+
+    def reduce(key, values):
+        calls[key] += 1
+        if key in "bc":
+            raise ValueError if key == "b" else OSError
+        return len(values)
+
+    results, tally = run(lambda _, item: [(item, 1)], [*"abcd"], reduce)
+    assert (results, tally.keys_skipped) == ({"a": 1, "d": 1}, 2)
+    assert calls == {"a": 1, "b": 1, "c": 2, "d": 1}
