@@ -12,7 +12,7 @@ The steps of a pipeline make such a stream of each batch (``pipeline/fusion.py``
 
 Everything else happens between batches or chunks: checking memory, spilling, combining, and
 changing the collector. Their size follows the growth of memory (:class:`BatchSizer`). Skipping bad
-records and noting each record for a crash report are wrappers around the map function.
+records (``skipping.py``) and noting each record for a crash report wrap the map function.
 
 Rows that were read as cells need no call. They are grouped, and come as a stream of pairs
 (``column_groups.py``).

@@ -1,4 +1,4 @@
-"""Wraps a map function for attempts that have to treat each record by itself."""
+"""Wraps a map function for attempts that skip bad records, or trace a crash."""
 
 from __future__ import annotations
 
