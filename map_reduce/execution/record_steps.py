@@ -11,7 +11,7 @@ later stage, and cannot fail. Most map functions have only a head.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ class StepCount:
         latest: how many items a ``flat_map`` has made of the item that it got last, so far.
         has_moved: set when a call of its function begins. The watcher thread clears it, and starts
             the time limit again.
-        filling: the list that a generator of its function is filling, which also shows progress.
+        generator_s: how long the generator of its current call has run, without later steps.
     """
 
     def __init__(self, label: StepLabel) -> None:
@@ -36,7 +36,7 @@ class StepCount:
         self.items_out = 0
         self.latest = 0
         self.has_moved = False
-        self.filling: Sized = ()
+        self.generator_s = 0.0
 
 
 class Batcher(NamedTuple):

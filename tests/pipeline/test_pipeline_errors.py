@@ -187,8 +187,13 @@ def slowly(item):
     return item
 
 
-def count_slowly(_):
-    return (slowly(number) for number in range(6))
+def yield_six(item):
+    yield from [item] * 6
+
+
+def yield_for_ever(item):
+    while True:
+        yield item
 
 
 def six_slow_steps(items):
@@ -209,13 +214,19 @@ def six_copies(item):
         (lambda one: one.flat_map(six_copies).map(slowly), 6),
         (lambda one: one.flat_map(six_copies).filter(lambda item: not slowly(item)), 0),
         (lambda one: one.flat_map(six_copies).map_batches(slowly, size=1), 6),
-        (lambda one: one.flat_map(count_slowly), 6),
+        (lambda one: one.flat_map(yield_six).map(slowly), 6),
         (lambda one: one.group_by(str).flat_map(six_copies).map(slowly), 6),
         (six_slow_steps, 1),
     ],
 )
 def test_a_timeout_is_for_one_call(read, build, count):
     assert build(read(["a"], options=Options(timeout_s=1))).count() == count
+
+
+@pytest.mark.long
+def test_an_endless_generator_is_stopped(read):
+    endless = read(["a"], options=Options(timeout_s=0.3)).flat_map(yield_for_ever)
+    assert "item 0" in error_of(endless.filter(str.isdigit), TaskTimeoutError)
 
 
 def hang_after_some(_):

@@ -338,9 +338,9 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
         may_change = remaining is results
         while True:
             wanted, start_s = max(length, 2 * len(held)), time.perf_counter()
-            count.has_moved, count.filling = True, held
+            count.has_moved = True
             held += islice(remaining, wanted - len(held))
-            count.filling = ()
+            count.generator_s += time.perf_counter() - start_s
             if len(held) < wanted:
                 break
             length = choose_length(held, start_s)
@@ -352,6 +352,8 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
         raise
     except BaseException as error:
         raise StepFailure(label, item, error) from error
+    finally:
+        count.generator_s = 0.0
     yield held
 
 

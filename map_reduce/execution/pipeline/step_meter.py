@@ -140,7 +140,6 @@ class StepMeter:
         self._seconds: defaultdict[StepFigures, float] = defaultdict(float)
         self._running: set[StepCount] = set()
         self._kept: Counter[int] = Counter()  # the results of each part
-        self._yielded = 0  # the items in the lists that generators were filling at the last check
 
     def watch(self, counts: Iterable[StepCount]) -> None:
         """Include these counts."""
@@ -165,14 +164,13 @@ class StepMeter:
         step = None if label is None else self._map.steps.get(label)
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
 
-    def has_moved(self) -> bool:
-        """Whether a call has begun, or a generator has yielded an item, since the last check."""
+    def has_moved(self, timeout_s: float) -> bool:
+        """Whether a call has begun since the last check, and no generator is over its time."""
         counts = tuple(self._running)  # the main thread changes the set
         moved = [count for count in counts if count.has_moved]
         for count in moved:
             count.has_moved = False
-        before, self._yielded = self._yielded, sum(len(count.filling) for count in counts)
-        return bool(moved) or self._yielded != before
+        return bool(moved) and all(count.generator_s <= timeout_s for count in counts)
 
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
         """Return the metrics of the attempt or piece that has ended with these counts, and begin

@@ -444,7 +444,7 @@ def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
     if is_alive := tracker.is_alive:
         tracker.is_alive = False
     if tracker.steps is not None:
-        is_alive |= tracker.steps.has_moved()
+        is_alive |= tracker.steps.has_moved(run.order.rules.timeout_s)
     return Report(run.number, tracker.records, tracker.bytes_in, current, written, calls, is_alive)
 
 
