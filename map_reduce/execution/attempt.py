@@ -20,6 +20,7 @@ also works on three million: keys and values must pickle, and reduce gets copies
 from __future__ import annotations
 
 import gc
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -145,6 +146,8 @@ def run_attempt(
     """
     attempt = order.shown_attempt
     tracker.window = create_window(order.work)
+    if order.search is not None:
+        tracker.window.rest = order.search.rest
     advice = memory_advice(order.rules.memory_mb_max)
     try:
         if isinstance(order.work, CountWork):
@@ -229,7 +232,9 @@ class _Attempt:
         self._gauge = gauge
         self._skipping = order.skipping
         is_traced = order.careful or bool(order.skipping and order.skipping.known)
-        self._caution = Caution.ALL if is_traced else Caution.NONE
+        self._singly_from = math.inf if order.search is None else order.search.first
+        keeps_batches = functions.has_batches and self._singly_from > 0
+        self._caution = Caution.ALL if is_traced and not keeps_batches else Caution.NONE
         self._bad_records: BadRecordFilter | None = None
         self._bad_file = BadRecordFile(output)
         self._doubts = None if order.skipping is None else DoubtfulRecords(order.skipping)
@@ -385,6 +390,7 @@ class _Attempt:
             self._counters,
             self._bad_file,
             caution=self._caution,
+            singly_from=self._singly_from,
             can_repeat=self._calls is None,
             pickling=pickling,
             doubts=self._doubts,

@@ -17,6 +17,7 @@ If a combiner raises for some values, nothing is skipped: reduce gets the values
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -61,6 +62,7 @@ class BadRecordFilter:
         skipping: the rules in the attempt's order.
         counters: the counters of user code.
         file: gets all that is skipped.
+        singly_from: the number of the first record of the split that joins no batch.
         can_repeat: whether a record can be mapped a second time.
         pickling: whether to check that all results of user code pickle.
         doubts: those of the attempt, which can have several filters, one after another.
@@ -82,11 +84,13 @@ class BadRecordFilter:
         caution: Caution,
         can_repeat: bool,
         pickling: bool,
+        singly_from: float = math.inf,
         doubts: DoubtfulRecords | None = None,
         on_unsettled: Callable[[], None] = lambda: None,
         on_failure: Callable[[UserCodeFailure], None] | None = None,
     ) -> None:
         self.caution = caution
+        self.singly_from = singly_from
         self.can_repeat = can_repeat
         self.pickling = pickling
         self.counters = counters
@@ -139,6 +143,8 @@ class BadRecordFilter:
         Raises:
             UserCodeFailure: the job does not allow this many.
         """
+        if isinstance(reason, Suspect):  # earlier reports can have waited for their batch
+            self.settled = self.tally(())
         self._skipped[phase] += 1
         self._items_lost += reason.items_lost if isinstance(reason, UserCodeFailure) else 0
         kind = shortened(self._file.add(phase, bad, given, reason))

@@ -55,6 +55,8 @@ class LoadedFunctions(NamedTuple):
         group_keys: gets the keys that are reduced, for a warning.
         unread: columns that the rows for ``map`` can lack, unless a bad one has to be shown.
         has_steps: whether a reduce that flattens runs functions of the user.
+        batch_records: how many records fill the first batch of ``map``; 1 if that is unknown.
+        has_batches: whether ``map`` calls a function of the user with batches.
     """
 
     map: Callable[[Any, Any], Any]
@@ -73,6 +75,8 @@ class LoadedFunctions(NamedTuple):
     group_keys: GroupKeys | None = None
     unread: tuple[str, ...] = ()
     has_steps: bool = False
+    batch_records: int = 1
+    has_batches: bool = False
 
 
 def load_functions(

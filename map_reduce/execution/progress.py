@@ -67,6 +67,10 @@ _NO_BATCH = BatchProgress(0, 0, iter([]), lambda position: "", 0, 0)
 TraceRecord = Callable[[str, int, str, str], None]
 """``note(phase, position, where, record)``: a record begins; phase "": the last one has ended."""
 
+BATCH_PHASE = "batch"
+"""The phase of a note that says that a batch runs. Its position is the number, in the split, of the
+first record that can have items in it."""
+
 
 def return_none() -> None:
     """Return None: the origin if no record is being mapped, and a callback that does nothing."""

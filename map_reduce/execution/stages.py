@@ -17,7 +17,13 @@ from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.batch import select_for_batch
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.progress import ProgressTracker, RecordPlace, TraceRecord, return_none
+from map_reduce.execution.progress import (
+    BATCH_PHASE,
+    ProgressTracker,
+    RecordPlace,
+    TraceRecord,
+    return_none,
+)
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
@@ -68,15 +74,19 @@ class StepTracer:
         self._note = note
         self._phase = phase
         self._position, self._where, self._record = -1, "", ""
+        self._is_in_batch = False
 
     def __call__(self, phase: str, position: int, where: str, record: str) -> None:
         self._position, self._where, self._record = position, where, record
+        self._is_in_batch = phase == BATCH_PHASE
         if phase == "reduce" and self.reducing_step is not None:
             where = f"{where}, in {self.reducing_step.text}"
         self._note(phase, position, where, record)
 
     def note_step(self, step: StepLabel, item: Any) -> None:
         """Note that the function of this step runs next, for this item."""
+        if self._is_in_batch:  # the search of the batch names the step
+            return
         where = f"{self._where or 'the last batch of its task'}, in {step.text}"
         if self._phase == "map":
             text = format_value(without_place(item))

@@ -7,6 +7,9 @@ same iterator, in one call into C code that nothing can interrupt. So each recor
 exactly one of the two threads, and the records given back are the last ones. The mapping thread
 then sees the end of its range, and of its input. A lock guards all other shared data; it is taken
 once for each range of records.
+
+If the records fill batches for a step, the window ends with a full batch instead. The mapping
+thread then gets the records up to there once more, as its next range.
 """
 
 from __future__ import annotations
@@ -34,6 +37,10 @@ HEAVY_RECORD_BATCH_S = 0.25
 
 REST_S_MIN = 0.05
 """Less work than this is not worth giving to another worker."""
+
+FILLING_S_MAX = 2.0
+"""Records that would complete a batch are kept unless they take longer than this. Slower ones gain
+more from idle workers than from a full batch."""
 
 CHEAP_READING_S = 1.0
 """The next attempt has to read the split up to its first record again. If that takes longer than
@@ -125,6 +132,9 @@ class RecordWindow:
     Args:
         patience_s: the average time for a record; slower ones are given back.
         size_bytes: the size of the split.
+
+    Attributes:
+        batch_records: how many records fill a batch of the task's steps.
     """
 
     def __init__(
@@ -136,6 +146,7 @@ class RecordWindow:
     ) -> None:
         self.rest: Rest | None = None  # what was given back
         self.has_ended_early = False
+        self.batch_records = 1
         self._kept_before: float = 0  # no record before this one is given back
         self._first = first
         self._last = last
@@ -200,7 +211,9 @@ class RecordWindow:
                 yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
                 if self._is_cut:
                     return  # the next piece goes on with this batch
-                start = cut
+                start = cut - self._left.given_back
+                if self._last is not None:
+                    end = min(end, self._last - read.number)
 
     def _timed(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         self._reading_s, since_s = 0.0, time.monotonic()
@@ -350,12 +363,23 @@ class RecordWindow:
             is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
             if is_preempted and is_cheap and math.isfinite(patience_s):
                 patience_s = 0.0
+            filling, together = -started % self.batch_records, self.batch_records
+            if filling and spent_s / started * min(filling, left) > FILLING_S_MAX:
+                if spent_s < FILLING_S_MAX:  # the first record can have loaded a model
+                    return None
+                filling, together = 0, 1
+            left = max(0, left - filling)
             if not should_give_back(spent_s, started, left, patience_s, current_record_s):
                 return None
-            taken = self._take_unbegun(part)
+            last, taken = self._last, self._take_unbegun(part)
+            taken += (self._first - read.number - taken) % together
+            self._last = first = read.number + taken
+            if last is not None and first > last:  # the last batch has begun since the check
+                self._last = last
+                return None
             self.rest = Rest(
-                first=read.number + taken,
-                known=read.number + part.end,
+                first=first,
+                known=first + max(0, part.end - taken) // together * together,
                 kept_bytes=self._bytes_before + read.bytes_at(taken) - self._first_bytes,
                 record_s=spent_s / started,
                 read_s=max(0.0, self._start_s - self._created_s),

@@ -336,6 +336,35 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
 
 
+class Rest(msgspec.Struct, frozen=True, array_like=True):
+    """The records of the split from ``first`` on, which a map attempt gives back for other workers.
+
+    Records before ``known`` are known to exist, and more can follow. ``kept_bytes`` is the part of
+    the input that the attempt keeps. So far, a record took ``record_s`` on average; reading the
+    split up to ``first`` took ``read_s``, and will take it again.
+
+    If ``first`` is 0, the attempt reduces, and keeps all its keys: they are slow, so it would be
+    worthwhile to start over with several tasks.
+    """
+
+    first: Count
+    known: Count
+    kept_bytes: Count
+    record_s: Seconds
+    read_s: Seconds
+
+
+class BatchSearch(msgspec.Struct, frozen=True, array_like=True):
+    """Tells an attempt that a batch has ended its previous process (``workers/crashes.py``).
+
+    The records of the split from ``first`` on are mapped one at a time. ``rest``: those that the
+    previous process has given back.
+    """
+
+    first: Count
+    rest: Rest | None = None
+
+
 class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Run this attempt. -> Done (accepted now or earlier), Queued, Busy (no room), No
 
@@ -343,7 +372,8 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     be named. ``epoch`` is the master's; a node refuses lower ones than it has seen. ``skipping``:
     set if bad records can be skipped. ``rules``: the job's, always with a ``timeout_s``.
     ``stage_label``: the number under which people see the attempt's stage; 0 if there is none.
-    ``is_intermediate``: only later stages read the output of its stage.
+    ``is_intermediate``: only later stages read the output of its stage. ``search``: set by the node
+    that runs the attempt, never by a master.
     """
 
     attempt: AttemptId
@@ -357,6 +387,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     side_inputs: tuple[SideInput, ...] = ()
     stage_label: Count = 0
     is_intermediate: bool = False
+    search: BatchSearch | None = None
 
     @property
     def shown_attempt(self) -> AttemptId:
@@ -384,24 +415,6 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     calls_started: Count = 0  # of a function with a concurrency, a rate or retries
     calls_retried: Count = 0
     writing_s: float = 0.0  # of grouping_s, in encoding and writing results
-
-
-class Rest(msgspec.Struct, frozen=True, array_like=True):
-    """The records of the split from ``first`` on, which a map attempt gives back for other workers.
-
-    Records before ``known`` are known to exist, and more can follow. ``kept_bytes`` is the part of
-    the input that the attempt keeps. So far, a record took ``record_s`` on average; reading the
-    split up to ``first`` took ``read_s``, and will take it again.
-
-    If ``first`` is 0, the attempt reduces, and keeps all its keys: they are slow, so it would be
-    worthwhile to start over with several tasks.
-    """
-
-    first: Count
-    known: Count
-    kept_bytes: Count
-    record_s: Seconds
-    read_s: Seconds
 
 
 class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):

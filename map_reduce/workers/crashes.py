@@ -5,6 +5,8 @@ from __future__ import annotations
 import traceback
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from map_reduce.errors import (
     FunctionError,
     JobError,
@@ -21,9 +23,18 @@ from map_reduce.execution.error_text import (
 )
 from map_reduce.execution.failures import release_frames, to_failed_outcome
 from map_reduce.execution.faults import Fault, classify
+from map_reduce.execution.progress import BATCH_PHASE
 from map_reduce.messages.splits import BlockItems, InlineItems, PartItems, is_keyed
 from map_reduce.messages.tally import BadRecord, Suspect
-from map_reduce.messages.work import AttemptId, Failed, Failure, MapWork, StartAttempt
+from map_reduce.messages.work import (
+    AttemptId,
+    BatchSearch,
+    Failed,
+    Failure,
+    MapWork,
+    Rest,
+    StartAttempt,
+)
 from map_reduce.workers.trace_file import TraceEntry
 
 
@@ -103,6 +114,26 @@ def describe_crash(
         is_local=is_local,
         record=record,
     )
+
+
+def plan_search(
+    order: StartAttempt, position: AttemptPosition, rest: Rest | None
+) -> StartAttempt | None:
+    """Return the order that finds the bad record, if the process has ended in a batch.
+
+    A second such end shows that the batches have moved, so all records are then searched.
+
+    Args:
+        rest: the records that the attempt has given back.
+    """
+    entry, work = position.trace_entry, order.work
+    if entry is None or entry.phase != BATCH_PHASE or not isinstance(work, MapWork):
+        return None
+    if order.search is not None and not order.search.first:
+        return None
+    search = BatchSearch(max(0, entry.position) if order.search is None else 0, rest)
+    work = work if rest is None else replace(work, last=rest.first)
+    return replace(order, work=work, search=search)
 
 
 def _number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:

@@ -129,6 +129,9 @@ class Assignment(msgspec.Struct, eq=False):
     bytes_in: int = 0
     current: str = ""
     last_lines: deque[str] = msgspec.field(default_factory=lambda: deque(maxlen=LAST_LINES))
+    rest: Rest | None = None  # the records that it has given back
+    entries: set[str] = msgspec.field(default_factory=set)  # those of a traced attempt so far
+    next_order: StartAttempt | None = None  # set if a new process is to search one of its batches
     is_check: bool = False  # it belongs to a job's submission, and is no task of the job
     job: JobKey = JobKey("", b"")
 
@@ -156,7 +159,8 @@ class Assignment(msgspec.Struct, eq=False):
 
     def folder(self, scratch: Path) -> Path:
         """The folder of a process whose first attempt this is. Deleted after the process."""
-        return scratch / f"attempt-{self.number}"
+        search = "" if self.order.search is None else f"-{self.order.search.first}"
+        return scratch / f"attempt-{self.number}{search}"
 
     def delivery(self, scratch: Path) -> Path:
         """The file for its output once that is complete."""

@@ -194,3 +194,10 @@ def test_a_specification_has_room_for_a_million_files():
     splits = [FileTexts.of(texts[start : start + FILES_PER_SPLIT_MAX]) for start in starts]
     assert 4 * len(msgspec.msgpack.encode(splits)) < alone
     assert 200 * len(msgspec.msgpack.encode(splits)) < SPEC_BYTES_MAX
+
+
+def test_files_for_batches_share_splits_in_multiples_of_the_batch_size():
+    groups = group_small_files([10] * 650, [650] * 650, 10_000, 8, multiple=64)
+    assert [index for group in groups for index in group] == [*range(650)]
+    assert len(groups) >= 8
+    assert {len(group) for group in groups[:-1]} == {64}

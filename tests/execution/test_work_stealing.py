@@ -461,3 +461,31 @@ def test_the_time_that_a_function_needs_to_begin_counts_for_no_record() -> None:
     rest = window.give_back(time.monotonic() + LATER_S)
     assert rest is not None
     assert rest.first == 1
+
+
+@pytest.mark.parametrize(
+    ("records", "begun", "seconds", "kept"),
+    [
+        (40, 3, 0.1, 8),
+        (40, 8, 100.0, 8),
+        (40, 9, 0.5, 16),
+        (7, 3, 0.1, None),
+        (40, 1, 1.0, None),  # it can have loaded a model
+        (40, 1, 3.0, 1),
+        (7, 3, 9.0, 3),
+    ],
+)
+def test_a_batch_is_completed_unless_that_takes_long(records, begun, seconds, kept, monkeypatch):
+    monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    window, numbers, mapped = RecordWindow(patience_s=0.001), [*range(records)], []
+    window.batch_records = 8
+    for part in window.parts(iter([Batch(numbers, numbers, numbers, 10)])):
+        values = iter(part.batch.values)
+        assert window.enter(part, RemainingRecords(values))
+        for number in values:
+            mapped.append(number)
+            if len(mapped) == begun:
+                window.give_back(seconds)
+        window.leave()
+    assert mapped == numbers[:kept]
+    assert (window.rest and window.rest.first) == kept

@@ -75,6 +75,8 @@ class FileInput(msgspec.Struct, frozen=True):
     converters: Converters = MappingProxyType({})
     given_paths: tuple[str, ...] = ()
     """The paths and patterns as the user has written them."""
+    multiple: int = 1
+    """If each file is a record, each split gets a multiple of this many files, if they fit."""
 
     def with_rows(self, **changes: Any) -> FileInput:
         """Return the same files with other fields of ``Rows``."""

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.formatting import printable
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
-from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.kinds import FileInput, ItemInput
 from map_reduce.client.inputs.recognition import list_inferred_types
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.pipeline.arguments import warn_of_unused_version
@@ -251,7 +251,11 @@ def _with_quick_start(data: Any) -> Any:
 
 
 def _in_whole_batches(plan: PipelinePlan, source: int, data: Any) -> Any:
-    """Let the splits of a list end where the batches of its steps do."""
+    """Let the splits of a list, or of whole files, end where the batches of its steps do."""
+    if isinstance(data, FileInput):
+        feeds = (feed for stage in plan.stages for feed in stage.feeds if not feed.input.stage)
+        sizes = (feed.batch_records for feed in feeds if feed.input.source == source)
+        return replace(data, multiple=max(sizes, default=1))
     if not isinstance(data, ItemInput):
         return data
     readers = (

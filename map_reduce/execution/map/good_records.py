@@ -26,9 +26,10 @@ from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.explain import map_failure
 from map_reduce.execution.map.holding import HoldingLimit
 from map_reduce.execution.map.rereading import Rereader
+from map_reduce.execution.map.wrappers import trace_head
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.pipeline.lazy_rows import keep_lazy
-from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.record_steps import DividedMap
 from map_reduce.execution.shuffle.values_in_use import can_change
 from map_reduce.execution.step_failures import StepFailure
@@ -51,6 +52,7 @@ class SkipContext(NamedTuple):
         begin_unbatched: returns the task's steps without batches.
         is_narrow: whether rows lack columns, so that a bad one has to be read again.
         limit: how many pairs the task needs at most; None: all.
+        note: notes each record and batch for a crash report; None if not wanted, or the head does.
     """
 
     bad_records: BadRecordFilter
@@ -59,6 +61,7 @@ class SkipContext(NamedTuple):
     new_rereader: Callable[[], Rereader]
     is_narrow: bool
     limit: int | None
+    note: TraceRecord | None
 
 
 class _Run:
@@ -176,7 +179,9 @@ class GoodRecords:
             rehearses: whether a record with too many items is first mapped just to see if it fails.
         """
         bad_records, tracker, items = self._bad_records, self._context.tracker, run.items
-        stream = self._steps.head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
+        note = self._context.note
+        head = self._steps.head if note is None else partial(trace_head, self._steps, cursor, note)
+        stream = head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
         length, limit = run.wanted + ITEMS_AT_FIRST, HoldingLimit(self._context.limit)
         while True:
             start_s, count = time.perf_counter(), len(items)

@@ -5,10 +5,14 @@ error in a batch, or after one, does not tell which record is bad. So the result
 steps wait until no batcher holds an item. The records since the last such moment are a *group*,
 which is usually one batch. If a batched step raises, the group's results and counts are dropped,
 and its records are read again and searched: batch by batch if it has several, then one by one.
+
+If a group ends the process, the node starts the attempt again (``workers/crashes.py``). From that
+group on, its records are then mapped one by one, so that the next crash names the bad one.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -27,6 +31,7 @@ from map_reduce.execution.map.good_records import GoodRecords, ItemLists, SkipCo
 from map_reduce.execution.map.holding import HoldingLimit
 from map_reduce.execution.map.rereading import Rereader
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.progress import BATCH_PHASE
 from map_reduce.execution.record_steps import DividedMap
 from map_reduce.execution.step_failures import StepFailure
 
@@ -59,7 +64,7 @@ class _Unbatched:
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         """Yield the results that are certain after the records of the cursor's batch."""
         inputs = self._good.inputs(cursor, keys, records)
-        while True:
+        while not self._must_stop(cursor):
             yield from self._advance(cursor, inputs)
             self._context.tracker.is_alive |= self._context.bad_records.is_looking_back
             if self._good.is_exhausted:
@@ -68,6 +73,9 @@ class _Unbatched:
     def finish(self, cursor: SplitCursor) -> ItemLists:
         """Yield the results that are left after the last record."""
         yield from ()
+
+    def _must_stop(self, cursor: SplitCursor) -> bool:
+        return False
 
     def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
         return self._good.take(cursor, inputs, None)
@@ -103,7 +111,14 @@ class _Batched(_Unbatched):
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         if self._group is None:
             self._begin_group(cursor.number + 1)
-        return super().map(cursor, keys, records)
+        yield from super().map(cursor, keys, records)
+        if self._must_stop(cursor):
+            yield from self.finish(cursor)
+            yield from self._one_by_one.map(cursor, keys, records)
+
+    def _must_stop(self, cursor: SplitCursor) -> bool:
+        first = self._bad_records.singly_from
+        return first < math.inf and cursor.number + 1 >= first
 
     def finish(self, cursor: SplitCursor) -> ItemLists:
         if self._group is not None:
@@ -152,6 +167,9 @@ class _Batched(_Unbatched):
     ) -> Generator[list[Any], None, bool]:
         """Keep the results of batched steps, or yield those that cannot wait. Returns False if a
         step has failed."""
+        assert self._group is not None
+        if (note := self._context.note) is not None:
+            note(BATCH_PHASE, self._group.start, "a batch", "")
         results, stream = self._results, iter(run())
         length = min(self._steps.batchers[0].size, ITEMS_AT_A_TIME) + ITEMS_AT_FIRST
         while True:

@@ -160,6 +160,7 @@ class MapPhase:
         self, collector: Collector, function: Callable[[Any, Any], Any], context: CollectorContext
     ) -> MappedSplit:
         note = self._note
+        self._tracker.window.batch_records = self._functions.batch_records
         wanted, grouper = self._find_wanted_cells(), None
         if wanted is not None and wanted.scans:
             grouper = self._new_grouper(wanted.function)
@@ -204,6 +205,7 @@ class MapPhase:
             partial(rereading.Rereader, split, read, tracker, functions.step, sizer),
             self._is_narrow,
             functions.limit,
+            None if self._checks_pairs else self._note,
         )
         return skipping.skip_bad_records(steps, cursor, context)
 

@@ -78,6 +78,18 @@ def _note_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
     note("map", position, name, format_value(record))
 
 
+def trace_head(
+    steps: DividedMap, cursor: SplitCursor, note: TraceRecord, inputs: Iterable[Any]
+) -> Iterator[Any]:
+    """Yield the items of the head, and note each record for a crash report while it is mapped."""
+    for given in inputs:
+        _note_record(note, cursor, given[1] if steps.is_keyed else given)
+        try:
+            yield from steps.head([given])
+        finally:
+            note("", -1, "", "")
+
+
 class CheckedHead:
     """The head of steps without batches, which raises for a record that has an unusable pair.
 

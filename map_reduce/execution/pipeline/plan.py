@@ -322,6 +322,19 @@ class Feed(msgspec.Struct, frozen=True):
     operations: tuple[ItemOperation, ...] = ()
     unread: tuple[str, ...] = ()
 
+    @property
+    def batch_records(self) -> int:
+        """How many records fill its first batch, unless a filter drops some. It is 1 if there is
+        no batch, or if a record can give several items for it."""
+        for operation in self.operations:
+            if isinstance(operation, MapFrames) and operation.reads_batches:
+                break
+            if isinstance(operation, MapBatches):
+                return operation.size
+            if not isinstance(operation, MapItems | FilterItems | SampleItems | PlaceRecords):
+                break
+        return 1
+
 
 class StageOutput(msgspec.Struct, frozen=True, kw_only=True):
     """What a stage does with the items of its feeds. ``label`` is that of the step that asks for

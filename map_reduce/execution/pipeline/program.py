@@ -163,7 +163,10 @@ class _StageProgram:
             functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
         if task.input is not None:
             feed = self._stage.feeds[task.input]
-            functions = functions._replace(unread=feed.unread)
+            _, batched, _ = _divide(feed.operations, has_batches=True)
+            functions = functions._replace(
+                unread=feed.unread, batch_records=feed.batch_records, has_batches=bool(batched)
+            )
             if not (feed.input.stage and self._stages[feed.input.stage - 1].later):
                 functions = functions._replace(ready_made=_find_ready_made(feed.operations, output))
         if task.meter is not None:

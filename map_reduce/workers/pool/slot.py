@@ -177,6 +177,13 @@ class Slot:
             return True
         with task.supervised():
             outcome, output = self._attempt(task)
+            while task.next_order is not None:
+                with self._lock:
+                    task.order, task.next_order = task.next_order, None
+                    if self.ahead is not None:
+                        ahead, self.ahead = self.ahead, None
+                        self._requeue(ahead)
+                outcome, output = self._attempt(task)
         if isinstance(outcome, Failed) and task.last_lines:
             outcome = _with_last_lines(outcome, task)
         with self._lock:
@@ -327,6 +334,7 @@ class Slot:
                     deadline_s = awake_s() + task.order.rules.timeout_s + REPORT_INTERVAL_S
             elif isinstance(message, GaveBack):
                 if message.number == task.number:
+                    task.rest = message.rest
                     self._gave_back(task, message.rest)
             elif isinstance(message, EntryMade):
                 self._take_entry(task, folder, message.name)
@@ -360,6 +368,7 @@ class Slot:
                 self._read_output(task, EVERYTHING, last=True)
                 self._rescue_journals(task)
                 cause_of_exit = self._end_worker()
+                task.next_order = crashes.plan_search(task.order, position, task.rest)
                 return crashes.describe_crash(
                     task.order, self._launch.node, cause_of_exit, worker.killed, position
                 ), None
@@ -372,6 +381,7 @@ class Slot:
                 position = _last_position(task, folder)
                 now_s = awake_s()
                 self._interrupt(task)
+                task.next_order = crashes.plan_search(task.order, position, task.rest)
                 return crashes.describe_timeout(
                     task.order, self._launch.node, position, now_s
                 ), None
@@ -405,6 +415,11 @@ class Slot:
             self._take_entry(task, folder, path.name.removeprefix(prefix))
 
     def _take_entry(self, task: Assignment, folder: Path, name: str) -> None:
+        if task.order.search is not None and name in task.entries:  # from its previous process
+            discard_file(entry_path(folder, task.number, name))
+            return
+        if task.order.careful:
+            task.entries.add(name)
         path = entry_path(self._launch.scratch, task.number, name)
         task.made_entry(name, self._take_file(entry_path(folder, task.number, name), path))
 

@@ -199,7 +199,8 @@ class FileCuts:
             with self._reading(number):
                 splits += _move_to_records(parts, known) if _needs_count(parts, numbered) else parts
                 total_bytes += size_bytes
-        combined = _combine_small_files(splits, self._local_bytes, self._slots)
+        multiple = 1 if get_record_kind(self._files.format).unit else self._files.multiple
+        combined = _combine_small_files(splits, self._local_bytes, self._slots, multiple)
         unread = (*self._files.unread, *(file for _, file in sorted(self._unread.items())))
         return FilePlan(combined, self.stamps, total_bytes, unread)
 
@@ -361,7 +362,7 @@ def _split_by_scanning(
 
 
 def _combine_small_files(
-    texts: list[FileText], split_bytes: int, slots: int
+    texts: list[FileText], split_bytes: int, slots: int, multiple: int
 ) -> tuple[FileText | FileTexts, ...]:
     """Return the splits; neighbouring whole files share one, as ``grouping.py`` explains."""
     sizes = [text.end - text.start for text in texts]
@@ -373,11 +374,13 @@ def _combine_small_files(
         first = len(run_ends)
         run_ends += [first + length] * length if whole else range(first + 1, first + length + 1)
     as_one_file = round(sum(min(size, split_bytes) for size in sizes) / split_bytes)
+    batches = max(slots, -(-len(texts) // multiple)) if multiple > 1 else len(texts)
     groups = group_small_files(
         sizes,
         run_ends,
         bytes_max=split_bytes * 3 // 2,  # a longer file is cut
-        splits_min=max(as_one_file, slots * SPLITS_PER_SLOT),
+        splits_min=max(as_one_file, min(batches, slots * SPLITS_PER_SLOT)),
+        multiple=multiple,
     )
     return tuple(
         FileTexts.of([texts[index] for index in group]) if len(group) > 1 else texts[group.start]
