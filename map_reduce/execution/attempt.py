@@ -7,6 +7,7 @@ this code itself has a defect.
                            or, in a stage without a shuffle: read ─▶ map ─▶ results
                            with a cache: piece by piece (``cache/attempt.py``)
                            with limits for calls: these run ahead of map (``calls/attempt.py``)
+                           as a probe: read ─▶ map only the doubtful records (``map/probe.py``)
           ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
           ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
                            others, as MapWork
@@ -79,6 +80,7 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import get_split_bytes
 from map_reduce.messages.tally import Skipping, Tally
 from map_reduce.messages.work import (
+    AttemptId,
     Checked,
     CheckWork,
     Counted,
@@ -168,7 +170,14 @@ def run_attempt(
             gauge = gauge or MemoryGauge(spill_threshold(order.rules.memory_mb_max, slots=1))
             if functions.growth_bytes_max is not None:
                 gauge.limit_growth(functions.growth_bytes_max)
-            return _Attempt(order, local, output, tracker, functions, counters, gauge, small).run()
+            if order.skipping is not None and order.skipping.probe:
+                from map_reduce.execution.map.probe import probe_records
+
+                assert isinstance(order.work, MapWork | WholeWork)
+                records = order.skipping.probe, order.work.split, local.split
+                return probe_records(*records, functions, tracker, gauge), None
+            arguments = order, local, output, tracker, functions, counters, gauge, small
+            return _Attempt(*arguments).run(attempt, node)
     except UserCodeFailure as failure:
         failure.name_step(functions.step)
         is_out_of_memory = failure.is_out_of_memory
@@ -255,7 +264,7 @@ class _Attempt:
         self._note = tracker.note if order.careful else None
         self._start_s = time.process_time()
 
-    def run(self) -> tuple[Outcome, Path | None]:
+    def run(self, attempt: AttemptId, node: str) -> tuple[Outcome, Path | None]:
         work = self._work
         with closing(self._bad_file):
             if self._calls is not None:
@@ -264,13 +273,14 @@ class _Attempt:
                 result = self._run_cached()
             else:
                 result = self._run_with_skipping()
-            if self._doubts is not None:
-                self._doubts.check()
+            unconfirmed = None if self._doubts is None else self._doubts.conclude(attempt, node)
             self._bad_file.hand_over(self._tracker.on_entry)
         outcome, path = result
         if isinstance(outcome, MapOutput):
-            return self._with_steps(outcome), path
-        return (self._with_steps(outcome), path) if isinstance(outcome, ReduceOutput) else result
+            return self._with_steps(replace(outcome, unconfirmed=unconfirmed)), path
+        if isinstance(outcome, ReduceOutput):
+            return self._with_steps(replace(outcome, unconfirmed=unconfirmed)), path
+        return result
 
     def _with_steps(self, output: OutputT) -> OutputT:
         if not (steps := self._tracker.steps):

@@ -110,6 +110,7 @@ class BadRecordFilter:
         self.settled: Tally | None = None
         self.is_storable = True
         self._skipped = {"map": 0, "reduce": 0}
+        self._unconfirmed = 0  # of those; they do not count against the limit yet
         self._items_lost = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
@@ -153,7 +154,7 @@ class BadRecordFilter:
             self._positions.append(given.origin.number or 0)
         if len(self._reported) < BAD_RECORDS_KEPT_MAX:
             self._reported.append(replace(bad, kind=kind))
-        if 0 <= self._skips_left < sum(self._skipped.values()):
+        if 0 <= self._skips_left < sum(self._skipped.values()) - self._unconfirmed:
             listing = "".join(
                 f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
                 for bad in self._reported[:LISTED_RECORDS_MAX]
@@ -181,8 +182,13 @@ class BadRecordFilter:
         failure: UserCodeFailure,
         given: TaskInput,
         is_confirmed: bool = False,
+        number: int | None = None,
     ) -> None:
-        """Skip a record or key that has failed, or raise the error if that would not help."""
+        """Skip a record or key that has failed, or raise the error if that would not help.
+
+        Args:
+            number: that of a record in its split.
+        """
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
         if self._on_failure is not None:
@@ -190,7 +196,10 @@ class BadRecordFilter:
         if failure.is_final or failure.fault is not Fault.RECORD:
             self._note_unsettled()
         is_bad = is_confirmed or failure.is_final
-        if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure):
+        if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure, number):
+            self.skip(phase, failure.bad_record(), given, failure)
+        elif self.doubts.keeps_output:
+            self._unconfirmed += 1
             self.skip(phase, failure.bad_record(), given, failure)
 
     def is_bad_file(self, path: str, error: InputError) -> bool:

@@ -2,9 +2,9 @@
 
 If a record raises an OSError, for example, the cause can be the record, the process or the node.
 If there is no other node, a second try of the record confirms the error. Otherwise the attempt
-continues without the record, so that one pass finds all such records, and then fails with their
-identifiers. The master decides which of them later attempts can skip
-(``jobs/scheduling/evidence.py``).
+continues without the record, so that one pass finds all such records, and reports their
+identifiers: with its output if probes can confirm them (``map/probe.py``), and else as a failure.
+The master decides which of them can be skipped (``jobs/scheduling/evidence.py``).
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from map_reduce.errors import MapReduceError
 from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.execution.faults import Fault
 from map_reduce.messages.tally import DOUBTFUL_MAX, Skipping
-from map_reduce.messages.work import AttemptId, Failed, Rest
+from map_reduce.messages.work import AttemptId, Failed, Rest, Unconfirmed
 
 STREAK_MAX = 4
 """If more neighbouring records fail twice, their process can be at fault, as with a connection that
 it has lost. Then another attempt tries them in a new process."""
+
+PROBED_MAX = 10_000
+"""With more doubtful records, the node is probably at fault, so the output is not kept."""
 
 
 class UnconfirmedRecords(Exception):
@@ -51,16 +54,19 @@ class DoubtfulRecords:
 
     Attributes:
         has_bad_file: whether a file was not read for a reason that can pass.
+        keeps_output: whether the output is of use if probes confirm the doubtful records.
     """
 
     def __init__(self, skipping: Skipping) -> None:
         self._confirmed = frozenset(skipping.confirmed)
         self._has_other_nodes = skipping.has_other_nodes
         self._doubtful: dict[int, None] = {}
+        self._numbers: set[int] = set()  # of the doubtful records, while the output is kept
         self._first: UserCodeFailure | MapReduceError | None = None
         self._is_local = False
         self._streak = range(0)  # the latest neighbouring records that have failed twice
         self.has_bad_file = False
+        self.keeps_output = skipping.keeps_output
 
     def needs_second_try(self, record: tuple[str, int | str], fault: Fault) -> bool:
         """Whether a second try in this attempt can confirm the error of a record."""
@@ -76,12 +82,17 @@ class DoubtfulRecords:
         return len(self._streak) <= STREAK_MAX
 
     def is_bad(
-        self, record: tuple[str, int | str], fault: Fault, error: UserCodeFailure | MapReduceError
+        self,
+        record: tuple[str, int | str],
+        fault: Fault,
+        error: UserCodeFailure | MapReduceError,
+        number: int | None = None,
     ) -> bool:
-        """Whether a record that has failed counts as bad. If not, :meth:`check` will raise.
+        """Whether a record that has failed counts as bad. If not, it needs confirmation.
 
         Args:
             record: identifies the record in every attempt, on every node.
+            number: the record's number in its split; None for a key or a file.
 
         Raises:
             UserCodeFailure, MapReduceError: ``error``, if the node is at fault.
@@ -93,6 +104,10 @@ class DoubtfulRecords:
             return True
         identifier = hash(record)  # all worker processes have the same hash seed
         self._doubtful[identifier] = None
+        if number is None or len(self._doubtful) > PROBED_MAX:
+            self.keeps_output = False
+        elif self.keeps_output:
+            self._numbers.add(number)
         if identifier in self._confirmed:
             return True
         self._first = self._first or error
@@ -110,3 +125,17 @@ class DoubtfulRecords:
         """Raise UnconfirmedRecords if a record was passed over that does not count as bad."""
         if self._first is not None:
             raise UnconfirmedRecords(self._first, tuple(self._doubtful), self._is_local)
+
+    def conclude(self, attempt: AttemptId, node: str) -> Unconfirmed | None:
+        """Return what probes must confirm before the attempt's output counts, if anything.
+
+        Raises:
+            UnconfirmedRecords: probes cannot confirm it.
+        """
+        try:
+            self.check()
+        except UnconfirmedRecords as doubts:
+            if not self.keeps_output:
+                raise
+            return Unconfirmed(tuple(sorted(self._numbers)), doubts.failed(attempt, node, None))
+        return None

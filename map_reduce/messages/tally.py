@@ -75,7 +75,9 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     ``left``: how many the attempt can skip; negative: any number. ``known``: those that ended
     earlier attempts; they are skipped without a try. ``confirmed``: doubtful records that are
     skipped if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other
-    nodes could run the task. ``lists_positions``: fill ``Tally.left_out``.
+    nodes could run the task. ``lists_positions``: fill ``Tally.left_out``. ``keeps_output``: the
+    attempt can return an output that is ``unconfirmed``. ``probe``: the numbers in the split of the
+    only records to map; the attempt then makes no output (``execution/map/probe.py``).
     """
 
     left: int = -1
@@ -83,6 +85,8 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     confirmed: tuple[int, ...] = ()
     has_other_nodes: bool = False
     lists_positions: bool = False
+    keeps_output: bool = False
+    probe: tuple[int, ...] = ()
 
 
 class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -417,10 +417,38 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     writing_s: float = 0.0  # of grouping_s, in encoding and writing results
 
 
+class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
+    ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
+    ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
+    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and
+    so not checked for such errors. ``record``: the number in its split of the record at which a map
+    task has failed, if known. ``calls_started``: the managed calls that it has begun, if known."""
+
+    failure: Failure
+    retry: bool
+    lost_sources: tuple[Source, ...] = ()
+    suspect: Suspect | None = None
+    is_local: bool = False
+    doubtful: tuple[int, ...] = ()
+    rest: Rest | None = None
+    record: int = 0
+    calls_started: Count | None = None
+
+
+class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):
+    """An output has skipped doubtful records. ``numbers``: those of the records in their split.
+    ``failed``: the outcome of the attempt if its output is not used."""
+
+    numbers: tuple[int, ...]
+    failed: Failed
+
+
 class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """The node that made the output serves it as ``name``. Its partitions follow one another, with
     the lengths ``sizes``. ``rest``: the records that were given back and are not in it. In a stage
-    without a shuffle it is empty, and the task's items are ``kept`` in the ring."""
+    without a shuffle it is empty, and the task's items are ``kept`` in the ring. An output that
+    is ``unconfirmed`` must not count until probes have confirmed its doubtful records."""
 
     name: str
     sizes: tuple[Count, ...]
@@ -429,6 +457,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rest: Rest | None = None
     kept: KeptOutput | None = None
     streak: FailureStreak | None = None  # in a stage with limits for calls
+    unconfirmed: Unconfirmed | None = None
 
 
 def get_piece_span(output: MapOutput) -> PartSpan:
@@ -449,6 +478,7 @@ class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     part: OutputPart
     counts: Counts
     tally: Tally = Tally()
+    unconfirmed: Unconfirmed | None = None  # as in MapOutput, if the attempt has also mapped
 
 
 class Checked(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -470,26 +500,14 @@ class Counted(msgspec.Struct, frozen=True, tag=True, array_like=True):
     parts: tuple[LineCount, ...]
 
 
-class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
-    ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
-    ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
-    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and
-    so not checked for such errors. ``record``: the number in its split of the record at which a map
-    task has failed, if known. ``calls_started``: the managed calls that it has begun, if known."""
+class Probed(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The records of a probe that have failed again. The fields are as in Failed."""
 
-    failure: Failure
-    retry: bool
-    lost_sources: tuple[Source, ...] = ()
-    suspect: Suspect | None = None
-    is_local: bool = False
     doubtful: tuple[int, ...] = ()
-    rest: Rest | None = None
-    record: int = 0
-    calls_started: Count | None = None
+    is_local: bool = False
 
 
-Outcome = MapOutput | ReduceOutput | Checked | Sampled | Counted | Failed
+Outcome = MapOutput | ReduceOutput | Checked | Sampled | Counted | Failed | Probed
 
 
 class Running(msgspec.Struct, frozen=True, array_like=True):

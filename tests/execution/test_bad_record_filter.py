@@ -33,6 +33,7 @@ from map_reduce.messages import (
     Tally,
     WholeWork,
 )
+from map_reduce.messages.work import Probed
 
 ANY = Skipping()
 
@@ -358,3 +359,42 @@ def test_a_file_is_not_skipped_if_its_package_is_missing(
     assert isinstance(outcome, Failed)
     assert (outcome.is_local, outcome.doubtful) == (True, ())
     assert "pip install lz4" in outcome.failure.message
+
+
+KEEPING = Skipping(left=0, has_other_nodes=True, keeps_output=True)
+
+
+def test_a_probe_maps_only_the_records_that_an_output_lacks(tmp_path: Path) -> None:
+    calls, missing = [], {"b", "d", "e"}
+
+    def read(index: int, item: str) -> Any:
+        calls.append(item)
+        if item in missing:
+            raise FileNotFoundError(item)
+        return [(item, 1)]
+
+    work, functions = (
+        WholeWork(items_split([*"abcdef"])),
+        LoadedFunctions(read, lambda key, values: 1, None),
+    )
+    output, _ = attempt(work, functions, tmp_path / "o", skipping=KEEPING)
+    assert output.tally.records_skipped == 3  # the limit does not hold for them yet
+    assert output.unconfirmed.numbers == (1, 3, 4)
+    doubtful, probe = output.unconfirmed.failed.doubtful, Skipping(probe=(1, 3, 4))
+    assert attempt(work, functions, tmp_path / "p", skipping=probe) == (
+        Probed(doubtful, True),
+        None,
+    )
+    missing.remove("d")
+    assert attempt(work, functions, tmp_path / "p", skipping=probe)[0].doubtful == doubtful[:1]
+    assert "".join(calls) == "abcdef" + "bde" + "bd"
+
+
+def test_an_output_is_not_kept_if_a_key_is_doubtful(tmp_path: Path) -> None:
+    def reduce(key: Any, values: list[Any]) -> Any:
+        raise FileNotFoundError(key)
+
+    functions = LoadedFunctions(lambda index, item: [(item, 1)], reduce, None)
+    outcome, _ = attempt(WholeWork(items_split(["a"])), functions, tmp_path / "o", skipping=KEEPING)
+    assert isinstance(outcome, Failed)
+    assert outcome.doubtful

@@ -128,7 +128,7 @@ def test_a_record_that_surely_killed_its_process_is_left_out_by_the_next_attempt
     fail(cluster, killer)
     last = starts_of(cluster)[-1]
     assert last.careful
-    assert last.skipping == Skipping(-1, (killer.suspect,), has_other_nodes=True)
+    assert last.skipping == Skipping(-1, (killer.suspect,), has_other_nodes=True, keeps_output=True)
     cluster.settle()
     cluster.check_result()
     tally = cluster.scheduler.ledger.tally.shown()
@@ -158,7 +158,7 @@ def test_too_many_killers_of_one_task_are_enough():
 def test_a_record_that_may_be_innocent_is_left_out_the_second_time(cause):
     cluster = cluster_of(rules=ANY)
     fail(cluster, failed_at("map", 7, cause))
-    assert starts_of(cluster)[-1].skipping == Skipping(has_other_nodes=True)
+    assert starts_of(cluster)[-1].skipping == Skipping(has_other_nodes=True, keeps_output=True)
     fail(cluster, failed_at("map", 7, cause))
     assert [known.position for known in starts_of(cluster)[-1].skipping.known] == [7]
 

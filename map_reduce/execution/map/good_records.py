@@ -164,7 +164,7 @@ class GoodRecords:
             yield run.items
         if failure is None:
             return
-        is_doubtful = bad_records.needs_second_try(("map", _identify(cursor)), failure)
+        is_doubtful = bad_records.needs_second_try(("map", identify_record(cursor)), failure)
         if is_doubtful or self._context.is_narrow:
             yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
         else:
@@ -252,8 +252,8 @@ class GoodRecords:
         bad_records, given = self._bad_records, cursor.task_input()
         is_confirmed = is_repeated and bad_records.doubts.confirms(cursor.number, failure.fault)
         bad_records.expect(failure)
-        record = _identify(cursor)
-        self._report(partial(bad_records.failed, "map", record, failure, given, is_confirmed))
+        details = identify_record(cursor), failure, given, is_confirmed, cursor.number
+        self._report(partial(bad_records.failed, "map", *details))
 
 
 def _rehearse(stream: Iterator[Any], run: _Run) -> None:
@@ -266,6 +266,6 @@ def _rehearse(stream: Iterator[Any], run: _Run) -> None:
         run.start = len(run.items)
 
 
-def _identify(cursor: SplitCursor) -> int | str:
+def identify_record(cursor: SplitCursor) -> int | str:
     """Positions shift on a node that cannot read an earlier file of the split, but names do not."""
     return cursor.name() if cursor.batch.path else cursor.position

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -61,6 +61,7 @@ from map_reduce.messages import (
     StartAttempt,
     StopAttempt,
     WholeWork,
+    WrittenLine,
     get_split_block,
     get_split_pieces,
     names,
@@ -381,7 +382,7 @@ class Executor:
 
         try:
             gave_back = partial(self._reporter.report_rest, order)
-            wrote = partial(self._printed.add, order.attempt.job_id)
+            wrote = partial(self._keep_lines, order)
             local = local._replace(digests=self._outputs.digests)
             assignment = Assignment(order, local, ended, gave_back, wrote)
             with self._lock:
@@ -412,6 +413,11 @@ class Executor:
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
+
+    def _keep_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
+        """Keep what an attempt has printed, unless it is a probe, which only repeats lines."""
+        if order.skipping is None or not order.skipping.probe:
+            self._printed.add(order.attempt.job_id, lines)
 
     def _entry_storer(
         self, order: StartAttempt, answers: StageAnswers | None

@@ -7,7 +7,13 @@ attempts; two nodes are enough if the errors are answers of a server. Records th
 attempt of a round are *confirmed*: an attempt skips them if they fail again. The last attempt
 of a round can already do so, and usually completes the task.
 
-The evidence is not written to the ledger. Another master collects it again.
+Usually only the first attempt maps all records. The scheduler *holds* its output, and the other
+attempts of the round are *probes*, which map only the doubtful records. If the round confirms all
+of them, the held output counts. If a probe ends in any other way, the output is dropped, the probe
+is no evidence, and the whole task runs on the probe's node.
+
+Neither the evidence nor a held output is written to the ledger. Another master collects the
+evidence again: an output that is reported to it still says that it is unconfirmed.
 """
 
 from __future__ import annotations
@@ -36,6 +42,10 @@ class Evidence(NamedTuple):
         tried = set(self.nodes)
         is_enough = tried.issuperset(able) or (len(tried) > 1 and not self.is_local)
         return len(self.nodes) > 1 and is_enough
+
+    def can_confirm(self, doubtful: Collection[int]) -> bool:
+        """Whether all these records are confirmed, or can be at the end of this round."""
+        return (self.confirmed | self.common).issuperset(doubtful)
 
     def concluded(self) -> Evidence:
         """The evidence at the start of the next round."""

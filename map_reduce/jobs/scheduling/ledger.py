@@ -271,7 +271,7 @@ class Ledger:
         if isinstance(task, MapTask) and isinstance(output, ReduceOutput):
             task = self._promote_to_whole(task)
         task.step(TaskStep.COMMITTED)
-        task.winner = winner
+        task.winner, task.held = winner, None
         tally = self.tally.add(task.phase, task.place, output.tally)
         if isinstance(task, MapTask) and isinstance(output, MapOutput):
             task.output = StoredOutput(

@@ -8,7 +8,7 @@ The task is tried again, perhaps without an input record, or it fails::
     with an exception at a record, the first time         is tried again, elsewhere, with tracing
     with the same exception at the same record again      fails: it would happen again
     for a reason that can be the node (a missing package) goes to every other node first
-    with doubtful records, if records can be skipped      is tried again (``evidence.py``)
+    with doubtful records, if records can be skipped      is probed or tried again (``evidence.py``)
     with a transient error (OSError, MemoryError)         is tried again, up to attempts_max
     with its process, killed or broken                    is tried again, up to attempts_max
     out of time                                           is tried again once
@@ -41,6 +41,7 @@ from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import DOUBTFUL_MAX, furthest
+from map_reduce.messages.work import Probed
 
 if TYPE_CHECKING:
     from map_reduce.jobs.scheduling.ledger import Ledger
@@ -84,7 +85,7 @@ class RetryPolicy:
             return with_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
         if failed.doubtful:
-            if self._gains_evidence(task, node, failed):
+            if self.note_doubts(attempt, failed):
                 return None
         elif failed.is_local:
             task.avoid |= {node}
@@ -108,9 +109,10 @@ class RetryPolicy:
         able = self._nodes.able(task.readers_only)
         return [node.member for node in able if node.member not in task.unfit]
 
-    def _gains_evidence(self, task: Task, node: Member, failed: Failed) -> bool:
+    def note_doubts(self, attempt: Attempt, failed: Failed | Probed) -> bool:
         """Note an attempt's doubtful records. Returns False if it ends a round that has confirmed
         no further record, which counts as a failed attempt."""
+        task, node = attempt.task, attempt.node.member
         task.avoid |= {node}
         task.unfit -= {node}
         task.evidence = evidence = task.evidence.after(node, failed.doubtful, failed.is_local)

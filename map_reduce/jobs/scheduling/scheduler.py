@@ -41,7 +41,8 @@ The rules:
     own fault (user code raised, its process died, it ran out of time) is repeated, with its records
     traced and if possible on another node, until that is hopeless or a bad input record is found
     (``retries.py``). If the cause can be its node, such as a missing package, the task is tried on
-    every other node before it fails.
+    every other node before it fails. An output that lacks doubtful records is held, and counts
+    only when probes on other nodes have confirmed them (``evidence.py``).
     An attempt that is lost without fault (its node is gone or silent, a map output could not be
     used) is also repeated, up to ``losses_max``. A refused attempt does not count; its node is
     left alone for a while, or until it says that it has room again.
@@ -127,6 +128,7 @@ from map_reduce.jobs.scheduling.tasks import (
     NO_STAGE,
     Attempt,
     FinalTask,
+    HeldOutput,
     MapTask,
     NodeState,
     ReduceTask,
@@ -154,17 +156,20 @@ from map_reduce.messages import (
     RestoredWork,
     RoomAgain,
     Running,
+    Skipping,
     Source,
     count_split_records,
     get_piece_span,
 )
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.splits import SplitGroup
 from map_reduce.messages.timeouts import (
     ALLOWANCE_LEASE_S,
     NO_NODE_S_MAX,
     TASK_UNLISTED_S,
     TASKS_SILENT_S,
 )
+from map_reduce.messages.work import Outcome, Probed
 
 if TYPE_CHECKING:
     from map_reduce.jobs.scheduling import call_stage
@@ -437,8 +442,7 @@ class JobScheduler:
         if self.ending is not None or not (found := self._losses.found_again()):
             return
         for task, node in found:
-            for attempt in task.attempts:
-                self._drop(attempt, stop=True)
+            self._stop_attempts(task)
             self._losses.reclaim(task, node, self._now_s)
         self._fill_queues()
 
@@ -590,8 +594,18 @@ class JobScheduler:
             work = replace(work, stores_soon=True)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         careful = bool(task.endings or task.known_bad or task.unfit)
+        self._effects.append(Start(node.member, id_, work, careful, self._skipping(task, node)))
+
+    def _skipping(self, task: Task, node: NodeState) -> Skipping | None:
+        """What the next attempt can skip, and whether it is a probe: rule 5."""
         skipping = self.retry_policy.skipping(task, node)
-        self._effects.append(Start(node.member, id_, work, careful, skipping))
+        if skipping is None or not isinstance(task, MapTask):
+            return skipping
+        if task.held is not None:
+            return Skipping(has_other_nodes=True, probe=task.held.unconfirmed.numbers)
+        # Managed calls have retries of their own, and a group does not number its records.
+        can_probe = self.calls is None and not isinstance(self.spec.splits[task.index], SplitGroup)
+        return replace(skipping, keeps_output=can_probe and skipping.has_other_nodes)
 
     def _on_given_back(self, event: GivenBack) -> None:
         attempt = self._running.find(event.attempt, event.node)
@@ -694,6 +708,9 @@ class JobScheduler:
         if (attempt := self._on_pieces(event)) is None:
             return
         task, outcome = attempt.task, event.outcome
+        if task.held is not None or isinstance(outcome, Probed):
+            self._on_probe_ended(attempt, outcome)
+            return
         if isinstance(outcome, MapOutput) and not is_next_output(task, outcome):
             self._lose(attempt, "a piece of its output is missing", stop=False)
             return
@@ -712,12 +729,56 @@ class JobScheduler:
         elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.fits(task, outcome):
             self.backups.note(attempt, self._now_s)
             self.nodes.note_task_time(self._now_s - attempt.since_s)
-            for other in task.attempts:
-                self._drop(other, stop=True)
-            self._accept(task, attempt, outcome)
+            if outcome.unconfirmed is None:
+                self._stop_attempts(task)
+                self._accept(task, attempt, outcome)
+            else:
+                self._hold(HeldOutput(attempt, outcome, outcome.unconfirmed))
         else:
             failure = job_failures.wrong_output(attempt.id, event.node, outcome)
             self._on_attempt_failed(attempt, Failed(failure, retry=True))
+
+    def _hold(self, held: HeldOutput) -> None:
+        """Rule 5. Keep an unconfirmed output if probes can confirm it. Else its attempt fails."""
+        task, failed = held.attempt.task, held.unconfirmed.failed
+        after = task.evidence.after(held.attempt.node.member, failed.doubtful, failed.is_local)
+        if task.attempts or not after.can_confirm(failed.doubtful):
+            self._on_attempt_failed(held.attempt, failed)
+            return
+        task.held = held
+        self.retry_policy.note_doubts(held.attempt, failed)
+        self._release_or_probe(task, held)
+
+    def _on_probe_ended(self, probe: Attempt, outcome: Outcome) -> None:
+        """Rule 5. A probe without a held output was started by an earlier master."""
+        task, held = probe.task, probe.task.held
+        self._drop(probe, is_over=True)
+        self.nodes.wake(probe.node)
+        if held is None:
+            self._back_to_pending(task)
+            return
+        self._stop_attempts(task)
+        if isinstance(outcome, Probed) and {*outcome.doubtful} >= {*held.doubtful}:
+            self.retry_policy.note_doubts(probe, outcome)
+            self._release_or_probe(task, held)
+        else:
+            self._progress.attempts_failed += 1
+            task.held = None
+            task.step(TaskStep.ALL_ATTEMPTS_GONE)
+            self._start(task, probe.node)
+
+    def _release_or_probe(self, task: Task, held: HeldOutput) -> None:
+        """Make a held output count if it is confirmed and still there. Else queue its task."""
+        if task.evidence.confirmed.issuperset(held.doubtful):
+            task.held, node = None, held.attempt.node
+            if self.nodes.get(node.member) is node and self.ledger.fits(task, held.output):
+                self._accept(task, held.attempt, held.output)
+                return
+        self._back_to_pending(task)
+
+    def _stop_attempts(self, task: Task) -> None:
+        for attempt in task.attempts:
+            self._drop(attempt, stop=True)
 
     def _on_pieces(self, event: PiecesMade | AttemptEnded) -> Attempt | None:
         """Rule 13. Commit the new pieces of a report. Returns its attempt, if that is in flight."""

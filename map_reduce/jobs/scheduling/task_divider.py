@@ -38,7 +38,7 @@ class TaskDivider:
         """Before a task is given out, cut off what is too much for one of so many slots."""
         if not self.sizer.is_heavy or not isinstance(task, MapTask):
             return
-        if task.settled or (end := task.end) is None:
+        if task.settled or task.held is not None or (end := task.end) is None:
             return
         streams = self._ledger.stage.streams
         records = self.sizer.records(end - task.first, len(queue) + 1, slots, streams=streams)

@@ -28,13 +28,16 @@ from map_reduce.messages import (
     CallLimits,
     Counts,
     KeptOutput,
+    MapOutput,
     OutputPart,
+    ReduceOutput,
     SideInput,
     Source,
     Suspect,
     Tally,
 )
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.work import Unconfirmed
 
 SLOW_LAG = 2.0
 """A node is slow if its tasks take this many times the expected time."""
@@ -108,6 +111,19 @@ class Attempt(msgspec.Struct, eq=False):
         return self.waits or self.behind_others_s > 0
 
 
+class HeldOutput(NamedTuple):
+    """An output that counts only if probes confirm its doubtful records (``evidence.py``)."""
+
+    attempt: Attempt
+    output: MapOutput | ReduceOutput
+    unconfirmed: Unconfirmed
+
+    @property
+    def doubtful(self) -> tuple[int, ...]:
+        """The identifiers of its doubtful records."""
+        return self.unconfirmed.failed.doubtful
+
+
 class Task(msgspec.Struct, eq=False):
     """The common fields of all kinds of tasks."""
 
@@ -128,6 +144,7 @@ class Task(msgspec.Struct, eq=False):
     unfit: frozenset[Member] = frozenset()  # those of them on which it failed for a local reason
     last_crash: Suspect | None = None  # the furthest record at which one of these crashed
     evidence: Evidence = NO_EVIDENCE
+    held: HeldOutput | None = None  # while it has one, all its attempts are probes
     readers_only: bool = False  # only nodes that see the job's input files can run it
     is_repeat: bool = False  # an attempt at its input has ended without an output that counts
 
@@ -206,6 +223,7 @@ class MapTask(Task, eq=False, kw_only=True):
             is_repeat=self.is_repeat,
         )
         self.last, self.following, self.size_bytes = at, rest, kept_bytes
+        self.held = None  # that output has the records of both
         return rest
 
 

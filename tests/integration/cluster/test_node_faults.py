@@ -3,6 +3,7 @@
 import multiprocessing
 import os
 import sys
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from itertools import cycle
 from pathlib import Path
@@ -10,7 +11,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from map_reduce import Options, ServerInterface, reducers
+from map_reduce import Options, ServerInterface, counter, reducers
 from map_reduce.engines import ExecutorEngine
 from map_reduce.errors import InputError, MapReduceError
 from map_reduce.testing import ChaosCluster
@@ -112,6 +113,28 @@ def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
         cluster.await_whole()
         with cluster.server() as server:
             check_jobs_reach_the_equipped_node(server)
+
+
+def test_good_records_are_mapped_once_while_three_nodes_confirm_the_bad_ones(tmp_path):
+    log = tmp_path / "calls"
+
+    def decode(number):
+        with log.open("a") as file:
+            file.write(f"{number}\n")
+        counter("decoded").add()
+        if number % 50 == 7:
+            raise OSError("image file is truncated")
+        return number
+
+    options = Options(on_bad_record="skip:8", backups=False)
+    with ChaosCluster(3) as cluster, cluster.server() as server:
+        run = server.read(range(400), options=options).map(decode).map_batches(list, size=8).start()
+        bad = [*range(7, 400, 50)]
+        assert run.result() == [number for number in range(400) if number not in bad]
+        assert [one.record for one in run.bad_records()] == bad
+        assert run.counters == {"decoded": 392}
+    calls = Counter(map(int, log.read_text().split()))
+    assert calls == {number: 3 if number in bad else 1 for number in range(400)}
 
 
 class InTurn:
