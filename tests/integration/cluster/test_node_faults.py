@@ -115,7 +115,9 @@ def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
             check_jobs_reach_the_equipped_node(server)
 
 
-def test_good_records_are_mapped_once_while_three_nodes_confirm_the_bad_ones(tmp_path):
+def test_good_records_are_mapped_once_while_three_nodes_confirm_the_bad_ones(
+    local_cluster, tmp_path
+):
     log = tmp_path / "calls"
 
     def decode(number):
@@ -123,16 +125,19 @@ def test_good_records_are_mapped_once_while_three_nodes_confirm_the_bad_ones(tmp
             file.write(f"{number}\n")
         counter("decoded").add()
         if number % 50 == 7:
+            print("cannot decode", number)
             raise OSError("image file is truncated")
+        print("decoded", number)
         return number
 
     options = Options(on_bad_record="skip:8", backups=False)
-    with ChaosCluster(3) as cluster, cluster.server() as server:
+    with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
         run = server.read(range(400), options=options).map(decode).map_batches(list, size=8).start()
         bad = [*range(7, 400, 50)]
         assert run.result() == [number for number in range(400) if number not in bad]
         assert [one.record for one in run.bad_records()] == bad
         assert run.counters == {"decoded": 392}
+        assert len(run.logs()) == 400
     calls = Counter(map(int, log.read_text().split()))
     assert calls == {number: 3 if number in bad else 1 for number in range(400)}
 
