@@ -43,7 +43,12 @@ def begin_steps(function: MapCallable, has_batches: bool) -> DividedMap:
         except StopIteration as error:
             raise RejectedPair(NO_PAIR, error) from None
 
-    return DividedMap(lambda inputs: chain.from_iterable(call_each(inputs)), True, end)
+    def head(inputs: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
+        # Pairs wait for the end of their record, and a generator can fill one list again and again.
+        for pair in chain.from_iterable(call_each(inputs)):
+            yield tuple(pair) if isinstance(pair, list) and len(pair) == 2 else pair
+
+    return DividedMap(head, True, end)
 
 
 def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
