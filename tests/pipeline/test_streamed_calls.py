@@ -38,8 +38,8 @@ def called(folder):
 FORMS = {
     "loop": lambda server, ask: iter(server.read(range(ITEMS)).map(ask, concurrency=8)),
     "start": lambda server, ask: server.read(range(ITEMS)).map(ask, concurrency=8).start().stream(),
-    "cache": lambda server, ask: server.map(
-        ask, range(ITEMS), concurrency=8, options=Options(cache=True)
+    "cache": lambda server, ask: iter(
+        server.read(range(ITEMS), options=Options(cache=True)).map(ask, concurrency=8)
     ),
 }
 
