@@ -29,7 +29,6 @@ from map_reduce.pickling.pickler import Pickler, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.util.bytecode import read_code
-from map_reduce.util.column_names import AssignedRow
 from map_reduce.util.environment import Secrets
 from map_reduce.util.redaction import redact, redact_address, split_address
 from map_reduce.util.secret_values import find_secrets, hide
@@ -208,7 +207,7 @@ class ValueDigester:
         kind: Any = type(value)
         if kind is list or kind is tuple:
             return self._digest_sequence(kind.__name__, value)
-        if kind is dict or kind is AssignedRow:
+        if kind is dict:
             keys = self._digest_sequence("keys", [*value])
             return digest_bytes(b"dict:", keys, self._digest_sequence("values", [*value.values()]))
         if kind is set or kind is frozenset:

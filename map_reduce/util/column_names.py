@@ -35,16 +35,3 @@ class AnySpellingRow(dict[str, Any]):
         if (found := find_name(name, self)) is None:
             raise KeyError(name)
         return self[found]
-
-
-class AssignedRow(AnySpellingRow):
-    """What ``assign`` makes of an :class:`AnySpellingRow`. It is stored and fingerprinted as a
-    plain dict, because the keys of existing caches were made of plain dicts."""
-
-    __slots__ = ()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return dict, (), None, None, iter(self.items())
-
-
-SPELLING_ROWS = (AnySpellingRow, AssignedRow)

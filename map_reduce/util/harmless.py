@@ -29,7 +29,7 @@ from types import (
 from typing import Any, NamedTuple
 
 from map_reduce.util import bytecode
-from map_reduce.util.column_names import SPELLING_ROWS
+from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.function_needs import OBJECTS_MAX, FunctionNeeds, read_cells
 
 FLAT_LENGTH_MAX = 200
@@ -40,7 +40,7 @@ _CELLS = frozenset(
 )
 _ATOMS = _CELLS | {timezone, range, re.Pattern, re.RegexFlag, type(...)}
 _FIXED = frozenset((tuple, frozenset, slice, itemgetter))
-_ROWS = frozenset((tuple, list, dict, *SPELLING_ROWS))
+_ROWS = frozenset((tuple, list, dict, AnySpellingRow))
 _CONTAINERS = _FIXED | _ROWS | {set, Counter, OrderedDict, defaultdict, deque}
 _CLASSES = _ATOMS | _CONTAINERS | {enumerate, filter, map, reversed, zip}
 
@@ -74,8 +74,7 @@ def is_flat(item: Any, depth: int = 2) -> bool:
         return type(item) in _CELLS
     if not depth or len(item) > FLAT_LENGTH_MAX:
         return False
-    own_class = type(item) if type(item) in SPELLING_ROWS else _UNKNOWN
-    parts = [part for part in gc.get_referents(item) if part is not own_class]
+    parts = [part for part in gc.get_referents(item) if part is not AnySpellingRow]
     return _CELLS.issuperset(map(type, parts)) or all(is_flat(one, depth - 1) for one in parts)
 
 

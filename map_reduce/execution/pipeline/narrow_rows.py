@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from map_reduce.execution.pipeline.plan import PlanFunction
-from map_reduce.util.column_names import SPELLING_ROWS
+from map_reduce.util.column_names import AnySpellingRow
 
 
 class DropColumns(PlanFunction, frozen=True):
@@ -16,8 +16,8 @@ class DropColumns(PlanFunction, frozen=True):
     def __call__(self, row: Any) -> Any:
         if type(row) is dict:
             row = row.copy()
-        elif type(row) in SPELLING_ROWS:
-            row = type(row)(row)
+        elif type(row) is AnySpellingRow:
+            row = AnySpellingRow(row)
         else:
             return row
         for name in self.names:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import Any, cast
+from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
 from map_reduce.execution.pipeline.getters import fuse_getters, write_tuple
 from map_reduce.execution.pipeline.keys import KeyFunction, key_function
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
-from map_reduce.util.column_names import SPELLING_ROWS, AssignedRow, find_name
+from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.util.descending import descending
 
 ValueSource = Callable[[Any], Any] | str | int | None
@@ -46,12 +46,9 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
     """The new row also has the other columns. Each source sees the columns before it."""
 
     def __call__(self, row: Any) -> dict[str, Any]:
-        if type(row) is not dict and _row_type("assign", row) is not dict:
-            assigned = row
-            for name, get in self._getters:
-                assigned = AssignedRow({**assigned, name: get(assigned)})
-            return cast(AssignedRow, assigned)
-        new: dict[str, Any] = row  # there is at least one column
+        if type(row) is not dict and not isinstance(row, Mapping):
+            raise _no_row_error("assign", row)
+        new: dict[str, Any] = row  # type: ignore[assignment]  # there is at least one column
         for name, get in self._getters:
             new = {**new, name: get(new)}
         return new
@@ -157,8 +154,7 @@ def _row_type(method: str, row: Any) -> type[dict[str, Any]]:
     """Return the class of a row that is made of this one. Raises TypeError if it is no row."""
     if type(row) is not dict and not isinstance(row, Mapping):
         raise _no_row_error(method, row)
-    kind: Any = type(row)
-    return kind if kind in SPELLING_ROWS else dict
+    return AnySpellingRow if type(row) is AnySpellingRow else dict
 
 
 def _no_row_error(method: str, item: Any) -> TypeError:

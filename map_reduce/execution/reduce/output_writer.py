@@ -32,8 +32,7 @@ from map_reduce.execution.shuffle.serialization import (
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
-from map_reduce.util.column_names import AssignedRow
-from map_reduce.util.native import compiled, kinds_of
+from map_reduce.util.native import compiled
 from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import split_format
 from map_reduce.writers.text import encode_lines as bytes_of_lines
@@ -142,8 +141,6 @@ class ResultWriter:
             self._digest.update(data)
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        if AssignedRow in kinds_of(values):  # some caches know these results by their bytes
-            values = [dict(value) if type(value) is AssignedRow else value for value in values]
         return dump_lists(keys, values, apart=1)
 
     def finish(self) -> OutputPart:

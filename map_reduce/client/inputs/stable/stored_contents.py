@@ -25,7 +25,7 @@ from map_reduce.readers.storage.stamps import hash_bytes
 from map_reduce.system.files import delete_file
 
 _VALUE_TYPES = {
-    "builtins": {"bytearray", "complex", "dict", "frozenset", "range", "set"},
+    "builtins": {"bytearray", "complex", "frozenset", "range", "set"},
     "collections": {"Counter", "OrderedDict", "deque"},
     "datetime": {"date", "datetime", "time", "timedelta", "timezone"},
     "decimal": {"Decimal"},
