@@ -33,6 +33,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import StoredInput
+from map_reduce.client.inputs.items.lengths import find_length
 from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput
 from map_reduce.errors import (
     InputEncodingError,
@@ -140,7 +141,7 @@ def describe_input(
             f"yet; pass the result of its {method}()"
         )
     if isinstance(data, Mapping):
-        return ItemInput(data.items(), keyed=True, length=len(data))
+        return ItemInput(data.items(), keyed=True, length=find_length(data))
     if isinstance(data, list | tuple):
         paths = _as_paths(data)
         if paths:
@@ -154,11 +155,7 @@ def describe_input(
             f"the input is of type {type(data).__name__}; pass a list or another iterable of "
             "items, a mapping, the path of a file, or map_reduce.job.Files(...)"
         ) from None
-    try:
-        length = len(data)
-    except TypeError:
-        length = None
-    return ItemInput(data, keyed=False, length=length)
+    return ItemInput(data, keyed=False, length=find_length(data))
 
 
 def _list_files(

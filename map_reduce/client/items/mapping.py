@@ -6,9 +6,8 @@ They go to borrowed workers (``map_loop.py``), unless only a job can do what is 
 
 from __future__ import annotations
 
-import contextlib
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 from map_reduce import maps
 from map_reduce.calls import CallPolicy, is_async
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
+from map_reduce.client.inputs.items.lengths import count_items
 from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
 from map_reduce.client.items.batch_feeder import BatchFeeder
 from map_reduce.client.items.call_feeder import CallFeeder
@@ -26,7 +26,7 @@ from map_reduce.client.items.map_loop import MapLoop, StartedRun
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import LoopRun
 from map_reduce.client.pipeline import arguments
-from map_reduce.errors import FunctionError, InputTypeError
+from map_reduce.errors import FunctionError
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
 from map_reduce.execution.pipeline import spreading
@@ -140,22 +140,6 @@ def _name_unpicklable(loop: LoopFunction) -> None:
     except FunctionError as error:
         text = f"the function of {loop.label.text}{str(error).removeprefix('map')}"
         raise FunctionError(text) from error.__cause__
-
-
-def count_items(iterables: Sequence[Iterable[Any]]) -> int | None:
-    """Return the number of calls, if it is known. Raises InputTypeError if there are no items."""
-    if not iterables:
-        raise InputTypeError("map needs the items after the function: server.map(function, items)")
-    lengths = []
-    for iterable in iterables:
-        if not (hasattr(iterable, "__iter__") or hasattr(iterable, "__getitem__")):
-            raise InputTypeError(
-                f"map needs a list or another iterable of items, not {type(iterable).__name__}"
-            )
-        if isinstance(iterable, Sized):
-            with contextlib.suppress(OverflowError):  # a range can be longer than any index
-                lengths.append(len(iterable))
-    return min(lengths) if len(lengths) == len(iterables) else None
 
 
 def _take_repeated_arrays(

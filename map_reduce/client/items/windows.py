@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from map_reduce.calls import CallPolicy
 from map_reduce.client.inputs.items.chunking import stable_items
+from map_reduce.client.inputs.items.lengths import find_length
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.item_parts import stable_chunks
 from map_reduce.client.pipeline import collection
@@ -73,7 +74,7 @@ def map_in_windows(
 
     build(ItemInput((), keyed=False, length=length), options)
     is_one_job = bool(policy and policy.dedupe)  # no job knows the answers of an earlier one
-    if is_one_job and not any(isinstance(iterable, Sized) for iterable in iterables):
+    if is_one_job and all(find_length(iterable) is None for iterable in iterables):
         raise ConfigError(
             f"{name}: on Dask, Ray and Spark, dedupe=True needs all items at once, and these have "
             "no length; pass list(items)"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain
 from typing import Any
@@ -16,6 +16,7 @@ from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.items.chunking import stable_items
+from map_reduce.client.inputs.items.lengths import find_length
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
 from map_reduce.errors import InputError, shortened, with_article
@@ -71,7 +72,8 @@ class PipelineSource:
             files = describe_input(data, skip_unreadable=True)
             assert isinstance(files, FileInput)
             return math.inf if files.pipes else files.size_bytes
-        return ITEM_BYTES * len(data) if isinstance(data, Sized) else math.inf
+        length = find_length(data)
+        return math.inf if length is None else ITEM_BYTES * length
 
     def inferred_types(self) -> tuple[str, ...]:
         """Return the argument that names its types, if they are inferred. A pipe loses nothing."""
@@ -187,6 +189,6 @@ def _describe(data: Any) -> str:
         return "a dataset" if data.is_dataset else "the results of a job"
     if isinstance(data, ItemInput):
         return "items" if data.length is None else f"{data.length:,} items"
-    length = f" of {len(data):,}" if isinstance(data, Sized) else ""
+    length = find_length(data)
     kind = "array" if type(data).__name__ == "ndarray" else type(data).__name__
-    return f"{with_article(kind)}{length}"
+    return with_article(kind) + ("" if length is None else f" of {length:,}")

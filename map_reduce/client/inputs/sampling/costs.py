@@ -9,7 +9,7 @@ distance between two pieces. Sorting jobs sample single records instead (``key_r
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Iterator, Sequence
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ from map_reduce.client.inputs.items.chunking import (
     TASKS_PER_SLOT,
     stable_items,
 )
+from map_reduce.client.inputs.items.lengths import find_length
 from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
@@ -163,13 +164,12 @@ def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
 
 
 def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
-    records = source.records
-    if isinstance(records, Iterator) or not isinstance(records, Sized):
+    records, total = source.records, find_length(source.records)
+    if isinstance(records, Iterator) or total is None:
         raise InputTypeError(
             "a sample from an iterator would be missing in the job; pass a list, another "
             "container or files"
         )
-    total = len(records)
     size = max(PIECE_ITEMS_MIN, min(int(share * total) // PIECES, PIECE_ITEMS_MAX))
     starts = _evenly_spaced(min(PIECES, -(-total // size)))
     starts = [start * total // max(1, len(starts)) for start in starts]
