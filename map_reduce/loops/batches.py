@@ -11,6 +11,8 @@
 5. If the loop asks for backups and a slot is free, a slow task is started on a second node.
 6. If the loop can use fewer workers than there are slots, it has only so many attempts, and none
    waits on a node. They go where it has had workers, so that these are used again.
+7. An urgent task (``pending_errors.py``) takes the slot of a later one. Only its node knows whether
+   it still waits, so it is withdrawn first, and nothing is stopped if that comes too late.
 """
 
 from __future__ import annotations
@@ -18,9 +20,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
+from itertools import takewhile
 from operator import attrgetter
+from typing import cast
 
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
+from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, NewsItem
@@ -46,6 +51,7 @@ class BatchScheduler(LoopScheduler):
         self._withdrawing: set[AttemptId] = set()  # a node does not answer if it is too late
         self._rest_item_s: dict[int, float] = {}  # of batches that were slower than expected
         self._task_s = 0.0
+        self._urgent: Attempt | None = None  # is being withdrawn, to see whether it waits
         self._workers: Counter[Member] = Counter()  # the most that each node has had at a time
 
     @property
@@ -68,8 +74,7 @@ class BatchScheduler(LoopScheduler):
         if isinstance(news, BatchShortened):
             self._shorten(attempt, task, news.rest)
         elif isinstance(news, BatchWithdrawn):
-            self._end(attempt, "")
-            self._requeue(task)
+            self._on_withdrawal(attempt, task)
         else:
             outcome = news.outcome
             assert isinstance(outcome, MapOutput | Failed)
@@ -81,8 +86,35 @@ class BatchScheduler(LoopScheduler):
                 self._on_output(attempt, task, outcome)
 
     def tick(self) -> None:
-        if not self._terms.rules.backups or self.ledger.peek() is not None:
+        self._errors.forget_settled()
+        if (task := self._errors.find_first()) is not None and len(task.attempts) == 1:
+            [attempt] = task.attempts
+            if self._now_s() - attempt.heard_s >= URGENT_WAIT_S and self._find_blocker(attempt):
+                self._urgent = attempt
+                self._withdraw([attempt])
+        if self._terms.rules.backups and self.ledger.peek() is None:
+            self._start_backups()
+
+    def _find_blocker(self, urgent: Attempt) -> Attempt | None:
+        """If only later items are ahead of an attempt on its node, return the youngest attempt."""
+        ahead = [*takewhile(lambda other: other is not urgent, urgent.node.attempts.values())]
+        if any(self._errors.is_urgent(cast(MapTask, other.task)) for other in ahead):
+            return None
+        return next(reversed(ahead), None)
+
+    def _on_withdrawal(self, attempt: Attempt, task: MapTask) -> None:
+        is_urgent = attempt is self._urgent and self._errors.is_urgent(task)
+        blocker, node = self._find_blocker(attempt) if is_urgent else None, attempt.node
+        self._end(attempt, "")
+        if blocker is None:
+            self._requeue(task)
             return
+        self._withdraw([other for other in node.attempts.values() if other.task.place > task.place])
+        self._start(task, node)  # it is the first in the queue when the slot comes free
+        self._stop(blocker)
+        self._abandon(blocker)
+
+    def _start_backups(self) -> None:
         slow_s = max(BACKUP_AFTER_S, BACKUP_AFTER_TIMES * self._task_s)
         for attempt in [*self.attempts.values()]:
             task = attempt.task
@@ -180,6 +212,7 @@ class BatchScheduler(LoopScheduler):
 
     def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
         self._end(attempt, "failed")
+        self._errors.add(task, None if failed.suspect is None else failed.record)
         if (failure := self._judge(attempt, failed)) is None:
             self._requeue(task)
             return

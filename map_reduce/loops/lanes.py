@@ -13,6 +13,9 @@ limits as the attempts of a job's stage do (``jobs/scheduling/call_shares.py``).
 5. If no lane suits the first item that waits, the others end for lack of items, and make room.
 6. With a cache, an answer that a dead worker has left in its journal goes to the next lane with its
    item, and takes the place of the call.
+7. An urgent item (``pending_errors.py``) is not queued behind later ones. If these fill all lanes,
+   one lane is stopped.
+8. A lane is told when the loop has no item for it. Its node then ends it if another job waits.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from map_reduce.jobs.scheduling.call_budget import CallBudget
 from map_reduce.jobs.scheduling.call_shares import CallShares
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
 from map_reduce.loops.ledger import LoopBatch
+from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.calls import (
@@ -79,6 +83,7 @@ class _OpenLane(msgspec.Struct, eq=False):
     Attributes:
         items: those without an answer, by their numbers.
         answered: how many answers have come since the last tick.
+        is_idle: whether its latest feed has said that the loop has no item for it.
         started, retried: its calls so far, by its statuses and its answers.
     """
 
@@ -88,6 +93,7 @@ class _OpenLane(msgspec.Struct, eq=False):
     calls: int  # of its latest allowance
     items: dict[int, MapTask] = msgspec.field(default_factory=dict)
     takes_items: bool = False
+    is_idle: bool = False
     answered: int = 0
     started: int = 0
     retried: int = 0
@@ -122,6 +128,7 @@ class LaneScheduler(LoopScheduler):
         self._rescued: dict[int, bytes] = {}  # for the items of these batches
         self._item_bytes = self._result_bytes = 0.0
         self._is_ending = False
+        self._stop_at_s = math.inf  # when a lane has to make room for an urgent item
         self._streak, self._streak_since_s = FailureStreak(), 0.0
         self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
 
@@ -155,12 +162,15 @@ class LaneScheduler(LoopScheduler):
 
     def note_news(self, member: Member, news: NewsItem) -> None:
         assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded)
+        lane = self._lanes.get(news.attempt if isinstance(news, BatchEnded) else news.lane)
+        if lane is None:  # it was stopped, or has ended
+            return
         if isinstance(news, LaneAnswers):
-            self._on_answers(self._lanes[news.lane], news)
+            self._on_answers(lane, news)
         elif isinstance(news, BatchEnded):
             assert isinstance(news.outcome, MapOutput | Failed)
-            self._on_end(self._lanes[news.attempt], news.outcome)
-        elif (lane := self._lanes.get(news.lane)) is not None:
+            self._on_end(lane, news.outcome)
+        else:
             self._on_status(lane, news.status)
             self._rebalance()
 
@@ -177,11 +187,31 @@ class LaneScheduler(LoopScheduler):
         for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
             self._on_status(lane, lane.status)
         self._rebalance()
+        self._make_room_if_urgent()
         if self.ledger.peek() is None and not self._is_ending:
             if any(lane.takes_items and not lane.items for lane in lanes):
                 self._recall()
             elif (task := self._find_waiting()) is not None:
                 self._open_lanes(task)
+
+    def _make_room_if_urgent(self) -> None:
+        self._errors.forget_settled()
+        now_s, task = self._now_s(), self._errors.find_first()
+        if task is None or task is not self.ledger.peek() or self._is_ending:
+            self._stop_at_s = math.inf
+            return
+        if math.isinf(self._stop_at_s):
+            self._stop_at_s = now_s + URGENT_WAIT_S
+        nodes, lanes = self._choose_nodes(task), [*self._lanes.values()]
+        lanes = [lane for lane in lanes if lane.attempt.node in nodes] or lanes
+        if now_s >= self._stop_at_s and lanes and all(map(self._has_only_later_items, lanes)):
+            lane = min(reversed(lanes), key=lambda lane: len(lane.items))
+            self._stop(lane.attempt)
+            self._abandon(lane.attempt)
+            self._stop_at_s = self._shares.settled_s(now_s) + URGENT_WAIT_S
+
+    def _has_only_later_items(self, lane: _OpenLane) -> bool:
+        return bool(lane.items) and not any(map(self._errors.is_urgent, lane.items.values()))
 
     def end_calls(self) -> None:
         self._is_ending = True
@@ -209,6 +239,10 @@ class LaneScheduler(LoopScheduler):
                 tokens = None if lane.tokens == self._tokens else self._tokens
                 lane.tokens = self._tokens
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, some, tokens=tokens))
+        for lane in rooms:
+            if not (lane.items or lane.is_idle or self._is_ending):
+                self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), is_idle=True))
+            lane.is_idle = not lane.items
 
     def _choose_lane(self, task: MapTask, rooms: Mapping[_OpenLane, int]) -> _OpenLane | None:
         is_suspect = self._is_suspect(task)
@@ -220,7 +254,13 @@ class LaneScheduler(LoopScheduler):
         if task.avoid:
             nodes = self._choose_nodes(task)
             lanes = [lane for lane in lanes if lane.attempt.node in nodes]
+        if self._errors.is_urgent(task):
+            lanes = [lane for lane in lanes if not self._would_wait_for_later_items(lane)]
         return min(lanes, key=attrgetter("load"), default=None)
+
+    def _would_wait_for_later_items(self, lane: _OpenLane) -> bool:
+        is_full = len(lane.items) >= lane.calls
+        return is_full and not all(map(self._errors.is_urgent, lane.items.values()))
 
     def _is_suspect(self, task: MapTask) -> bool:
         return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
@@ -355,9 +395,11 @@ class LaneScheduler(LoopScheduler):
         id_ = AttemptId(self._terms.job_id, "map", task.index, len(task.endings))
         self.figures.count_attempt(has_failed=True)
         if (failure := self._judge(Attempt(id_, task, node, self._now_s()), failed)) is None:
+            self._errors.add(task)
             self.ledger.put_back(task)
         else:
             self.ledger.fail(failure, task.place)
+        if self._errors:
             self._recall()
 
     def _on_end(self, lane: _OpenLane, outcome: MapOutput | Failed) -> None:
@@ -378,6 +420,10 @@ class LaneScheduler(LoopScheduler):
         if tasks and not lane.is_careful and outcome.failure.kind in _UNTRACED:
             self._crashes.update(task.index for task in tasks)
             self.figures.count_attempt(has_failed=True)
+            for task in tasks:
+                self._errors.add(task)
+            if self._errors:
+                self._recall()
         elif tasks:
             self._on_failure(lane.attempt.node, tasks.pop(0), outcome)
         elif (first := self.ledger.peek()) is not None:  # such as if the functions do not load

@@ -8,7 +8,7 @@ items before it have their results.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.tally import NO_TALLY, JobTally
@@ -83,6 +83,11 @@ class LoopLedger:
     def __len__(self) -> int:
         """How many tasks lack an outcome."""
         return len(self._open)
+
+    @property
+    def open_tasks(self) -> Iterable[MapTask]:
+        """Those that lack an outcome, in any order."""
+        return self._open.values()
 
     @property
     def is_failing(self) -> bool:

@@ -18,6 +18,7 @@ from map_reduce.jobs.scheduling.retries import RetryPolicy
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
 from map_reduce.loops.figures import LoopFigures
 from map_reduce.loops.ledger import LoopBatch, LoopLedger
+from map_reduce.loops.pending_errors import PendingErrors
 from map_reduce.messages.calls import CallProgress
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.loops import LoopOrder, LoopRoom, NewsItem
@@ -68,6 +69,7 @@ class LoopScheduler:
         self.attempts: dict[AttemptId, Attempt] = {}
         self.round_trip_s = 0.0
         self._terms = terms
+        self._errors = PendingErrors(self.ledger, skips=terms.rules.skips)
         self._now_s = now_s
         self._orders: list[tuple[Member, LoopOrder]] = []
         self._rooms: dict[Member, LoopRoom] = {}

@@ -34,6 +34,7 @@ class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
         recalls: whether to give back first those that have not begun.
         tokens: are stored with the answers from now on; None if the lane has the latest ones.
         ends: whether to begin no further call, and to end after those in flight.
+        is_idle: whether the lane has answered all its items, and the loop has no other for it.
     """
 
     lane: AttemptId
@@ -41,6 +42,7 @@ class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
     recalls: bool = False
     tokens: ObjectTokens | None = None
     ends: bool = False
+    is_idle: bool = False
 
 
 ItemOutcome = bytes | MapOutput | Failed

@@ -89,6 +89,7 @@ class LaneLink(CallLink):
 
     Attributes:
         feeds: those that the worker does not have yet, each with the files of its items.
+        idle_feed: the latest feed, if it says that the loop has no item for the lane.
     """
 
     def __init__(
@@ -100,13 +101,24 @@ class LaneLink(CallLink):
     ) -> None:
         super().__init__(allowance, now_s)
         self.feeds: deque[tuple[FeedLane, tuple[Path, ...]]] = deque()
+        self.idle_feed: FeedLane | None = None
         self.on_answers = on_answers
         self._on_status = on_status
 
     def feed(self, feed: FeedLane, files: tuple[Path, ...]) -> None:
-        self.feeds.append((feed, files))
+        with self._lock:
+            self.idle_feed = feed if feed.is_idle else None
+            if not feed.is_idle:
+                self.feeds.append((feed, files))
         if (on_change := self._on_change) is not None:
             on_change()
+
+    def end_if_idle(self) -> None:
+        """Add a feed that ends the lane, unless it has got items meanwhile."""
+        with self._lock:
+            if self.idle_feed is not None:
+                self.feeds.append((FeedLane(self.idle_feed.lane, (), ends=True), ()))
+                self.idle_feed = None
 
     def note(self, status: CallStatus) -> bool:
         self._on_status(status)

@@ -3,6 +3,7 @@
 import pytest
 from loop_story import A, B, C, LoopStory, failed_at
 
+from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LOSSES_MAX
 from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopRoom
 from map_reduce.messages.orders import StopAttempt
@@ -211,3 +212,57 @@ def test_a_loop_that_no_node_runs_fails_after_a_while_and_says_why(cause):
         assert story.ledger.failure is None
         story.scheduler.note_members([A])
     assert cause in story.ledger.failure.message
+
+
+CRASH = Failed(Failure("WorkerDiedError", "the worker process ended"), True)
+TIMEOUT = Failed(Failure("TaskTimeoutError", "the item took too long"), True)
+
+
+def fail_first_item(slots, failed=CRASH, **rules):
+    """Return a story in which item 0 has failed, and later items have all slots."""
+    story = LoopStory({A: slots}, **rules)
+    story.add(*[1] * (slots + 2))
+    end(story, 0, failed)
+    withdraw(story, slots + 1)
+    return story
+
+
+@pytest.mark.parametrize("slots", [1, 3])
+@pytest.mark.parametrize("failed", [failed_at(0), CRASH, TIMEOUT], ids=["raises", "crash", "time"])
+def test_a_second_try_takes_the_slot_of_the_youngest_later_item(slots, failed):
+    story = fail_first_item(slots, failed)
+    assert story.tick(URGENT_WAIT_S / 2) == []
+    assert stopped(story.tick(URGENT_WAIT_S)) == [(0, True)]
+    orders = withdraw(story, 0)
+    assert [stop for stop in stopped(orders) if not stop[1]] == [(slots, False)]
+    assert started(orders)[0] == (A, range(1))
+    assert stopped(orders[: orders.index(latest(story, 0))]) == [(slots + 1, True)]
+
+
+def test_an_item_that_has_made_room_runs_again_if_the_second_try_succeeds():
+    story = fail_first_item(1)
+    story.tick(URGENT_WAIT_S)
+    assert started(withdraw(story, 0)) == [(A, range(1)), (A, range(1, 2))]
+    withdraw(story, 2)
+    end(story, 0)
+    assert story.tick(10) == []
+    end(story, 1)
+    end(story, 2)
+    assert story.answered == [0, 1, 2]
+
+
+def test_nothing_is_stopped_for_a_second_try_that_runs_already():
+    story = fail_first_item(2)
+    end(story, 1)
+    assert stopped(story.tick(10) + story.tick(10)) == [(0, True)]
+
+
+def test_nothing_is_stopped_for_a_second_try_while_an_earlier_item_runs():
+    story = LoopStory({A: 2})
+    story.add(1, 1, 1)
+    end(story, 1, CRASH)
+    assert story.tick(10) == []
+
+
+def test_a_loop_that_skips_bad_items_stops_no_other_call():
+    assert fail_first_item(1, skips=True).tick(10) == []

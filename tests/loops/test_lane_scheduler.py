@@ -3,10 +3,11 @@
 import pytest
 from loop_story import A, B, LoopStory, failed_at
 
+from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
 from map_reduce.messages.loops import BatchEnded, LaneStatus
-from map_reduce.messages.orders import AllowCalls
+from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
 
@@ -230,3 +231,44 @@ def test_quick_items_are_sent_far_ahead_unless_their_results_are_large(result_by
     story.tick(0.001)
     assert (len(lane.fed) > 100) == (story.scheduler.batches_wanted > 100) == is_far
     assert is_far or len(lane.fed) <= 20 + 2 + 4
+
+
+def stopped(story):
+    return [order.attempt for _, order in story.orders if isinstance(order, StopAttempt)]
+
+
+@pytest.mark.parametrize("skips", [False, True])
+def test_a_lane_with_later_calls_makes_room_for_a_second_try_unless_all_are_needed(skips):
+    story, lane = begin({A: 1}, 2, 2, skips=skips)
+    lane.answer(0, failed_at(0, "MemoryError"))
+    story.tick(0.1)
+    assert stopped(story) == []
+    story.tick(2 * URGENT_WAIT_S)
+    assert stopped(story) == ([] if skips else [lane.id])
+    if not skips:
+        lane.answer(1)  # this was under way
+        assert len(lanes_of(story)) == 1  # its calls can still be in flight
+        story.tick(1.5)
+        (successor := lanes_of(story)[1]).begin()
+        assert successor.fed == [0, 1]
+
+
+def test_a_second_try_is_not_queued_behind_a_later_call():
+    story, first, second = begin({A: 2}, 1)
+    story.add(1)
+    first.end(CRASH)
+    story.tick(0.1)
+    story.tick(10)  # the new lane loads a model
+    (successor := lanes_of(story)[2]).begin()
+    assert (second.fed, successor.fed, stopped(story)) == ([1], [0], [])
+
+
+def test_a_lane_is_told_once_that_the_loop_has_no_item_for_it():
+    story, lane = begin({A: 1}, 2, 2)
+    lane.answer(0)
+    lane.answer(1)
+    story.tick(0.1)
+    story.add(1)
+    lane.answer(2)
+    assert [feed.is_idle for feed in lane.feeds] == [False, True, False, True]
+    assert len(lanes_of(story)) == 1

@@ -2,6 +2,7 @@
 
 import shutil
 import threading
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -47,6 +48,7 @@ from map_reduce.messages.work import (
     StartAttempt,
     TaskRules,
 )
+from map_reduce.workers.call_link import LaneLink
 from map_reduce.workers.interface import matches
 
 JOB = "a" * 64
@@ -336,3 +338,14 @@ def test_unsent_answers_of_a_dead_worker_reach_the_script_or_are_not_stored(node
     node.lender.stop_calls()
     assert (node.writer.stored, node.tasks) == ([0, 2], [])
     assert "closing" in node.order(0, PUT_CODE, start(1, CACHED_LANE), link=2).reason
+
+
+def test_only_a_lane_without_items_can_be_ended_for_another_job():
+    id_ = AttemptId(JOB, "map", 0, 0)
+    link = LaneLink(Allowance(), time.monotonic, print, print)
+    idle, busy = FeedLane(id_, (), is_idle=True), FeedLane(id_, (LaneItem(ITEMS),))
+    for feeds in ([idle, busy], [idle], []):
+        for feed in feeds:
+            link.feed(feed, ())
+        link.end_if_idle()
+    assert [feed for feed, _ in link.feeds] == [busy, FeedLane(id_, (), ends=True)]

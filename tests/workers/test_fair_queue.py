@@ -203,3 +203,12 @@ def test_a_slot_goes_on_with_its_job_for_a_turn():
         slots.now_s += TIME_SLICE_S / 10
         slots.queue.end(task)
     assert changes <= 4 * 20 / 10 + 4
+
+
+def test_a_job_keeps_only_other_jobs_waiting():
+    slots = Slots(1)
+    slots.add("loop", 2)
+    job = slots.queue.take().job
+    assert not slots.queue.keeps_others_waiting(job)
+    slots.add("other", 1)
+    assert slots.queue.keeps_others_waiting(job)

@@ -5,8 +5,8 @@
     node ◀── answers and journals ── outbox ◀──┘
 
 A lane closes if an item fails, if another job needs its slot, or if its allowance has run out. It
-then gives back the items that it has not admitted, and ends after the others. It also ends if it
-has had no item for a moment.
+then gives back the items that it has not admitted, and ends after the others. A lane without items
+ends after a moment, or at once if its node needs the slot for another job.
 """
 
 from __future__ import annotations

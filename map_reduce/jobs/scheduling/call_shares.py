@@ -158,6 +158,10 @@ class CallShares:
         if may_run and self.is_limited:
             self._given_up.append((self._expiry_s(share.sent_s, now_s), share))
 
+    def settled_s(self, now_s: float) -> float:
+        """Return when the shares of all attempts that were given up are free."""
+        return max([now_s, *(free_s for free_s, _ in self._given_up)])
+
     def is_current(self, attempt: AttemptId, status: CallStatus) -> bool:
         """Whether a report confirms the attempt's latest allowance."""
         latest = self._shares[attempt].allowance

@@ -89,6 +89,14 @@ class FairQueue:
         preempted_jobs = (share for share in self._shares.values() if share.was_preempted)
         return any(task.is_preempted for share in preempted_jobs for task in share.running)
 
+    def keeps_others_waiting(self, job: JobKey) -> bool:
+        """Whether another job waits for a slot or for GPUs, and not for its own workers."""
+        return any(
+            share.waiting and not 0 < other.workers_max <= len(share.running)
+            for other, share in self._shares.items()
+            if other != job.whole
+        )
+
     def rebalance(self) -> list[Assignment]:
         """Divide the slots anew. Returns the tasks whose ``is_preempted`` has changed."""
         self._forget_idle()

@@ -237,6 +237,18 @@ class Slot:
         if task.calls is not None and (latest := task.calls.take()) is not None:
             self._worker.send(SetAllowance(task.number, *latest))
 
+    def _send_feeds(self, task: Assignment, link: LaneLink) -> None:
+        """Send a lane its items. One without any ends if another job waits, which is checked with
+        each of its reports."""
+        assert self._worker is not None
+        if link.idle_feed is not None:
+            with self._lock:
+                is_needed = self._queue.keeps_others_waiting(task.job)
+            if is_needed:
+                link.end_if_idle()
+        while link.feeds:
+            self._worker.send(FeedItems(task.number, *link.feeds.popleft()))
+
     def _wake_unless_closing(self) -> None:
         with self._lock:
             if not self.closing:
@@ -303,8 +315,8 @@ class Slot:
         is_preempted = False  # as far as the process knows
         while True:
             self._send_allowance(task)
-            while isinstance(task.calls, LaneLink) and task.calls.feeds:
-                worker.send(FeedItems(task.number, *task.calls.feeds.popleft()))
+            if isinstance(task.calls, LaneLink):
+                self._send_feeds(task, task.calls)
             while task.calls is not None and task.calls.reply_parts:
                 worker.send(LookupReply(task.number, task.calls.reply_parts.popleft()))
             if task.is_preempted != is_preempted:
