@@ -6,7 +6,7 @@ import argparse
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -29,9 +29,11 @@ from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
 from map_reduce.client.formatting import format_missing_nodes, printable, short_id
 from map_reduce.client.handle import JobHandle
+from map_reduce.client.history.records import find_job_to_cancel
 from map_reduce.client.launch import find_submitted
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import ClusterError, ConfigError, JobLostError
+from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
 from map_reduce.session.cluster import Session
 
@@ -73,14 +75,17 @@ def fetch_results(options: argparse.Namespace) -> int:
 
 @contextmanager
 def _open_job(
-    address: str | None, certs: Path | None, id_prefix: str
+    address: str | None,
+    certs: Path | None,
+    id_prefix: str,
+    find: Callable[[Session, str], str] = find_job,
 ) -> Iterator[tuple[Session, JobPoller, JobStatus]]:
     """Connect to a cluster, and find the job whose id begins with ``id_prefix``.
 
     Raises NoNodeError, ClusterError, JobLostError, and ConfigError if several ids match.
     """
     with open_cluster(address, certs) as session:
-        source = JobPoller(session, find_job(session, id_prefix), None)
+        source = JobPoller(session, find(session, id_prefix), None)
         yield session, source, source.status()
 
 
@@ -91,8 +96,8 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
         ClusterError: the job has not ended after 5 seconds; the message says why, if known.
         NoNodeError, JobLostError, ConfigError: the job was not found.
     """
-    with _open_job(address, certs, id_prefix) as (session, source, status):
-        if status.progress.phase in ENDED:
+    with _open_job(address, certs, id_prefix, find_job_to_cancel) as (session, source, status):
+        if status.progress.phase in ENDED and status.failure != SCRIPT_ABSENT:
             return f"{_job_label(status)} had already ended: it is {status.progress.phase}"
         source.send(CancelJob(status.job_id))
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
@@ -146,10 +151,15 @@ def _open_results(
 ) -> Iterator[JobHandle | PipelineHandle[Any]]:
     """Yield the handle of a job whose results stay on the cluster after they are fetched.
 
-    Raises as :func:`_cancel`, and ConfigError if the cluster runs another minor version of Python,
-    because results are pickled.
+    Raises as :func:`_cancel`, and ConfigError for a loop, or if the cluster runs another minor
+    version of Python, because results are pickled.
     """
     with _open_job(address, certs, id_prefix) as (session, _, status):
+        if status.is_loop:
+            raise ConfigError(
+                f"{_job_label(status)} is a loop of server.map or an executor. Its results go only "
+                "to its script, so there is nothing to fetch; `map-reduce show` shows its progress"
+            )
         if session.python != PYTHON:
             raise ConfigError(
                 f"the cluster runs Python {session.python}, and this is Python {PYTHON}; results "

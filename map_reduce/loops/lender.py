@@ -3,15 +3,19 @@
 The node keeps no plan of a loop. It gives the script's attempts to its pool, where they share the
 slots with those of jobs, and keeps what they report until the script has fetched it. Data that
 does not fit into an order or into news is in files.
+
+If a script is absent, the node *clears* its link: it frees the slots, processes and files, but does
+not end the loop, so the script can return (``docs/decisions/0062-absent-scripts.md``).
 """
 
 from __future__ import annotations
 
 import itertools
 import logging
+import math
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -23,6 +27,7 @@ from msgspec.structs import astuple, replace
 from map_reduce.errors import MapReduceError, Refused
 from map_reduce.jobs.scheduling.job_failures import CANCELLED
 from map_reduce.loops.board import LoopBoard
+from map_reduce.loops.lent_loop import LentLoop, load_results
 from map_reduce.messages import names
 from map_reduce.messages.base import Busy, Done, Message, No
 from map_reduce.messages.calls import CallWork
@@ -31,6 +36,7 @@ from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput
 from map_reduce.messages.loops import (
+    AttendLoop,
     AwaitLoopAnswers,
     BatchEnded,
     BatchShortened,
@@ -40,6 +46,7 @@ from map_reduce.messages.loops import (
     GetLoopData,
     GetLoopNews,
     LaneStatus,
+    LinkCleared,
     LoopData,
     LoopNews,
     LoopOrder,
@@ -49,10 +56,11 @@ from map_reduce.messages.loops import (
     OrderLoop,
     PutData,
     ShowLoop,
+    name_attendance,
 )
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.splits import BlockItems, BlockRef, InlineItems
-from map_reduce.messages.timeouts import CUT_OFF_S_MAX
+from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 from map_reduce.messages.work import (
     AttemptId,
     LaneWork,
@@ -77,6 +85,9 @@ log = logging.getLogger(__name__)
 LOOPS_MAX = 4096
 """Of one node at a time. It remembers as many that have ended."""
 
+CLEARED_LOOPS_MAX, CLEARED_BYTES_MAX = 256, 64 << 20
+"""How many loops of absent scripts a node remembers, and how much of their news in total."""
+
 NEWS_BYTES_MAX = 1 << 20
 """An answer ends with the item of news that exceeds this."""
 
@@ -90,7 +101,8 @@ class LenderHooks(NamedTuple):
     """What a lender needs of the rest of its node.
 
     Attributes:
-        on_news: called with the id of a loop that has news. It must not wait.
+        on_news: called with the id of a loop that has news, or the name of an attendance that is
+            over. It must not wait.
         refusal: returns why the node cannot take data now, or "".
         wrote: takes the lines that the attempts of a loop print.
         attempt_ended: takes the phase and the outcome of each attempt.
@@ -108,24 +120,6 @@ class LenderHooks(NamedTuple):
     open_reader: Callable[[str], AnswerReader]
 
 
-class _LentLoop:
-    """All that a node has of one link of a loop."""
-
-    def __init__(self, job_id: str, link: int) -> None:
-        self.job_id = job_id
-        self.link = link
-        self.heard_s = time.monotonic()
-        self.ordering = threading.Lock()  # held while orders are carried out
-        self.ordered = 0
-        self.refusal: No | None = None  # the answer to all requests, once an order has failed
-        self.attempts: dict[AttemptId, LaneLink | None] = {}
-        self.files: dict[str, Path] = {}
-        self.journals: LoopJournals | None = None  # once it has a lane with a cache
-        self.lookups: LoopLookups | None = None  # if that cache has answers
-        self.received = 0
-        self.news: deque[tuple[NewsItem, list[str]]] = deque()  # with the names of their results
-
-
 class Lender:
     """Runs the attempts of loops on one node. Safe to use from many threads.
 
@@ -140,7 +134,7 @@ class Lender:
         self._folder = folder
         self._hooks = hooks
         self._lock = threading.Lock()  # never held while the pool or a hook is called
-        self._loops: dict[str, _LentLoop] = {}
+        self._loops: dict[str, LentLoop] = {}
         self._over: OrderedDict[str, LoopOver] = OrderedDict()
         self._file_numbers = itertools.count()
         self._journals: list[LoopJournals] = []  # also of loops that have ended
@@ -152,6 +146,7 @@ class Lender:
             OrderLoop: self._order,
             GetLoopNews: self._get_news,
             GetLoopData: self._get_data,
+            AttendLoop: lambda message: Done(),
             AwaitLoopAnswers: self._await_answers,
         }
 
@@ -174,11 +169,15 @@ class Lender:
             journals = [each for each in self._journals if each.job_id == message.job_id]
         return Done() if _await_stored(journals, STORE_HOLD_S) else Busy()
 
-    def has_news(self, message: GetLoopNews) -> bool:
+    def has_news(self, message: GetLoopNews | AttendLoop) -> bool:
         """Whether the answer is ready."""
+        if isinstance(message, AttendLoop):
+            return message.job_id in self._over
         loop = self._find(message.job_id, message.link, message.ordered)
+        if isinstance(loop, Message) or loop.cleared is not None:
+            return True
         with self._lock:
-            return isinstance(loop, Message) or loop.received + len(loop.news) > message.received
+            return loop.received + len(loop.news) > message.received
 
     def end(self, job_id: str, reason: str = CANCELLED, *, tells_others: bool = False) -> None:
         """Stop a loop and forget it, if the node has one with this id.
@@ -193,25 +192,62 @@ class Lender:
             self._over[job_id] = LoopOver(reason)
             if len(self._over) > LOOPS_MAX:
                 self._over.popitem(last=False)
-        self._forget(loop, reason, tells_others)
-
-    def _forget(self, loop: _LentLoop, reason: str, tells_others: bool) -> None:
         self._clear(loop)
         if (job := self.board.end(loop.job_id, reason)) is not None:
             self._hooks.loop_ended(job, tells_others)
 
-    def forget_silent(self) -> None:
-        """Forget the loops whose scripts have not been heard for as long as these wait for nodes.
-        A script whose machine has slept can return with a new link."""
-        since_s = time.monotonic() - CUT_OFF_S_MAX
-        with self._lock:
-            silent = [loop for loop in self._loops.values() if loop.heard_s < since_s]
-            for loop in silent:
-                del self._loops[loop.job_id]
-        for loop in silent:
-            self._forget(loop, "its script has not been heard for too long", False)
+    def clear_absent(self, is_held: Callable[[str], bool]) -> None:
+        """Free all that loops have here whose scripts are absent. Call this every few seconds.
 
-    def _find(self, job_id: str, link: int, ordered: int) -> _LentLoop | Message:
+        Args:
+            is_held: whether the node holds the :class:`AttendLoop` with this name.
+        """
+        with self._lock:
+            loops = [*self._loops.values()]
+        for loop in loops:
+            if loop.cleared is None and is_held(name_attendance(loop.job_id, loop.link)):
+                loop.heard_s = time.monotonic()
+            elif time.monotonic() - loop.heard_s > SCRIPT_ABSENT_S:
+                with loop.ordering:
+                    self._clear_absent(loop)
+        self._limit_cleared()
+
+    def _clear_absent(self, loop: LentLoop) -> None:
+        """Stop a loop without ending it. The news of its lanes stay in memory, since these calls
+        can have cost money, and count towards ``calls_max``."""
+        with self._lock:
+            if not self._is_current(loop):
+                return
+            loop.heard_s, is_new = math.inf, loop.cleared is None
+            loop.cleared = loop.cleared or loop.count_calls()
+            news = [item for item, _ in loop.news]
+            kept = (name for _, results in loop.news for name in results)
+            files = {name: loop.files[name] for name in kept if name in loop.files}
+        if is_new:
+            loaded = load_results(news, files, CLEARED_BYTES_MAX) if loop.has_lanes else None
+            with self._lock:
+                if loaded is None:
+                    loop.drop_news()
+                else:
+                    loop.results, loop.kept_bytes = loaded
+            self._clear(loop)
+        if (job := self.board.hide(loop.job_id)) is not None:
+            self._hooks.loop_ended(job, False)
+
+    def _limit_cleared(self) -> None:
+        """Most scripts never return, so keep only what the latest ones have left."""
+        with self._lock:
+            absent = [loop for loop in reversed(self._loops.values()) if loop.heard_s == math.inf]
+            size_bytes = 0
+            for loop in absent:
+                if size_bytes + loop.kept_bytes > CLEARED_BYTES_MAX:
+                    loop.drop_news()
+                size_bytes += loop.kept_bytes
+            for loop in absent[CLEARED_LOOPS_MAX:]:
+                del self._loops[loop.job_id]
+                self.board.forget(loop.job_id)
+
+    def _find(self, job_id: str, link: int, ordered: int) -> LentLoop | Message:
         """Return the state of a link that has had so many orders, or else the reply to it."""
         with self._lock:
             known = self._loops.get(job_id)
@@ -224,7 +260,7 @@ class Lender:
                 return NoJob(job_id)
             if known is None and len(self._loops) >= LOOPS_MAX:
                 return No(f"the node works for {LOOPS_MAX} loops already")
-            loop = self._loops[job_id] = _LentLoop(job_id, link)
+            loop = self._loops[job_id] = LentLoop(job_id, link)
             loop.ordering.acquire()  # the pool must have stopped the earlier link's attempts first
         try:
             if known is not None:
@@ -234,7 +270,7 @@ class Lender:
             loop.ordering.release()
         return loop
 
-    def _clear(self, loop: _LentLoop) -> None:
+    def _clear(self, loop: LentLoop) -> None:
         with self._lock:
             loop.attempts.clear()
             files, loop.files = [*loop.files.values()], {}
@@ -247,9 +283,10 @@ class Lender:
             lookups.close()
         for path in files:
             discard_file(path)
+        self._hooks.on_news(name_attendance(loop.job_id, loop.link))
         self._hooks.on_news(loop.job_id)
 
-    def _is_current(self, loop: _LentLoop) -> bool:
+    def _is_current(self, loop: LentLoop) -> bool:
         return self._loops.get(loop.job_id) is loop
 
     def _order(self, message: OrderLoop) -> Message:
@@ -271,14 +308,16 @@ class Lender:
             return self._over.get(loop.job_id) or loop.refusal
         return LoopRoom(self._pool.slots, self._gpus)
 
-    def _carry_out_all(self, loop: _LentLoop, orders: Sequence[LoopOrder]) -> None:
+    def _carry_out_all(self, loop: LentLoop, orders: Sequence[LoopOrder]) -> None:
+        if loop.cleared is not None:  # the script learns that after the last news
+            orders = [order for order in orders if isinstance(order, ShowLoop | EndLoop)]
         needs_room = not loop.ordered or any(isinstance(order, PutData) for order in orders)
         if needs_room and (refusal := self._hooks.refusal()):
             raise Refused(refusal)
         for order in orders:
             self._carry_out(loop, order)
 
-    def _carry_out(self, loop: _LentLoop, order: LoopOrder) -> None:
+    def _carry_out(self, loop: LentLoop, order: LoopOrder) -> None:
         match order:
             case StartAttempt():
                 self._start(loop, order)
@@ -293,10 +332,7 @@ class Lender:
                 if not link.is_connected:  # otherwise its worker confirms that
                     self._add_news(loop, LaneStatus(order.attempt, link.status))
             case PutData():
-                if order.name not in loop.files:
-                    loop.files[order.name] = self._new_path()
-                with open(loop.files[order.name], "ab") as file:
-                    file.write(order.data)
+                self._put(loop, order)
             case DropData():
                 path = loop.files.pop(order.name)
                 [prefix] = names.stage_prefixes(loop.job_id, (), [0])
@@ -308,17 +344,27 @@ class Lender:
             case EndLoop():
                 self.end(loop.job_id, LEFT, tells_others=True)
 
-    def _new_path(self) -> Path:
-        """Return a path for data. No name begins with another one."""
-        self._folder.mkdir(exist_ok=True)
-        return self._folder / f"loop-{next(self._file_numbers)}.data"
+    def _put(self, loop: LentLoop, order: PutData) -> None:
+        try:
+            if order.name not in loop.files:  # no file's name begins with that of another one
+                self._folder.mkdir(exist_ok=True)
+                loop.files[order.name] = self._folder / f"loop-{next(self._file_numbers)}.data"
+            with open(loop.files[order.name], "ab") as file:
+                file.write(order.data)
+        except OSError as error:
+            raise Refused(
+                f"its functions, arrays and items cannot be written to {self._folder}: "
+                f"{error.strerror or error}. Make room there, or choose another folder with TMPDIR "
+                "(for a node of a cluster, with MR_DATA_FOLDER)"
+            ) from error
 
-    def _start(self, loop: _LentLoop, order: StartAttempt) -> None:
+    def _start(self, loop: LentLoop, order: StartAttempt) -> None:
         id_, work, link, split = order.attempt, order.work, None, None
         if id_.job_id != loop.job_id or order.functions.ref is None:
             raise Refused(f"{id_} does not belong to this loop")
         journals, journal = None, None
         if isinstance(work, LaneWork):
+            loop.has_lanes = True
             if work.calls.limits.cache_key:
                 journals = self._get_journals(loop, work.calls)
                 journal = journals.open_lane(id_)
@@ -346,7 +392,7 @@ class Lender:
             loop.attempts[id_] = link
         self._pool.submit(task)
 
-    def _get_journals(self, loop: _LentLoop, calls: CallWork) -> LoopJournals:
+    def _get_journals(self, loop: LentLoop, calls: CallWork) -> LoopJournals:
         from map_reduce.loops.journals import LoopJournals  # late: few loops have a cache
 
         with self._lock:
@@ -359,7 +405,7 @@ class Lender:
                 self._journals.append(loop.journals)
             return loop.journals
 
-    def _get_lookups(self, loop: _LentLoop, calls: CallWork) -> LoopLookups:
+    def _get_lookups(self, loop: LentLoop, calls: CallWork) -> LoopLookups:
         from map_reduce.loops.lookups import LoopLookups  # late: few loops have a cache
 
         with self._lock:
@@ -367,7 +413,7 @@ class Lender:
                 loop.lookups = LoopLookups(self._hooks.open_reader(calls.limits.cache_key))
             return loop.lookups
 
-    def _stop(self, loop: _LentLoop, order: StopAttempt) -> None:
+    def _stop(self, loop: LentLoop, order: StopAttempt) -> None:
         id_ = order.attempt
         if id_ not in loop.attempts or (order.if_waiting and not self._pool.withdraw(id_)):
             return
@@ -379,7 +425,7 @@ class Lender:
             self._pool.stop(*astuple(id_))
 
     def _on_entry(
-        self, loop: _LentLoop, id_: AttemptId, journal: LaneJournal | None, name: str, path: Path
+        self, loop: LentLoop, id_: AttemptId, journal: LaneJournal | None, name: str, path: Path
     ) -> None:
         """Take a lane's journal, or the large result of an item, which is named by its number.
         Nobody reads the records that are skipped."""
@@ -390,14 +436,14 @@ class Lender:
         elif (news := journal.take(name, path, is_stopped=id_ not in loop.attempts)) is not None:
             self._add_news(loop, news)
 
-    def _keep(self, loop: _LentLoop, name: str, path: Path) -> None:
+    def _keep(self, loop: LentLoop, name: str, path: Path) -> None:
         with self._lock:
-            if self._is_current(loop):
+            if self._is_current(loop) and loop.cleared is None:
                 loop.files[name] = path
                 return
         discard_file(path)
 
-    def _on_answers(self, loop: _LentLoop, journal: LaneJournal | None, news: LaneAnswers) -> None:
+    def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, news: LaneAnswers) -> None:
         if journal is not None:
             journal.note(news)
         answers, kept = [*news.answers], []
@@ -407,21 +453,22 @@ class Lender:
                 answers[place] = replace(answer, outcome=_with_name(output, kept[-1]))
         self._add_news(loop, replace(news, answers=tuple(answers)) if kept else news, kept)
 
-    def _on_end(self, loop: _LentLoop, id_: AttemptId, outcome: Outcome, data: OutputData) -> None:
+    def _on_end(self, loop: LentLoop, id_: AttemptId, outcome: Outcome, data: OutputData) -> None:
         kept = []
         if isinstance(data, Path) and isinstance(outcome, MapOutput):
             kept.append(f"batch-{id_.task}-{id_.first}-{id_.number}")
             outcome = _with_name(outcome, kept[0])
             self._keep(loop, kept[0], data)
-        with self._lock:
-            loop.attempts.pop(id_, None)
         self._hooks.attempt_ended(id_.phase, outcome)
         self._add_news(loop, BatchEnded(id_, outcome), kept)
+        with self._lock:  # last, or a link that is cleared now would tell nothing of this lane
+            loop.attempts.pop(id_, None)
 
-    def _add_news(self, loop: _LentLoop, news: NewsItem, kept: Sequence[str] = ()) -> None:
+    def _add_news(self, loop: LentLoop, news: NewsItem, kept: Sequence[str] = ()) -> None:
         with self._lock:
             is_outdated = len(loop.news) > LOOPS_MAX and isinstance(news, LaneStatus)
-            if not is_outdated:  # or they would pile up while the script is cut off
+            # Statuses would pile up while the script is cut off.
+            if not is_outdated and loop.cleared is None:
                 loop.news.append((news, [*kept]))
         self._hooks.on_news(loop.job_id)
 
@@ -435,6 +482,8 @@ class Lender:
                 fetched += (loop.files.pop(name, None) for name in loop.news.popleft()[1])
                 loop.received += 1
             waiting = [news for news, _ in loop.news]
+            if loop.cleared is not None and not waiting:
+                return loop.cleared
         for path in filter(None, fetched):
             discard_file(path)
         size_bytes = 0
@@ -448,6 +497,12 @@ class Lender:
         with self._lock:
             loop = self._loops.get(message.job_id)
             path = None if loop is None else loop.files.get(message.name)
+            if loop is not None and path is not None:
+                loop.heard_s = time.monotonic()
+            elif loop is not None and loop.cleared is not None:
+                if (data := loop.results.get(message.name)) is None:
+                    return LinkCleared()
+                return LoopData(data[message.offset : message.offset + message.length_bytes])
         if path is None:
             return self._over.get(message.job_id) or NoJob(message.job_id)
         try:
@@ -475,5 +530,5 @@ def _with_name(output: MapOutput, name: str) -> MapOutput:
     return replace(output, kept=replace(output.kept, part=part))
 
 
-def _find_file(loop: _LentLoop, ref: BlockRef) -> Path:
+def _find_file(loop: LentLoop, ref: BlockRef) -> Path:
     return loop.files[names.last_part(ref.name)]

@@ -8,7 +8,7 @@ A scheduler is pure. Its driver tells it of items, nodes, news and time, and the
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -143,6 +143,10 @@ class LoopScheduler:
             return job_failures.all_nodes_refused(NO_NODE_S_MAX, self._refusal)
         describe = job_failures.no_node_with_packages if is_lacking else job_failures.no_node
         return describe(NO_NODE_S_MAX)
+
+    def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
+        """Before :meth:`lose`, note that a node has stopped its attempts after so many calls. None
+        is an unknown number, and an attempt that is not listed has not begun."""
 
     def lose(self, member: Member, reason: str) -> None:
         """Give a node up, and let its tasks wait for others."""

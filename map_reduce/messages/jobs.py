@@ -279,6 +279,8 @@ class JobStatus(Response, frozen=True):
     """The block with the job's specification."""
     ready: tuple[OutputPart, ...] = ()
     """From the master of a job that streams: as many parts after ``GetJob.position`` as fit."""
+    is_loop: bool = False
+    """Whether it is a loop, whose results go only to its script."""
 
 
 class GetOutput(ClientRequest, frozen=True):

@@ -104,9 +104,36 @@ class LaneStatus(msgspec.Struct, frozen=True, tag=True, array_like=True):
 NewsItem = BatchEnded | BatchShortened | BatchWithdrawn | LaneAnswers | LaneStatus
 
 
+class LinkCleared(Response, frozen=True):
+    """The script was absent, so the node has stopped the link's attempts and deleted its data.
+
+    ``calls_started`` has the lanes whose ends were not in the news, each with the number of calls
+    that it has begun, or None if that is unknown. Any other lane has not begun. The whole field is
+    None if news were lost.
+    """
+
+    calls_started: tuple[tuple[AttemptId, Count | None], ...] | None = None
+
+
+class AttendLoop(ClientRequest, frozen=True):
+    """Hold this request until the link is over, or for ``hold_s``. -> Done
+
+    Its open connection shows that the script exists, even if none of its threads can run.
+    """
+
+    job_id: str
+    link: Count
+    hold_s: Seconds = 0.0
+
+
+def name_attendance(job_id: str, link: int) -> str:
+    """Return the name under which a node holds the :class:`AttendLoop` of a link."""
+    return f"{job_id}/{link}"
+
+
 class GetLoopNews(ClientRequest, frozen=True):
     """Ask for the news after the first ``received``, and wait up to ``hold_s`` for some.
-    -> LoopNews, LoopOver, NoJob
+    -> LoopNews, LinkCleared, LoopOver, NoJob
 
     The node forgets the received ones, with their data. ``ordered``: how many messages with orders
     it has confirmed.
@@ -126,7 +153,8 @@ class LoopNews(Response, frozen=True):
 
 
 class GetLoopData(ClientRequest, frozen=True):
-    """Ask for up to ``length_bytes`` of large results. -> LoopData, LoopOver, NoJob"""
+    """Ask for up to ``length_bytes`` of large results.
+    -> LoopData, LinkCleared, LoopOver, NoJob"""
 
     job_id: str
     name: DataName

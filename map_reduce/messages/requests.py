@@ -44,11 +44,11 @@ BULK: tuple[type[Message], ...] = (
 )
 """Requests on the bulk plane, where they cannot delay others."""
 
-HELD = (GetJob, GetCheck, GetLoopNews)
+HELD = (GetJob, GetCheck, GetLoopNews, AttendLoop)
 """Requests whose answer can be held back for up to ``hold_s``, until there is news."""
 
 HOLD_S_MAX = 60.0
-"""The longest time for which a node holds an answer back, even if the request allows more."""
+"""The longest time for which a node waits for news, even if the request allows more."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

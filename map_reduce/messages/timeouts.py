@@ -19,6 +19,8 @@ the longer it waits, and different nodes can decide differently:
                           that is cut off         CUT_OFF_S_MAX
     a cluster             a client                CLUSTER_SILENT_S          an error; trying again
                           whose nodes are slow    SLOW_S_MAX                helps
+    script of a loop      nodes with its tasks    SCRIPT_ABSENT_S (closed)  its running calls are
+                                                  CUT_OFF_S_MAX (silent)    repeated
     a waiting client      the node it asked       SIGN_OF_LIFE_S            it asks again
 
 ``ring/detector.py`` explains how the times of the ring work together. Four of the times are
@@ -138,7 +140,11 @@ seconds, and a greeting that is given up has to be paid for again."""
 
 CUT_OFF_S_MAX = 1800.0
 """A client with a running job waits so long for its own network. The time in which its machine
-sleeps does not count."""
+sleeps does not count. A node waits as long for a silent script whose connection is open."""
+
+SCRIPT_ABSENT_S = 15.0
+"""A node frees what a loop has there if its script has had no connection to it for this long. That
+is longer than a request for news is held, and than the lease of an allowance."""
 
 SIGN_OF_LIFE_S = 1.0
 """While a node holds a client's request, it checks at this interval whether the client is still

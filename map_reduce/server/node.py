@@ -198,11 +198,13 @@ class Node:
         )
         joiner.enter(join, services.node_counter.last, found=found)
         self._closers.callback(services.ring.leave)
-        self._start_loops(services, join)
+        self._start_loops(services, join, holds)
         services.start_repair(self._closers)
         self._closers.callback(holds.close)
 
-    def _start_loops(self, services: ClusterServices, join: Sequence[Address]) -> None:
+    def _start_loops(
+        self, services: ClusterServices, join: Sequence[Address], holds: LongPolls
+    ) -> None:
         """Start a thread for each periodic task of a node in a ring."""
         from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S  # late: see _start
         from map_reduce.server.hostnames import SeedResolver
@@ -224,7 +226,7 @@ class Node:
                 "map-reduce-health",
                 (services.health.step, lambda: HEALTH_INTERVAL_S),
                 (self._load.measure, lambda: HEALTH_INTERVAL_S),
-                (self._lender.forget_silent, lambda: HEALTH_INTERVAL_S),
+                (partial(self._lender.clear_absent, holds.is_held), lambda: HEALTH_INTERVAL_S),
             )
         )
         if self.history.jobs_max:

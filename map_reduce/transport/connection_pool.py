@@ -19,10 +19,12 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import os
 import socket
 import threading
 import time
+import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -35,6 +37,7 @@ from map_reduce.errors import MapReduceError, ProtocolError, Unreachable
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
+from map_reduce.system.processes import at_fork
 from map_reduce.transport import wire
 from map_reduce.transport.channel import Channel, ConnectionLost, Frame
 from map_reduce.transport.compression import LinkSpeeds
@@ -81,7 +84,7 @@ class Connection(Channel):
             TimeoutError, ConnectionLost: as the channel does. The connection cannot be used again.
             ProtocolError: the answer is no reply.
         """
-        silence_s_max = deadline - time.monotonic() + SIGN_OF_LIFE_S
+        silence_s_max = deadline - time.monotonic() + SIGN_OF_LIFE_S if hold_s else 0.0
         self.post(data, deadline)
         return self.read_reply(deadline, hold_s, silence_s_max)
 
@@ -115,8 +118,9 @@ class Connection(Channel):
     def read_reply(
         self, deadline: float, hold_s: float = 0.0, silence_s_max: float = 0.0
     ) -> memoryview:
-        """Return the encoded reply to the oldest posted request. Raises as :meth:`ask`."""
-        if hold_s:
+        """Return the encoded reply to the oldest posted request. With ``silence_s_max``, signs of
+        life can come before it. Raises as :meth:`ask`."""
+        if silence_s_max:
             frame = self._receive_held(deadline + hold_s, silence_s_max)
         else:
             frame = self.receive((message.MSG_RESULT,), deadline)
@@ -178,6 +182,7 @@ class ConnectionPool:
         self._idle_max = idle_connections_max
         self._idle_s_max = idle_s_max
         self._reset()
+        _POOLS.add(self)
 
     def _reset(self) -> None:
         self._process = os.getpid()
@@ -366,6 +371,17 @@ class ConnectionPool:
             connection.sock.close()  # not cut: the parent uses it
 
 
+_POOLS: weakref.WeakSet[ConnectionPool] = weakref.WeakSet()
+
+
+def _close_inherited() -> None:
+    """Nodes must see the connections of a script end with it, and not with its last fork."""
+    for pool in [*_POOLS]:
+        pool._reset_after_fork()
+
+
+at_fork(after_in_child=_close_inherited)
+
 CONNECT_S_MIN = 0.01
 
 
@@ -450,7 +466,8 @@ class PyroPostedRequest:
     def read(self) -> Message:
         """Wait for the reply, and return the connection to the pool."""
         try:
-            reply = wire.decode_reply(self._connection.read_reply(self.deadline))
+            data = self._connection.read_reply(self.deadline, silence_s_max=math.inf)
+            reply = wire.decode_reply(data)
         except OSError as error:
             self.drop()
             raise Unreachable(f"{self.peer}: no reply: {error}") from error

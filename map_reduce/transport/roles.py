@@ -17,6 +17,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.messages import (
+    AttendLoop,
     AwaitLoopAnswers,
     BlockRef,
     CancelJob,
@@ -40,7 +41,7 @@ WARN_DAYS = 14
 
 _ABOUT_A_JOB = (
     *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob),
-    *(OrderLoop, GetLoopNews, GetLoopData, AwaitLoopAnswers),
+    *(OrderLoop, GetLoopNews, GetLoopData, AttendLoop, AwaitLoopAnswers),
 )
 
 

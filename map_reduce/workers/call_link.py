@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
+from map_reduce.messages.timeouts import ALLOWANCE_TRANSIT_S
 
 
 class CallLink:
@@ -104,6 +105,16 @@ class LaneLink(CallLink):
         self.idle_feed: FeedLane | None = None
         self.on_answers = on_answers
         self._on_status = on_status
+        self._noted_s = now_s()
+
+    @property
+    def final_calls(self) -> int | None:
+        """How many calls the lane has begun, if it can begin no more without a new allowance.
+        None if its worker has not reported since the lease ran out."""
+        with self._lock:
+            expiry_s = self._arrived_s + self._allowance.lease_s + ALLOWANCE_TRANSIT_S
+            known_s = self._noted_s if self.is_connected else self._now_s()
+            return self._status.started if known_s > expiry_s else None
 
     def feed(self, feed: FeedLane, files: tuple[Path, ...]) -> None:
         with self._lock:
@@ -122,4 +133,6 @@ class LaneLink(CallLink):
 
     def note(self, status: CallStatus) -> bool:
         self._on_status(status)
-        return super().note(status)
+        is_waiting = super().note(status)
+        self._noted_s = self._now_s()
+        return is_waiting

@@ -35,6 +35,7 @@ from map_reduce.jobs.history.store import (
     History,
 )
 from map_reduce.jobs.scheduling.events import NodeSlots
+from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import (
     PAST_JOBS_MAX,
     STAGES_MAX,
@@ -394,3 +395,22 @@ def test_pages_of_long_pipelines_are_short(tmp_path: Path) -> None:
     page = kept.list_jobs(ListPastJobs(math.inf, "", ""))
     assert page.more
     assert len(page.lines) * STAGES_MAX == LISTED_STAGES_MAX
+
+
+def test_only_a_provisional_end_is_replaced(tmp_path):
+    def end_at(at_s, failure=None):
+        return msgspec.structs.replace(job(1, NOW_S + at_s), failure=failure)
+
+    def read(store):
+        return [*map(decode_entry, store.get_lines(GetPastJobs((job_id,))).lines)]
+
+    store, job_id = history(tmp_path), job(1).job_id
+    for at_s in (5, 7, 6):
+        store.note(end_at(at_s, SCRIPT_ABSENT))
+    assert (read(store), store.knows(job_id)) == ([end_at(7, SCRIPT_ABSENT)], False)
+    seen = store.news(NewPastJobs(0, 0))
+    for later in (end_at(2), end_at(8, SCRIPT_ABSENT), end_at(9)):
+        store.note(later)
+    assert store.news(NewPastJobs(seen.life, seen.upto)).job_ids == (job_id,)
+    for reader in (store, history(tmp_path)):
+        assert (read(reader), reader.knows(job_id), pages(reader)) == ([end_at(2)], True, [[1]])

@@ -11,17 +11,19 @@ from waiting import eventually
 from map_reduce.client.items.needs import CodeBytes, ItemNeeds
 from map_reduce.client.items.state import LoopIdentity, describe_loop
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter
+from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.loops import lender as lender_module
 from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.journals import RESCUED_BYTES_MAX
 from map_reduce.loops.lender import Lender, LenderHooks
 from map_reduce.loops.scheduler import NO_MASTER, LoopTerms
 from map_reduce.messages.base import Busy, Done, No
-from map_reduce.messages.calls import Allowance, CallLimits, CallWork
+from map_reduce.messages.calls import Allowance, CallLimits, CallStatus, CallWork
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, LaneItem
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.loops import (
+    AttendLoop,
     AwaitLoopAnswers,
     BatchEnded,
     BatchWithdrawn,
@@ -29,10 +31,12 @@ from map_reduce.messages.loops import (
     EndLoop,
     GetLoopData,
     GetLoopNews,
+    LinkCleared,
     LoopOver,
     LoopRoom,
     OrderLoop,
     PutData,
+    name_attendance,
 )
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.splits import BlockRef, InlineItems
@@ -265,14 +269,92 @@ def test_a_loop_that_is_cancelled_amid_its_orders_is_cancelled(node):
     assert (node.tasks, node.files) == ([], [])
 
 
-def test_a_silent_script_loses_its_data_but_can_return(node, monkeypatch):
-    node.order(0, PUT_CODE, start(0))
-    node.lender.forget_silent()
-    assert node.tasks == [0]
-    monkeypatch.setattr(lender_module, "CUT_OFF_S_MAX", -1)
-    node.lender.forget_silent()
-    assert (node.tasks, node.files, node.news()) == ([], [], NoJob(JOB))
-    assert node.order(0, PUT_CODE, start(1), link=2) == ROOM
+@pytest.fixture
+def leave(node, monkeypatch):
+    """Lets enough time pass without a request. The script still attends with these links."""
+
+    def sweep(*links):
+        with monkeypatch.context() as patch:
+            patch.setattr(lender_module, "SCRIPT_ABSENT_S", -1)
+            node.lender.clear_absent({name_attendance(JOB, link) for link in links}.__contains__)
+
+    return sweep
+
+
+def test_a_silent_script_keeps_its_calls_while_its_connection_is_open(node, leave):
+    node.order(0, PUT_CODE, start(0), show("map"), link=2)
+    node.lender.clear_absent(lambda name: False)
+    leave(2)
+    assert (node.tasks, node.files, node.history) == ([0], [b"code"], [])
+    leave(1)
+    assert (node.tasks, node.files, node.lender.board.lines()) == ([], [], ())
+
+
+def test_the_loop_of_an_absent_script_has_a_provisional_end_and_can_go_on(node, leave):
+    node.order(0, PUT_CODE, start(0), show("map"))
+    node.pool.tasks[0].ended(LARGE, node.write_results())
+    leave()
+    leave()
+    assert node.order(1, PUT_CODE, start(1)) == ROOM
+    assert (node.tasks, node.files, node.news()) == ([], [], LinkCleared())
+    assert node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
+    assert node.order(0, PUT_CODE, start(1), show("map"), link=2) == ROOM
+    assert (node.tasks, node.lender.board.status(JOB, None).progress.phase) == ([1], "map")
+    node.order(1, show("done"), EndLoop(), link=2)
+    assert [job.failure for job in node.history] == [SCRIPT_ABSENT, None]
+
+
+def test_a_script_that_returns_only_to_end_its_loop_is_heard(node, leave):
+    node.order(0, show("map"))
+    leave()
+    node.order(1, show("done"), EndLoop())
+    assert [job.progress.phase for job in node.history] == ["cancelled", "done"]
+
+
+def test_the_loop_of_an_absent_script_can_be_cancelled(node, leave):
+    node.order(0, show("map"))
+    leave()
+    assert node.lender.board.has(JOB)
+    node.lender.end(JOB, "cancelled by Ann")
+    assert node.news() == node.order(0, link=2) == LoopOver("cancelled by Ann")
+    assert node.history[-1].failure.message == "cancelled by Ann"
+    assert node.lender.has_news(AttendLoop(JOB, 1))
+
+
+def test_the_answers_and_the_calls_of_lanes_await_an_absent_script(node, leave):
+    allowance = Allowance(lease_s=-60.0)  # it has run out
+    lane = LaneWork(CallWork(CallLimits(2), allowance))
+    node.order(0, PUT_CODE, start(0, lane), start(1, lane), start(2, LANE))
+    for task in node.pool.tasks[::2]:
+        task.calls.connect(lambda: None)
+        task.calls.note(CallStatus(allowance, started=3))
+    node.pool.tasks[0].made_entry("0", node.write_results())
+    node.pool.tasks[0].calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
+    leave()
+    assert (node.tasks, node.files) == ([], [])
+    name = node.news().news[2].answers[0].outcome.kept.part.ref.name
+    assert node.ask(GetLoopData(JOB, name, 2, 3)).data == b"sul"
+    assert node.news(3) == LinkCleared(((id_of(0), 3), (id_of(1), 0), (id_of(2), None)))
+
+
+@pytest.mark.parametrize(
+    ("limit", "reply"), [("CLEARED_BYTES_MAX", LinkCleared()), ("CLEARED_LOOPS_MAX", NoJob(JOB))]
+)
+def test_what_absent_scripts_leave_is_bounded(node, leave, monkeypatch, limit, reply):
+    node.order(0, PUT_CODE, start(0, LANE))
+    node.pool.tasks[0].ended(DONE, None)
+    leave()
+    assert node.news().news == (BatchEnded(id_of(0), DONE),)
+    monkeypatch.setattr(lender_module, limit, 0)
+    leave()
+    assert node.news() == reply
+
+
+def test_a_folder_that_takes_no_data_is_named(tmp_path):
+    node = FakeNode(tmp_path / "missing" / "data")
+    reason = node.order(0, PUT_CODE).reason
+    assert str(node.folder) in reason
+    assert "TMPDIR" in reason
 
 
 BAD_ORDERS = {

@@ -64,6 +64,7 @@ DRIVERS = (
     *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
     *("loops/board.py", "loops/journals.py", "loops/lookups.py", "loops/lender.py"),
+    *("loops/lent_loop.py",),
     *("messages/base.py", "messages/local_files.py"),
     *("records/repair.py", "records/disk_store.py", "records/service.py"),
     *("records/parallel.py", "records/replica.py", "records/store.py"),

@@ -24,6 +24,7 @@ from map_reduce.client.formatting import (
 from map_reduce.client.history.sources import (
     ClusterHistory,
     HistorySource,
+    can_go_on,
     job_duration_s,
     list_past_lines,
     open_script_history,
@@ -52,11 +53,13 @@ def past_jobs(source: HistorySource, count: float = math.inf) -> list[JobInfo]:
 def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
     """Return the running jobs, then the ended ones, the latest first. Raises ClusterError."""
     current = list_cluster_jobs(session)
-    past = {info.id: info for info in past_jobs(ClusterHistory(session), len(current) + past_max)}
+    source = ClusterHistory(session)
+    past = {info.id: info for info in past_jobs(source, len(current) + past_max)}
     jobs = []
     for job in current:
         ended = past.pop(job.id, None)
-        if ended is not None:  # other nodes than the master may not know yet that it has ended
+        # Other nodes than the master may not know yet that it has ended.
+        if ended is not None and not (ended.phase == "cancelled" and can_go_on(source, job.id)):
             job = replace(
                 job,
                 name=ended.name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,7 +13,7 @@ import msgspec
 
 from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs, resolve_job_id
+from map_reduce.client.cluster.jobs import JobInfo, find_job, list_cluster_jobs, resolve_job_id
 from map_reduce.client.explain import Explanation, JobReport, explain_measured
 from map_reduce.client.failures import to_exception
 from map_reduce.client.formatting import (
@@ -25,6 +26,7 @@ from map_reduce.client.history.replay import FailedCall, list_failed_calls
 from map_reduce.client.history.sources import (
     ClusterHistory,
     HistorySource,
+    can_go_on,
     find_past_job,
     job_duration_s,
     list_past_lines,
@@ -45,6 +47,7 @@ from map_reduce.errors import (
     MapReduceError,
     NoNodeError,
 )
+from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import ENDED, Failure, Figures, JobStatus, PastJob, Progress, Tally
 from map_reduce.session.cluster import Session
 
@@ -201,7 +204,7 @@ def find_cluster_record(session: Session, prefix: str) -> JobRecord:
     job_id = find_any_job(session, prefix)
     replicas = session.cluster.replicas
     past = find_past_job(source, job_id)
-    if past is not None:
+    if past is not None and not (past.failure == SCRIPT_ABSENT and _is_listed(session, job_id)):
         return _to_record(past, replicas)
     try:
         status = JobPoller(session, job_id, None).status(tally=True)
@@ -216,6 +219,24 @@ def find_cluster_record(session: Session, prefix: str) -> JobRecord:
     submitted_at_s = now_s - progress.elapsed_s if progress.elapsed_s else 0.0
     times = {"submitted_at_s": submitted_at_s, "ended_at_s": ended_at_s}
     return _to_record(msgspec.structs.replace(status_to_past_job(status), **times), replicas)
+
+
+def _is_listed(session: Session, job_id: str) -> bool:
+    return any(job.id == job_id for job in list_cluster_jobs(session))
+
+
+def find_job_to_cancel(session: Session, prefix: str) -> str:
+    """Return the id of a job that the cluster has, or of a loop whose script can still return.
+
+    Raises as ``find_job``.
+    """
+    try:
+        return find_job(session, prefix)
+    except JobLostError:
+        with suppress(JobLostError):  # then the first error is raised
+            if can_go_on(ClusterHistory(session), job_id := find_any_job(session, prefix)):
+                return job_id
+        raise
 
 
 def find_any_job(session: Session, prefix: str) -> str:

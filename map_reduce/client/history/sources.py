@@ -13,6 +13,7 @@ from map_reduce.errors import (
 )
 from map_reduce.jobs.history.entries import decode_entry, redact_entry
 from map_reduce.jobs.history.store import History
+from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import (
     GetPastJobs,
     ListPastJobs,
@@ -130,6 +131,12 @@ def job_duration_s(job: PastJobLine | PastJob) -> float:
     if job.epoch <= 1 or not job.submitted_at_s:
         return job.progress.elapsed_s
     return max(job.progress.elapsed_s, job.ended_at_s - job.submitted_at_s)
+
+
+def can_go_on(source: HistorySource, job_id: str) -> bool:
+    """Whether this is a loop that has ended only because its script was absent."""
+    past = find_past_job(source, job_id)
+    return past is not None and past.failure == SCRIPT_ABSENT
 
 
 def find_past_job(source: HistorySource, job_id: str) -> PastJob | None:

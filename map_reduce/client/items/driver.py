@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.client.items.links import LocalLink, LoopIsOver, NodeLink, RemoteLink
+from map_reduce.client.items.links import LinkIsCleared, LocalLink, LoopIsOver, NodeLink, RemoteLink
 from map_reduce.client.items.needs import SharedBytes
 from map_reduce.client.items.state import LoopIdentity, describe_loop
 from map_reduce.errors import ClusterError, JobCancelledError, MapReduceError
@@ -262,7 +262,18 @@ class LoopDriver:
         elif self._session.is_embedded or not isinstance(error, ClusterError):
             self._give_up(error)
         elif self._links.get(link.member) is link:
-            self._lose(link, str(error))
+            if isinstance(error, LinkIsCleared):
+                self._relink(link, error)
+            else:
+                self._lose(link, str(error))
+
+    def _relink(self, link: NodeLink, cleared: LinkIsCleared) -> None:
+        """Return at once to a node that has found this script absent."""
+        if cleared.calls_started is not None:
+            self._scheduler.settle_calls(link.member, dict(cleared.calls_started))
+        self._lose(link, str(cleared))
+        self._lost.remove(link.member)
+        self._open_links()
 
     def _lose(self, link: NodeLink, reason: str) -> None:
         member = link.member

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
@@ -22,12 +23,14 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers
 from map_reduce.messages.loops import (
+    AttendLoop,
     AwaitLoopAnswers,
     BatchEnded,
     DropData,
     EndLoop,
     GetLoopData,
     GetLoopNews,
+    LinkCleared,
     LoopData,
     LoopNews,
     LoopOrder,
@@ -39,8 +42,10 @@ from map_reduce.messages.loops import (
     ShowLoop,
 )
 from map_reduce.messages.splits import BlockItems
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
 from map_reduce.session.cluster import Session
+from map_reduce.transport import Posted
 
 PIECE_BYTES = 1 << 20
 """Data travels in pieces of this size. A message ends with the order that exceeds twice that."""
@@ -52,12 +57,25 @@ TIMEOUT_S_MIN, TIMEOUT_S_MAX = 5.0, 120.0
 
 RETRY_S = 0.2
 
+ATTEND_S = 60.0
+"""How often a link attends anew, since a network can lose the connection unnoticed."""
+
+ATTEND_END_S_MAX = 0.5
+
 _Reply = TypeVar("_Reply", bound=Message)
 _Outcome = TypeVar("_Outcome")
 
 
 class LoopIsOver(Refused):
     """A node has said that the loop was cancelled."""
+
+
+class LinkIsCleared(Refused):
+    """A node has freed what a link had there. ``calls_started`` is as in its answer."""
+
+    def __init__(self, answer: LinkCleared) -> None:
+        super().__init__("it had lost its connection to this script")
+        self.calls_started = answer.calls_started
 
 
 class LinkListener(Protocol):
@@ -164,6 +182,8 @@ class NodeLink:
             return reply
         if isinstance(reply, LoopOver):
             raise LoopIsOver(reply.reason)
+        if isinstance(reply, LinkCleared):
+            raise LinkIsCleared(reply)
         raise Refused("it was started again" if isinstance(reply, NoJob) else str(reply))
 
     def _send(self, message: Message) -> Message:
@@ -312,11 +332,55 @@ class RemoteLink(NodeLink):
                 self._order(orders)
 
     def _receive_all(self) -> None:
-        while not self._closed.is_set():
-            if news := self._fetch_news(HOLD_S):
-                self._listener.note_news(self, news)
-            else:  # a node that holds too many requests answers at once
-                self._closed.wait(RETRY_S / 10)
+        attend = AttendLoop(self._job_id, self._number, CUT_OFF_S_MAX)
+        attendance, is_first = _Attendance(self._session, self.member, attend), True
+        try:
+            while not self._closed.is_set():
+                # If there is no connection to attend with, a quick request leaves one.
+                hold_s = HOLD_S if attendance.renew() or not is_first else 0.0
+                is_first = False
+                if news := self._fetch_news(hold_s):
+                    self._listener.note_news(self, news)
+                else:  # a node that holds too many requests answers at once
+                    self._closed.wait(RETRY_S / 10)
+        except LoopIsOver:
+            attendance.await_answer()
+            raise
+        finally:
+            attendance.drop()
+
+
+class _Attendance:
+    """Keeps an :class:`AttendLoop` open at a node. No thread waits for its answer, so no timeout
+    closes its connection while the script is stopped, or holds the GIL."""
+
+    def __init__(self, session: Session, member: Member, message: AttendLoop) -> None:
+        self._peers = session.peers
+        self._address = member.address
+        self._message = message
+        self._posted: Posted | None = None
+        self._posted_s = -math.inf
+
+    def renew(self) -> bool:
+        """Send the request if it is due, over an idle connection. Returns whether one is open."""
+        if time.monotonic() - self._posted_s > ATTEND_S and (
+            posted := self._peers.post(self._address, self._message, TIMEOUT_S_MIN)
+        ):
+            self.drop()
+            self._posted, self._posted_s = posted, time.monotonic()
+        return self._posted is not None
+
+    def await_answer(self) -> None:
+        """After the end of the loop, read the answer, so that the next loop has the connection."""
+        if (posted := self._posted) is not None:
+            self._posted, posted.deadline = None, time.monotonic() + ATTEND_END_S_MAX
+            with suppress(ClusterError):  # then the connection is closed
+                posted.read()
+
+    def drop(self) -> None:
+        if (posted := self._posted) is not None:
+            self._posted = None
+            posted.drop()
 
 
 def _list_needs(order: LoopOrder) -> list[str]:

@@ -8,6 +8,9 @@ added by one call in append mode, so lines do not mix. It has a line end before 
 line that a crash has cut off damages no other. A process that renames a file holds its lock, and
 first checks that the file still has that name.
 
+**The first line of a job counts,** unless it is *provisional*: that of a loop whose script was
+absent. Any later end replaces that one.
+
 **In memory** is only the position of each job's line, about 300 bytes a job. Lines of other
 processes are read when a client asks.
 
@@ -37,8 +40,10 @@ from map_reduce.jobs.history.entries import (
     encode_entry,
     without_secrets,
 )
+from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import (
     PAST_JOBS_MAX,
+    Failure,
     GetPastJobs,
     ListPastJobs,
     NewPastJobs,
@@ -105,6 +110,7 @@ class _LinePlace(msgspec.Struct, gc=False):
     length_bytes: int
     ended_at_s: float
     number: int  # in the order in which this process learnt of them
+    is_provisional: bool
 
 
 class _LineKey(msgspec.Struct, array_like=True, gc=False):
@@ -114,6 +120,18 @@ class _LineKey(msgspec.Struct, array_like=True, gc=False):
     name: str
     submitted_at_s: float
     ended_at_s: float
+    epoch: msgspec.Raw = msgspec.Raw()
+    progress: msgspec.Raw = msgspec.Raw()
+    skipped: msgspec.Raw = msgspec.Raw()
+    failure: Failure | None = None
+
+    @property
+    def is_provisional(self) -> bool:
+        return self.failure == SCRIPT_ABSENT
+
+    def replaces(self, known: _LinePlace) -> bool:
+        is_later = not self.is_provisional or self.ended_at_s > known.ended_at_s
+        return known.is_provisional and is_later
 
 
 class _FileStats(msgspec.Struct):
@@ -158,7 +176,7 @@ class History:
         self._places: dict[str, _LinePlace] = {}
         self._order: list[tuple[float, str]] = []  # sorted by the time of their end
         self._read: dict[bytes, int] = {}  # how far each file has been read
-        self._unread: set[str] = set()  # written since then
+        self._unread: set[str] = set()  # final lines that were written since then
         self._number = 0
         self._counted: dict[bytes, _FileStats] = {}
         self._failed = self._closed = False
@@ -202,19 +220,23 @@ class History:
                 key = _key(line)
                 if key is not None and self._is_wanted(key):
                     new.append(line)
-                    self._unread.add(key.job_id)
+                    if not key.is_provisional:
+                        self._unread.add(key.job_id)
             if new:
                 self._append(new)
 
     def knows(self, job_id: str) -> bool:
-        """Whether the history has this job. Always True if no jobs are kept."""
+        """Whether the history has the final end of this job. Always True if no jobs are kept."""
         if not self.jobs_max:
             return True
         with self._lock:
-            if job_id in self._unread or job_id in self._places:
+            if job_id in self._unread or self._has_final(job_id):
                 return True
             with self._files():
-                return job_id in self._places
+                return self._has_final(job_id)
+
+    def _has_final(self, job_id: str) -> bool:
+        return job_id in self._places and not self._places[job_id].is_provisional
 
     def has(self, job: PastJob) -> bool:
         """Whether the history has this end of the job, by this master."""
@@ -281,8 +303,10 @@ class History:
         return self._wall_s() - self._days_max * DAY_S
 
     def _is_wanted(self, key: _LineKey) -> bool:
-        if key.job_id in self._unread or key.job_id in self._places:
+        if key.job_id in self._unread:
             return False
+        if (known := self._places.get(key.job_id)) is not None:
+            return key.replaces(known)
         if key.ended_at_s < self._oldest_s:
             return False
         return len(self._order) < self.jobs_max or key.ended_at_s > self._order[0][0]
@@ -335,10 +359,15 @@ class History:
         self._read[head] = offset
 
     def _put(self, key: _LineKey, head: bytes, offset: int, length_bytes: int) -> None:
-        if key.job_id in self._places:
-            return
+        if (known := self._places.get(key.job_id)) is not None:
+            if not key.replaces(known):
+                return
+            del self._places[key.job_id]  # so that it becomes the latest news
+            self._order.remove((known.ended_at_s, key.job_id))
         self._number += 1
-        place = _LinePlace(head, offset, length_bytes, key.ended_at_s, self._number)
+        place = _LinePlace(
+            head, offset, length_bytes, key.ended_at_s, self._number, key.is_provisional
+        )
         self._places[key.job_id] = place
         insort(self._order, (key.ended_at_s, key.job_id))
         if len(self._order) > self.jobs_max:

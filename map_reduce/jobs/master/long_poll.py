@@ -7,7 +7,8 @@ descriptor, and a heartbeat each second. Therefore:
 
 - At most ``holds_max`` requests are held at a time, besides all other connections of the node. Any
   further request is answered at once, and the client asks again after a pause.
-- No request is held for longer than ``HOLD_S_MAX``.
+- No request is held for longer than ``HOLD_S_MAX``, except the one by which a script attends its
+  loop: a script that is stopped cannot repeat it.
 - A closing node answers all of them, and holds no more.
 
     listen for changes ──▶ is there news already? ── yes ─▶ answer
@@ -23,6 +24,8 @@ from functools import partial
 
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, GetLoopNews, Request
+from map_reduce.messages.loops import AttendLoop, name_attendance
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.system.files import open_files_max
 
 HOLDS_MAX = 1000
@@ -52,7 +55,7 @@ class LongPolls:
         changes: ChangeListeners,
         job_has_news: Callable[[GetJob], bool],
         has_verdict: Callable[[str], bool],
-        loop_has_news: Callable[[GetLoopNews], bool] = lambda message: True,
+        loop_has_news: Callable[[GetLoopNews | AttendLoop], bool] = lambda message: True,
         *,
         holds_max: int,
     ) -> None:
@@ -74,15 +77,25 @@ class LongPolls:
             return self._hold(body.job_id, body.hold_s, partial(self._loop_has_news, body))
         if isinstance(body, GetCheck):
             return self._hold(body.check_id, body.hold_s, partial(self._has_verdict, body.check_id))
+        if isinstance(body, AttendLoop):
+            name = name_attendance(body.job_id, body.link)
+            return self._hold(name, body.hold_s, partial(self._loop_has_news, body), CUT_OFF_S_MAX)
         return None
 
-    def _hold(self, name: str, hold_s: float, has_news: Callable[[], bool]) -> LongPoll | None:
+    def is_held(self, name: str) -> bool:
+        """Whether a request waits for a change of this name."""
+        with self._lock:
+            return any(poll.name == name for poll in self._open)
+
+    def _hold(
+        self, name: str, hold_s: float, has_news: Callable[[], bool], hold_s_max: float = HOLD_S_MAX
+    ) -> LongPoll | None:
         if hold_s <= 0:
             return None
         with self._lock:
             if self._closed or len(self._open) >= self._holds_max:
                 return None
-            poll = LongPoll(self._changes, name, min(hold_s, HOLD_S_MAX), self._remove)
+            poll = LongPoll(self._changes, name, min(hold_s, hold_s_max), self._remove)
             self._open.add(poll)
         news = True
         try:
@@ -113,7 +126,7 @@ class LongPoll:
     ) -> None:
         self.hold_s = hold_s
         self._changes = changes
-        self._name = name
+        self.name = name
         self._ended = ended
         self._lock = threading.Lock()
         self._news = False
@@ -141,5 +154,5 @@ class LongPoll:
             self._wake = None
             over, self._over = self._over, True
         if not over:  # without this lock: the lock of the changes must be taken first
-            self._changes.leave(self._name, self.note)
+            self._changes.leave(self.name, self.note)
             self._ended(self)

@@ -171,5 +171,9 @@ def too_many_counters(what: str) -> Failure:
     )
 
 
+SCRIPT_ABSENT = Failure(JobCancelledError.__name__, "its script has ended or lost its connection")
+"""The end of a loop, unless its script returns. Histories recognise it by these words."""
+
+
 def cancelled(reason: str) -> Failure:
     return Failure(JobCancelledError.__name__, reason)

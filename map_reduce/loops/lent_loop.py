@@ -1,0 +1,78 @@
+"""What a node has of one link of a loop. The lock of its lender guards it."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from map_reduce.messages.base import No
+from map_reduce.messages.loops import LinkCleared, NewsItem
+from map_reduce.messages.work import AttemptId
+from map_reduce.workers.call_link import LaneLink
+
+if TYPE_CHECKING:
+    from map_reduce.loops.journals import LoopJournals
+    from map_reduce.loops.lookups import LoopLookups
+
+log = logging.getLogger(__name__)
+
+
+class LentLoop:
+    """The attempts, files and news of one link.
+
+    Attributes:
+        heard_s: when its script was last known to be there; infinite while it is absent.
+        cleared: the answer after the last news, once the node has cleared the link.
+        results: those of the news of a cleared link, by their names.
+        kept_bytes: the size of these news and results.
+    """
+
+    def __init__(self, job_id: str, link: int) -> None:
+        self.job_id = job_id
+        self.link = link
+        self.heard_s = time.monotonic()
+        self.ordering = threading.Lock()  # held while orders are carried out
+        self.ordered = 0
+        self.refusal: No | None = None  # the answer to all requests, once an order has failed
+        self.attempts: dict[AttemptId, LaneLink | None] = {}
+        self.has_lanes = False
+        self.files: dict[str, Path] = {}
+        self.journals: LoopJournals | None = None  # once it has a lane with a cache
+        self.lookups: LoopLookups | None = None  # if that cache has answers
+        self.received = 0
+        self.news: deque[tuple[NewsItem, list[str]]] = deque()  # with the names of their results
+        self.cleared: LinkCleared | None = None
+        self.results: dict[str, bytes] = {}
+        self.kept_bytes = 0
+
+    def drop_news(self) -> None:
+        """Keep nothing for the script's return. It then has to repeat the calls of these news."""
+        self.news.clear()
+        self.cleared, self.results, self.kept_bytes = LinkCleared(), {}, 0
+
+    def count_calls(self) -> LinkCleared:
+        """Return how many calls the lanes have begun that have not ended."""
+        lanes = ((id_, link) for id_, link in self.attempts.items() if link is not None)
+        return LinkCleared(tuple((id_, link.final_calls) for id_, link in lanes))
+
+
+def load_results(
+    news: Iterable[NewsItem], files: dict[str, Path], bytes_max: int
+) -> tuple[dict[str, bytes], int] | None:
+    """Return the contents of the files, and their size together with that of the news; None if
+    that is too large, or a file cannot be read."""
+    try:
+        size_bytes = sum(len(msgspec.msgpack.encode(item)) for item in news)
+        size_bytes += sum(path.stat().st_size for path in files.values())
+        if size_bytes <= bytes_max:
+            return {name: path.read_bytes() for name, path in files.items()}, size_bytes
+    except OSError as error:
+        log.info("the results of a loop are not kept for its script: %s", error)
+    return None
