@@ -213,6 +213,13 @@ class LaneScheduler(LoopScheduler):
     def _has_only_later_items(self, lane: _OpenLane) -> bool:
         return bool(lane.items) and not any(map(self._errors.is_urgent, lane.items.values()))
 
+    def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
+        for id_, lane in self._lanes.items():
+            if lane.attempt.node.member == member and (calls := started.get(id_, 0)) is not None:
+                self._count_calls(lane, calls, 0)
+                if self._budget is not None:
+                    self._budget.settle(id_, calls)
+
     def end_calls(self) -> None:
         self._is_ending = True
         for id_, lane in self._lanes.items():

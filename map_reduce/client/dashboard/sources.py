@@ -33,10 +33,12 @@ from map_reduce.client.history.records import status_to_past_job
 from map_reduce.client.history.sources import (
     ClusterHistory,
     HistorySource,
+    can_go_on,
     find_past_job,
     list_past_lines,
 )
 from map_reduce.errors import ClusterError, JobLostError, Unreachable
+from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import (
     ENDED,
     CancelJob,
@@ -253,7 +255,15 @@ class ClusterSource:
             job_entry(line, master)
             for line, master in latest_job_lines(iter_job_lines(survey.nodes))
         ]
-        jobs = merge_with_past(jobs, self._past.lines())
+        listed = {job["id"] for job in jobs}
+        past = [
+            line
+            for line in self._past.lines()
+            if line.job_id not in listed
+            or line.progress.phase != "cancelled"
+            or not can_go_on(self._past.source, line.job_id)
+        ]
+        jobs = merge_with_past(jobs, past)
         return {
             "nodes": len(survey.members),
             "silent": len(survey.silent),
@@ -391,7 +401,7 @@ class JobViewCache:
         if status.waiting_for:
             members = [str(member) for member in self._session.last_members]
             job_view["waiting_for"] = [format_missing_nodes(status.waiting_for, members)]
-        if has_ended and job_view["timeline"] is not None:
+        if has_ended and job_view["timeline"] is not None and status.failure != SCRIPT_ABSENT:
             self._ended = job_view
         return job_view
 
