@@ -9,7 +9,7 @@ import random
 import sys
 from pathlib import Path
 
-FILES = 6000
+FILES = 13_000
 READINGS_PER_FILE = 300
 
 

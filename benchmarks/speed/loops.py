@@ -3,15 +3,16 @@
     python benchmarks/run.py speed/loops [--scale 1] [--rounds 3] [--loops arrays ...]
         [--contenders server.map fork-tuned ...]
 
-Eight everyday loops count for the geometric means:
+Eight everyday loops count for the geometric means, and ``--loops everyday`` chooses them all. Each
+takes about 10 s on two processors:
 
-    files          read, parse and summarise 6,000 small files
+    files          read, parse and summarise 13,000 small files
     arrays         arrays of 1 MB as items and as results
-    shared         an array of 80 MB as an argument of each call
-    texts          a million short texts
+    shared         random reads in an array of 80 MB, which is an argument of each call
+    texts          two million short texts
     uneven         items of which the longest takes 120 times as long as the shortest
-    short_maps     40 short maps in a row
-    groups         the groups of a pandas table
+    ten_maps       ten maps in a row, of pure Python
+    frames         small frames of pandas as items and as results
     matrices       matrices with BLAS
 
 Three more measure waiting:
@@ -52,7 +53,7 @@ from speed.contenders.loops import far
 from speed.contenders.loops.maps import MAPS
 from speed.items import print_results
 
-EVERYDAY = ("files", "arrays", "shared", "texts", "uneven", "short_maps", "groups", "matrices")
+EVERYDAY = ("files", "arrays", "shared", "texts", "uneven", "ten_maps", "frames", "matrices")
 OURS = ("server.map", "server.executor")
 ONE_BLAS_THREAD = ("OMP_NUM_THREADS=1", "OPENBLAS_NUM_THREADS=1", "MKL_NUM_THREADS=1")
 FURTHER_MAPS = 10
@@ -178,9 +179,10 @@ def main() -> None:
     loops = (*EVERYDAY, *OTHERS)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--loops", nargs="+", choices=loops, default=loops)
+    parser.add_argument("--loops", nargs="+", choices=(*loops, "everyday"), default=loops)
     parser.add_argument("--contenders", nargs="+", choices=list(MAPS), default=list(MAPS))
     flags = parser.parse_args()
+    chosen = [loop for name in flags.loops for loop in (EVERYDAY if name == "everyday" else [name])]
     print(f"Loops at {flags.scale:g} times the usual sizes, {flags.rounds} rounds")
     print(measure.describe_machine())
     ratios, has_failed = {}, False
@@ -189,7 +191,7 @@ def main() -> None:
         if "joblib" in flags.contenders and not measure.has(sys.executable, "joblib", env):
             print(f"joblib is left out: {sys.executable} does not have it")
             flags.contenders.remove("joblib")
-        for loop in flags.loops:
+        for loop in chosen:
             try:
                 if loop in OTHERS:
                     OTHERS[loop](flags, env)

@@ -10,7 +10,7 @@ import numpy as np
 from speed.contenders.loops.maps import open_map
 from speed.contenders.loops.script import run
 
-IMAGES = 250
+IMAGES = 400
 SIDE = 512
 PASSES = 6
 

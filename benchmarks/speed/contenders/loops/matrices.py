@@ -10,7 +10,7 @@ import numpy as np
 from speed.contenders.loops.maps import open_map
 from speed.contenders.loops.script import run
 
-MATRICES = 140
+MATRICES = 270
 SHAPE = (1000, 500)
 
 

@@ -8,13 +8,23 @@ from collections.abc import Callable
 from typing import Any
 
 
+def to_bytes(result: Any) -> bytes:
+    """Return the whole contents of a result, which the ``repr`` of an array or a frame omits."""
+    if hasattr(result, "columns"):
+        columns = (result[name].to_numpy() for name in result.columns)
+        return b"".join(
+            to_bytes(each.tolist() if each.dtype == object else each) for each in columns
+        )
+    return result.tobytes() if hasattr(result, "tobytes") else repr(result).encode()
+
+
 def digest_of(results: list[Any]) -> str:
-    """Return a digest of the results and their order. Arrays count with all their bytes."""
+    """Return a digest of the results and their order."""
     import hashlib
 
     digest = hashlib.sha256()
     for result in results:
-        digest.update(result.tobytes() if hasattr(result, "tobytes") else repr(result).encode())
+        digest.update(to_bytes(result))
     return digest.hexdigest()[:16]
 
 

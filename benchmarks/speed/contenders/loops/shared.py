@@ -12,7 +12,7 @@ from speed.contenders.loops.script import run
 
 ROWS = 1_000_000
 COLUMNS = 10
-SAMPLES = 240
+SAMPLES = 420
 SAMPLE_ROWS = 50_000
 
 

@@ -1,4 +1,4 @@
-"""Normalise a million short texts."""
+"""Normalise two million short texts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from speed.contenders.loops.maps import open_map
 from speed.contenders.loops.script import run
 
-TEXTS = 1_000_000
+TEXTS = 2_000_000
 OPINIONS = ("Great value, and it came in a day!", "NOT what I ordered...", "It's fine, I think.")
 STOP_WORDS = frozenset({"a", "and", "i", "in", "it", "the"})
 WORD = re.compile(r"[a-z0-9']+")

@@ -10,7 +10,7 @@ from speed.contenders.loops.maps import open_map
 from speed.contenders.loops.script import run
 
 RUNS = 120
-CUSTOMERS_MAX = 1_400_000
+CUSTOMERS_MAX = 2_300_000
 
 
 def mean_wait(customers: int) -> float:

@@ -1,4 +1,4 @@
-"""Search by evolution. Each generation is a short map that needs the results of the one before."""
+"""Search by evolution. Each generation is a map that needs the results of the one before."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 from speed.contenders.loops.maps import open_map
 from speed.contenders.loops.script import run
 
-GENERATIONS = 40
-CANDIDATES = 64
+GENERATIONS = 10
+CANDIDATES = 500
 POINTS = 5000
 
 
@@ -25,10 +25,11 @@ def misfit(candidate: tuple[float, float]) -> float:
 
 def loop(contender: str, scale: float) -> list[Any]:
     chance, best, history = random.Random(1), (1.0, 1.0), []
+    count = math.ceil(CANDIDATES * scale)
     with open_map(contender, chunksize=8) as parallel_map:
-        for _ in range(max(2, round(GENERATIONS * scale))):
+        for _ in range(GENERATIONS):
             candidates = [
-                (chance.gauss(best[0], 0.1), chance.gauss(best[1], 0.1)) for _ in range(CANDIDATES)
+                (chance.gauss(best[0], 0.1), chance.gauss(best[1], 0.1)) for _ in range(count)
             ]
             misfits = parallel_map(misfit, candidates)
             best = candidates[misfits.index(min(misfits))]
