@@ -166,7 +166,8 @@ def find_root(array: Any) -> Any:
         base = getattr(root, "base", None)
         if isinstance(root, numpy.memmap) and isinstance(base, mmap.mmap):
             break
-        if not hasattr(base, "__array_interface__"):
+        # An array would build its whole interface just to show that it has one.
+        if not (isinstance(base, numpy.ndarray) or hasattr(base, "__array_interface__")):
             return None
         root = base
     return root

@@ -156,6 +156,8 @@ class _Pickler(pickle.Pickler):
         self.has_iterators = self.has_memmaps = False
 
     def persistent_id(self, value: Any) -> int | None:
+        if type(value) in _IMMUTABLE:  # pickle asks about every string and number
+            return None
         if not (isinstance(value, _REFERRED_TO) or is_manager_proxy(type(value))):
             return None
         self.referred_to.append(value)
