@@ -329,6 +329,7 @@ class ServerInterface:
         version: str | int | None = None,
         dedupe: bool = False,
         calls_max: int | None = None,
+        read_in_thread: bool = False,
     ) -> Iterator[Result]:
         """Call the function for each item on all workers, as the built-in ``map`` would.
 
@@ -346,6 +347,9 @@ class ServerInterface:
             ordered: if false, results come as soon as they are ready.
             options: as for :meth:`read`, but calls have no timeout unless you set one.
             concurrency, rate, retry, version, dedupe, calls_max: as for :meth:`Pipeline.map`.
+            read_in_thread: if true, a thread reads the items, as with ``Pool.imap``, so results
+                come even while the input waits, such as a queue that the loop fills. By default,
+                the loop's own thread reads them, which a cursor of SQLite needs.
         """
         from map_reduce.client.items import mapping
 
@@ -357,7 +361,15 @@ class ServerInterface:
             "dedupe": dedupe,
             "calls_max": calls_max,
         }
-        results = mapping.map_items(self._loops(), function, iterables, ordered, options, limits)
+        results = mapping.map_items(
+            self._loops(),
+            function,
+            iterables,
+            ordered,
+            options,
+            limits,
+            read_in_thread=read_in_thread,
+        )
         return name_map_results(while_open(self._session, results))
 
     def executor(

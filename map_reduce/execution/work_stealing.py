@@ -126,8 +126,8 @@ def _is_record_batch(batch: Batch) -> bool:
 class RecordWindow:
     """The records of a split that an attempt maps: first … last - 1, or all from the first on.
 
-    The watcher thread calls :meth:`give_back` and :meth:`end_piece_if_due`, and the mapping thread
-    all other methods.
+    The watcher thread calls :meth:`end_piece_if_due`, and the mapping thread all other methods.
+    Both can call :meth:`give_back`.
 
     Args:
         patience_s: the average time for a record; slower ones are given back.
@@ -333,13 +333,16 @@ class RecordWindow:
         with self._lock:
             self._part = self._since_s = None
 
-    def give_back(self, now_s: float, *, is_preempted: bool = False) -> Rest | None:
+    def give_back(
+        self, now_s: float, *, is_preempted: bool = False, is_full: bool = False
+    ) -> Rest | None:
         """Give back the records that have not begun, if that is worthwhile. Returns them.
 
         Never does so while more is read, however long that takes: others would have to read it too.
 
         Args:
             is_preempted: give them back however fast they are, unless the window must keep them.
+            is_full: do so even if they are very little work, because the output is large enough.
         """
         with self._lock:
             part = self._part
@@ -369,7 +372,10 @@ class RecordWindow:
                     return None
                 filling, together = 0, 1
             left = max(0, left - filling)
-            if not should_give_back(spent_s, started, left, patience_s, current_record_s):
+            is_due = is_full and started and left and math.isfinite(patience_s)
+            if not (
+                is_due or should_give_back(spent_s, started, left, patience_s, current_record_s)
+            ):
                 return None
             last, taken = self._last, self._take_unbegun(part)
             taken += (self._first - read.number - taken) % together

@@ -4,8 +4,8 @@
    to ``BATCHES_PER_SLOT`` for each, so that its workers never wait for the script.
 2. A node's queue stays in the order of the items: attempts that wait there are withdrawn for an
    earlier task. They are also withdrawn if another node has a free slot.
-3. An attempt whose items are far slower than expected gives the rest back. That is cut into parts
-   by the new pace.
+3. An attempt whose items are far slower than expected, or whose results are far larger, gives the
+   rest back. That is cut into parts by the new pace and size.
 4. Failures are judged as in a job (``jobs/scheduling/retries.py``). If a task fails for good, its
    items before the failed one run again, since their results were lost with the attempt.
 5. If the loop asks for backups and a slot is free, a slow task is started on a second node.
@@ -39,6 +39,9 @@ PATIENCE = 4
 PART_S = 0.05
 """About how long a part of such a rest takes, besides a round trip."""
 
+PART_BYTES = 4 << 20
+"""About the most that the results of such a part take."""
+
 BACKUP_AFTER_S, BACKUP_AFTER_TIMES = 1.0, 3
 """A task is slow after this time, and after so many times that of the latest one."""
 
@@ -50,6 +53,7 @@ class BatchScheduler(LoopScheduler):
         super().__init__(terms, now_s)
         self._withdrawing: set[AttemptId] = set()  # a node does not answer if it is too late
         self._rest_item_s: dict[int, float] = {}  # of batches that were slower than expected
+        self._result_bytes: dict[int, float] = {}  # for an item of these, by their latest output
         self._task_s = 0.0
         self._urgent: Attempt | None = None  # is being withdrawn, to see whether it waits
         self._workers: Counter[Member] = Counter()  # the most that each node has had at a time
@@ -163,7 +167,9 @@ class BatchScheduler(LoopScheduler):
         batch = self.ledger.batches[task.index]
         item_s = self._rest_item_s.get(task.index, batch.item_s)
         if task.index in self._rest_item_s and not task.attempts_begun:
-            self.ledger.divide(task, task.first + math.ceil((PART_S + self.round_trip_s) / item_s))
+            in_time = (PART_S + self.round_trip_s) / item_s
+            fitting = PART_BYTES / max(1.0, self._result_bytes.get(task.index, 0.0))
+            self.ledger.divide(task, task.first + math.ceil(min(in_time, fitting)))
         id_ = AttemptId(self._terms.job_id, "map", task.index, task.attempts_begun, 1, task.first)
         patience_s = PATIENCE * item_s or HEAVY_S
         work = MapWork(batch.split, 1, first=task.first, last=task.last, patience_s=patience_s)
@@ -209,6 +215,10 @@ class BatchScheduler(LoopScheduler):
         self.ledger.complete(task, output)
         if task.index not in self.ledger.batches:
             self._rest_item_s.pop(task.index, None)
+            self._result_bytes.pop(task.index, None)
+        else:
+            latest = self.ledger.outcomes[-1]
+            self._result_bytes[task.index] = len(latest.results) / (latest.end - latest.first)
 
     def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
         self._end(attempt, "failed")

@@ -49,7 +49,6 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.lanes import FeedLane, LaneAnswers, LaneItem
 from map_reduce.messages.loops import BatchEnded, LaneStatus, NewsItem
 from map_reduce.messages.orders import AllowCalls
-from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
 
@@ -60,6 +59,9 @@ AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
 
 AHEAD_BYTES_MAX = 4 << 20
 """But these items and their results take no more than about this."""
+
+RECALL_BYTES = 4 * AHEAD_BYTES_MAX
+"""They are recalled if results have grown so much that theirs would take this."""
 
 SIZE_MEMORY = 0.99
 """The size of a large item or result counts so much less with each later one."""
@@ -156,9 +158,8 @@ class LaneScheduler(LoopScheduler):
     def add(self, *batches: LoopBatch) -> None:
         super().add(*batches)
         for batch in batches:
-            split, self._tokens = batch.split, batch.tokens
-            size = len(split.data) if isinstance(split, InlineItems) else split.ref.size_bytes
-            self._item_bytes = _follow_size(self._item_bytes, size)
+            self._tokens = batch.tokens
+            self._item_bytes = _follow_size(self._item_bytes, batch.size_bytes)
 
     def note_news(self, member: Member, news: NewsItem) -> None:
         assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded)
@@ -371,6 +372,9 @@ class LaneScheduler(LoopScheduler):
                 self._complete(task, outcome)
                 if answer.stored_id is not None:
                     self.ledger.mark_reused(answer.stored_id)
+        ahead = len(lane.items) - self._count_room(lane)
+        if news.answers and ahead * self._result_bytes > RECALL_BYTES:
+            self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
     def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
         self._crashes.pop(task.index, None)

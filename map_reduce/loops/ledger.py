@@ -3,11 +3,16 @@
 Items come in batches. Each batch begins as one task, and is divided like a split of a job. The
 first outcome of a task counts. A task that has failed for good fails the loop, but only when all
 items before it have their results.
+
+The ledger also counts the results that its reader has not taken. While these exceed a bound, a task
+is held back if any of them comes before it. So a reader that needs the results in order can always
+go on: it either has a result to take, or the task that it waits for is not held back.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -20,6 +25,9 @@ from map_reduce.messages.work import Failure, Functions, MapOutput, SideInput
 
 TaskPlace = tuple[int, int]
 """The number of a task's batch, and that of its first item there."""
+
+RESULT_BYTES, OUTCOMES_BYTES = 64, 256
+"""About what a result and an :class:`ItemOutcomes` take in memory besides their data."""
 
 
 class LoopBatch(NamedTuple):
@@ -39,6 +47,12 @@ class LoopBatch(NamedTuple):
     digest: bytes = b""
     tokens: ObjectTokens = ()
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of the pickled items."""
+        split = self.split
+        return len(split.data) if isinstance(split, InlineItems) else split.ref.size_bytes
+
 
 class ItemOutcomes(NamedTuple):
     """What the items number first … end - 1 have given, and how long they have taken.
@@ -57,11 +71,22 @@ class ItemOutcomes(NamedTuple):
     bad: Sequence[BadRecord] = ()
     stored_id: int | None = None
 
+    @property
+    def memory_bytes(self) -> int:
+        """About how much memory they take while they wait."""
+        return len(self.results) + OUTCOMES_BYTES + RESULT_BYTES * (self.end - self.first)
+
 
 class LoopLedger:
     """The tasks of one loop.
 
+    Args:
+        untaken_bytes_max: the bound for outcomes that wait for the reader. If it is finite, the
+            reader has to call :meth:`note_taken`.
+
     Attributes:
+        untaken_bytes: the memory of these outcomes.
+        bytes_done: the size of the items of all batches that are done.
         batches: those that have items without an outcome, by their numbers.
         outcomes: new ones, which the reader takes away.
         tally: the sum of all that count.
@@ -69,12 +94,16 @@ class LoopLedger:
         items_copied: those that have got the outcome of an equal item.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, untaken_bytes_max: float = math.inf) -> None:
         self.batches: dict[int, LoopBatch] = {}
         self.outcomes: list[ItemOutcomes] = []
         self.tally = JobTally()
         self.batches_added = self.tasks_done = self.items_done = self.results = 0
         self.items_reused = self.items_copied = 0
+        self.untaken_bytes = self.bytes_done = 0
+        self._untaken_bytes_max = untaken_bytes_max
+        self._untaken: dict[int, int] = {}  # the memory of outcomes, by their first items
+        self._untaken_firsts: list[int] = []  # a heap of these items; the least one is untaken
         self._open: dict[TaskPlace, MapTask] = {}
         self._missing: dict[int, int] = {}  # how many items of each batch lack an outcome
         self._waiting: list[TaskPlace] = []  # a heap, which can have places that are done
@@ -114,12 +143,27 @@ class LoopLedger:
         return self.batches[task.index].split.first_index + task.first
 
     def peek(self) -> MapTask | None:
-        """Return the first task that waits."""
+        """Return the first task that waits, unless it is held back."""
         while self._waiting:
             if (task := self._open.get(self._waiting[0])) is not None:
-                return task
+                return None if self._is_held_back(task) else task
             heapq.heappop(self._waiting)
         return None
+
+    def _is_held_back(self, task: MapTask) -> bool:
+        is_full = self.untaken_bytes >= self._untaken_bytes_max
+        return is_full and self._untaken_firsts[0] < self.number_of(task)
+
+    def note_taken(self, firsts: Iterable[int]) -> None:
+        """Note that the reader has taken the outcomes that begin with these items. Those that did
+        not come from this ledger are ignored."""
+        for first in firsts:
+            self.untaken_bytes -= self._untaken.pop(first, 0)
+        heap = self._untaken_firsts
+        if len(heap) > 2 * len(self._untaken):
+            heap[:] = sorted(self._untaken)
+        while heap and heap[0] not in self._untaken:
+            heapq.heappop(heap)
 
     def pop(self) -> None:
         """Note that the task of :meth:`peek` no longer waits."""
@@ -155,13 +199,18 @@ class LoopLedger:
         """Do the same with the fields of :class:`ItemOutcomes`, and count no tally."""
         first, count = self.number_of(task), (task.end or 0) - task.first
         self.outcomes.append(ItemOutcomes(first, first + count, results, wall_s, left_out, bad))
+        if self._untaken_bytes_max < math.inf:
+            self._untaken[first] = self.outcomes[-1].memory_bytes
+            self.untaken_bytes += self._untaken[first]
+            heapq.heappush(self._untaken_firsts, first)
         self.tasks_done += 1
         self.items_done += count
         self.results += count - len(left_out)
         del self._open[task.place]
         self._missing[task.index] -= count
         if not self._missing[task.index]:
-            del self._missing[task.index], self.batches[task.index]
+            del self._missing[task.index]
+            self.bytes_done += self.batches.pop(task.index).size_bytes
 
     def mark_reused(self, stored_id: int) -> None:
         """Note that the item which was completed last has got this stored answer."""

@@ -43,6 +43,7 @@ class LoopTerms(NamedTuple):
         length: the number of items, if it is known.
         workers_max: how many batches can run at a time on all nodes together; None: no limit.
         label: names the stored answers for people.
+        untaken_bytes_max: as in :class:`LoopLedger`.
     """
 
     job_id: str
@@ -52,6 +53,7 @@ class LoopTerms(NamedTuple):
     length: int | None = None
     workers_max: int | None = None
     label: str = ""
+    untaken_bytes_max: float = math.inf
 
 
 class LoopScheduler:
@@ -63,7 +65,7 @@ class LoopScheduler:
     """
 
     def __init__(self, terms: LoopTerms, now_s: Callable[[], float]) -> None:
-        self.ledger = LoopLedger()
+        self.ledger = LoopLedger(terms.untaken_bytes_max)
         self.figures = LoopFigures(now_s())
         self.nodes: dict[Member, NodeState] = {}
         self.attempts: dict[AttemptId, Attempt] = {}

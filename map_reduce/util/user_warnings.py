@@ -16,10 +16,12 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar
+from functools import partial
 from itertools import islice
+from types import FrameType
 
 from map_reduce.errors import MapReduceWarning, shortened
 from map_reduce.util.environment import PACKAGE_FOLDER
@@ -130,10 +132,22 @@ def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
 
 def raise_warning(text: str) -> None:
     """Warn at the line of the user's code that called the library."""
-    depth, frame = 1, sys._getframe()
+    warnings.warn(text, MapReduceWarning, stacklevel=_find_user_frame()[0])
+
+
+def prepare_warning(text: str) -> Callable[[], None]:
+    """Return a function with which any thread can warn at the user's current line."""
+    frame = _find_user_frame()[1]
+    place = frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", "<string>")
+    return partial(warnings.warn_explicit, text, MapReduceWarning, *place)
+
+
+def _find_user_frame() -> tuple[int, FrameType]:
+    """Return the frame that called the library, and its ``stacklevel`` as seen from the caller."""
+    depth, frame = 1, sys._getframe(1)
     while frame.f_back is not None and (
         frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
         or frame.f_globals.get("__name__", "").partition(".")[0] in ("contextlib", "asyncio")
     ):
         depth, frame = depth + 1, frame.f_back
-    warnings.warn(text, MapReduceWarning, stacklevel=depth)
+    return depth, frame

@@ -19,10 +19,19 @@ class LoopStory:
     """``slots``: of each node. ``orders`` has all that were given so far, with their nodes."""
 
     def __init__(
-        self, slots, limits=None, *, lease_s=math.inf, length=None, workers_max=None, **rules
+        self,
+        slots,
+        limits=None,
+        *,
+        lease_s=math.inf,
+        length=None,
+        workers_max=None,
+        untaken_bytes_max=math.inf,
+        **rules,
     ):
         self.now_s, self.items, self.orders = 0.0, 0, []
         terms = LoopTerms("loop", TaskRules(**rules), 4, lease_s, length, workers_max)
+        terms = terms._replace(untaken_bytes_max=untaken_bytes_max)
         if limits is None:
             self.scheduler = BatchScheduler(terms, lambda: self.now_s)
         else:

@@ -3,13 +3,23 @@
 import pytest
 from loop_story import A, B, C, LoopStory, failed_at
 
+from map_reduce.loops.batches import PART_BYTES
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LOSSES_MAX
 from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopRoom
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.tally import COUNTERS_MAX, Tally
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
-from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, Rest, StartAttempt
+from map_reduce.messages.work import (
+    Counts,
+    Failed,
+    Failure,
+    KeptOutput,
+    MapOutput,
+    OutputPart,
+    Rest,
+    StartAttempt,
+)
 
 DONE = MapOutput("", (), Counts())
 
@@ -266,3 +276,29 @@ def test_nothing_is_stopped_for_a_second_try_while_an_earlier_item_runs():
 
 def test_a_loop_that_skips_bad_items_stops_no_other_call():
     assert fail_first_item(1, skips=True).tick(10) == []
+
+
+def with_results(size_bytes, rest=None):
+    return MapOutput(
+        "", (), Counts(), rest=rest, kept=KeptOutput(OutputPart(1, bytes(size_bytes), None), None)
+    )
+
+
+def test_a_rest_is_cut_by_the_size_of_the_results_so_far():
+    story = LoopStory({A: 1})
+    story.add(100_000)
+    orders = end(story, 0, with_results(2 * PART_BYTES, Rest(20, 0, 0, 1e-6, 0.0)))
+    assert [items for _, items in started(orders)] == [range(n, n + 10) for n in (20, 30, 40, 50)]
+
+
+def test_while_too_many_results_wait_only_items_before_them_start():
+    story = LoopStory({A: 1}, untaken_bytes_max=10_000)
+    story.add(2, 1, 1, 1, 1, 1)
+    assert not started(end(story, 2, with_results(10_000)))
+    assert started(withdraw(story, 0)) == [(A, range(2))]
+    assert not started(end(story, 0))
+    story.ledger.note_taken([0])
+    assert not started(story.act())
+    story.ledger.note_taken([2])
+    assert started(story.act()) == [(A, range(5, 6)), (A, range(6, 7))]
+    assert story.ledger.untaken_bytes == 0

@@ -282,3 +282,24 @@ def test_a_node_that_has_cleared_its_lanes_gives_their_unused_calls_back(started
     story.scheduler.note_room(A, LoopRoom(1))
     story.tick(10)
     assert [lane.allowance.total for lane in lanes_of(story)[2:]] == [left]
+
+
+def test_a_lane_gets_no_items_while_too_many_results_wait():
+    story, lane = begin({A: 1}, 10, 1, untaken_bytes_max=10_000)
+    lane.answer(0, bytes(10_000))
+    assert lane.fed == [0, 1]
+    story.ledger.note_taken([0])
+    story.act()
+    assert lane.fed == [0, 1, 2]
+
+
+def test_the_items_ahead_are_recalled_when_results_become_large():
+    story, lane = begin({A: 1}, 1000, 1)
+    for number in range(100):
+        lane.answer(number, b"")
+    story.tick(0.1)
+    lane.answer(100, b"")
+    assert len(lane.fed) > 200
+    assert not any(feed.recalls for feed in lane.feeds)
+    lane.answer(101, bytes(1 << 20))
+    assert lane.feeds[-1].recalls

@@ -27,7 +27,7 @@ class BatchFeeder:
 
     def can_feed(self) -> bool:
         wanted = self._run.latest.batches_wanted // (1 if self._knows_speed else 2)
-        return self._input.has_more and self._run.batches_in_flight < max(1, wanted)
+        return self._run.batches_in_flight < max(1, wanted) and self._input.can_read()
 
     def feed(self) -> Iterable[Outcomes]:
         start_s = time.monotonic()

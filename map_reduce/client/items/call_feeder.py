@@ -14,11 +14,12 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.items.feeding import LoopInput, Outcomes, ReusedResults
+from map_reduce.client.items.feeding import READ_BYTES_MAX, LoopInput, Outcomes, ReusedResults
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import CallItem, LoopRun
 from map_reduce.errors import InputTypeError
 from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.util.size_meter import SizeMeter
 
 if TYPE_CHECKING:
     from map_reduce.client.items.equal_items import EqualItems
@@ -26,8 +27,7 @@ if TYPE_CHECKING:
     from map_reduce.execution.calls.stored_answers import FoundAnswer, Question
 
 GROUP_ITEMS_MAX, GROUP_S_MAX = 1024, 0.02
-"""Items are looked up in groups. A digest reads all bytes of its item, so the time also bounds the
-memory of a group."""
+"""Items are looked up in groups. These limit a group, and so does ``READ_BYTES_MAX``."""
 
 _ReadItem = tuple[int, Any, int, "Question | None"]
 """The number of an item, the item, the number of the first equal item, and its question."""
@@ -60,7 +60,7 @@ class CallFeeder:
     def can_feed(self) -> bool:
         if self._equal_items is not None and self._equal_items.is_full:
             return False
-        return bool(self._input.has_more or self._group) and self._count_room() > 0
+        return self._count_room() > 0 and (bool(self._group) or self._input.can_read())
 
     def feed(self) -> Iterable[Outcomes]:
         group = self._group or self._read_group()
@@ -110,12 +110,15 @@ class CallFeeder:
         if items.must_go_singly or (items.can_change and not (cache or equal_items)):
             size = 1
         group: list[_ReadItem] = []
-        deadline_s = time.monotonic() + GROUP_S_MAX
+        deadline_s, meter, due = time.monotonic() + GROUP_S_MAX, SizeMeter(), 1
         while len(group) < size and (read := items.read(1)):
             [item], number = read, items.count - 1
             first = number if equal_items is None else equal_items.find(item, number)
             group.append((number, item, first, None if cache is None else cache.ask(item, first)))
-            if time.monotonic() > deadline_s:
+            if len(group) == due < size:
+                meter.add(item)
+                due += meter.stride
+            if time.monotonic() > deadline_s or meter.size_bytes > READ_BYTES_MAX:
                 break
         return group
 

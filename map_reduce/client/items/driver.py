@@ -69,6 +69,7 @@ class RunNews(NamedTuple):
     round_trip_s: float = 0.0
     is_failing: bool = False
     failure: Failure | None = None
+    bytes_done: int = 0
 
 
 class LoopDriver:
@@ -78,7 +79,9 @@ class LoopDriver:
         data: all that the loop's batches refer to, by name.
 
     Attributes:
-        news: gets a :class:`RunNews` after each change, or an error that ends the loop.
+        news: gets a :class:`RunNews` after each change, or an error that ends the loop. Other
+            threads can put None there, to wake its reader.
+        on_tick: is called in this thread at each tick.
         last_state: gets the loop's entry for the history, when it is closed.
     """
 
@@ -89,7 +92,8 @@ class LoopDriver:
         scheduler: LoopScheduler,
         data: Mapping[str, SharedBytes],
     ) -> None:
-        self.news: SimpleQueue[RunNews | BaseException] = SimpleQueue()
+        self.news: SimpleQueue[RunNews | BaseException | None] = SimpleQueue()
+        self.on_tick: Callable[[], None] = lambda: None
         self.last_state: SimpleQueue[PastJob | None] = SimpleQueue()
         self.is_closing = False
         self._session = session
@@ -200,6 +204,7 @@ class LoopDriver:
     def _tick(self, now_s: float) -> None:
         scheduler = self._scheduler
         scheduler.tick()
+        self.on_tick()
         scheduler.figures.mark(now_s, scheduler.ledger, len(scheduler.attempts), scheduler.slots)
         for link in self._links.values():
             link.drop_unused_data()
@@ -211,9 +216,15 @@ class LoopDriver:
 
     def _tell(self) -> None:
         scheduler, ledger = self._scheduler, self._scheduler.ledger
-        done = ledger.batches_added - len(ledger.batches)
-        figures = scheduler.batches_wanted, max(1, scheduler.slots), scheduler.round_trip_s
-        state = RunNews((), done, *figures, ledger.is_failing, ledger.failure)
+        state = RunNews(
+            batches_done=ledger.batches_added - len(ledger.batches),
+            batches_wanted=scheduler.batches_wanted,
+            slots=max(1, scheduler.slots),
+            round_trip_s=scheduler.round_trip_s,
+            is_failing=ledger.is_failing,
+            failure=ledger.failure,
+            bytes_done=ledger.bytes_done,
+        )
         if ledger.outcomes or (state != self._told and (ledger.is_failing or self.news.empty())):
             self.news.put(state._replace(outcomes=ledger.outcomes))
             self._told, ledger.outcomes = state, []

@@ -5,13 +5,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
-from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.loops.ledger import OUTCOMES_BYTES, RESULT_BYTES, ItemOutcomes
 from map_reduce.messages.tally import BadRecord
+from map_reduce.util.size_meter import STRIDE_MAX, SizeMeter
+
+READ_BYTES_MAX, READ_S_MAX = 16 << 20, 0.3
+"""A batch is sized by the earlier items. It ends early if its own take this much memory or time."""
+
+COLLECTION_STRIDE_MAX = 1021
+"""Few items of a collection are measured, because they are in memory anyway."""
+
+UNPICKLED_FACTOR = 4
+"""Objects take about this many times the memory of their pickles."""
 
 
 class LoopInput:
@@ -24,6 +36,8 @@ class LoopInput:
         length: the number of items, if it is known.
         can_change: whether reading an item could change an earlier one.
         count: the number of items that were read.
+        is_awaited: whether :meth:`can_read` has said no, and ``on_arrival`` is still to be called.
+        on_arrival: is called, in any thread, when it is worth asking again.
     """
 
     def __init__(
@@ -33,10 +47,14 @@ class LoopInput:
         self.can_change = can_change
         self.count = 0
         self.has_more = True
-        self.error: Exception | None = None
-        self._items = items
+        self.error: BaseException | None = None
+        self.is_awaited = False
+        self.on_arrival: Callable[[], None] = lambda: None
+        self._items = chain(items)  # it asks for no item after the end
         self._start_singly = start_singly
-        self._peeked: list[Any] = []
+        self._batch: list[Any] = []  # the items that the next or current read returns
+        self._turns: list[Iterator[Any]] = []  # the iterator, once for each item of a stride
+        self._since_s = math.inf  # when the current read began
 
     @property
     def must_go_singly(self) -> bool:
@@ -45,20 +63,58 @@ class LoopInput:
 
     def is_empty(self) -> bool:
         """Whether there is no item at all. Call this before the first :meth:`read`."""
-        self._peeked = self.read(1)
+        self._batch = self.read(1)
         self.count = 0
-        return not self._peeked
+        return not self._batch
+
+    def can_read(self) -> bool:
+        """Whether :meth:`read` would return an item or find the end. Ask only after all items that
+        were read have been sent."""
+        return self.has_more
 
     def read(self, size: int) -> list[Any]:
-        """Return the next items; fewer than ``size`` at the end."""
-        items, self._peeked = self._peeked, []
+        """Return the next items; fewer than ``size`` at the end, or if they are large or slow."""
+        items, self._since_s = self._batch, time.monotonic()
         try:
-            items += islice(self._items, size - len(items))
+            self._fill(items, size)
         except Exception as error:  # noqa: BLE001  the user's iterable can raise anything
-            self.error = error
+            self.has_more, self.error = False, error
+        self._batch, self._since_s = [], math.inf
         self.count += len(items)
-        self.has_more = len(items) == size
         return items
+
+    def _fill(self, items: list[Any], size: int) -> None:
+        """Compiled code takes the items of a stride, and :meth:`hurry` can stop it at any item."""
+        meter = SizeMeter(STRIDE_MAX if self.can_change else COLLECTION_STRIDE_MAX)
+        while (before := len(items)) < size:
+            turns = self._turns = [self._items] * min(meter.stride, size - before)
+            items += map(next, turns)
+            if len(items) - before < len(turns):
+                self.has_more = False
+            if not (turns and self.has_more) or len(items) == size:
+                return
+            meter.add(items[-1])
+            if meter.size_bytes > READ_BYTES_MAX:
+                return
+
+    @property
+    def reading_s(self) -> float:
+        """How long the current :meth:`read` has taken; 0 if there is none. For any thread."""
+        return max(0.0, time.monotonic() - self._since_s)
+
+    @property
+    def count_so_far(self) -> int:
+        """``count``, with the items that the current :meth:`read` has got. For any thread."""
+        return self.count + len(self._batch)
+
+    def hurry(self) -> None:
+        """If a :meth:`read` has taken too long, end it after its current item. For any thread."""
+        turns = self._turns  # first, so that these are not those of a later read
+        if self.reading_s > READ_S_MAX:
+            turns.clear()
+
+    def close(self) -> None:
+        """Read nothing more. The user's iterator stays open."""
 
     def end_before(self, number: int, error: Exception) -> None:
         """Drop the items from this one on, because it cannot be sent."""
@@ -78,6 +134,12 @@ class ReusedResults(NamedTuple):
     size_bytes: int
     left_out: Sequence[int] = ()
     bad: Sequence[BadRecord] = ()
+
+    @property
+    def memory_bytes(self) -> int:
+        """About how much memory they take while they wait."""
+        data_bytes = UNPICKLED_FACTOR * self.size_bytes
+        return data_bytes + OUTCOMES_BYTES + RESULT_BYTES * (self.end - self.first)
 
 
 Outcomes = ItemOutcomes | ReusedResults

@@ -19,15 +19,20 @@ from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.job import Job
 from map_reduce.system import signals
+from map_reduce.util.user_warnings import prepare_warning
 
 WAITING_BYTES_MAX = 256 << 20
-"""No items are added while results of this size wait for a slow one before them."""
+"""While results of this size wait, for a slow loop or for a slow item before them, no items are
+added, and only items before these results are started."""
 
-RESULT_BYTES, BATCH_BYTES = 64, 256
-"""About what a result and a batch take in memory besides their data."""
+TAKEN_BYTES_MIN = 1 << 20
+"""The run is told of results that were taken in portions of this size, unless it needs the room."""
 
-UNPICKLED_FACTOR = 4
-"""Objects take about this many times the memory of their pickles."""
+INPUT_WAIT_S_MAX = 3.0
+"""If the input keeps results or earlier items waiting for this long, the loop warns."""
+
+FEED_S_MAX = 0.2
+"""After adding items for this long, the loop looks for results."""
 
 BAR_S = 0.2
 """How often the progress bar is drawn while no result arrives."""
@@ -55,6 +60,7 @@ class MapLoop:
         self, context: LoopContext, job: Job, items: LoopInput, start: Callable[[], StartedRun]
     ) -> None:
         self._context = context
+        self._name = job.name
         self._input = items
         self._start = start
         self._bar = ProgressBar(job.name, context.show_progress)
@@ -62,6 +68,9 @@ class MapLoop:
         self._skips = None if skip is None else SkipLimit(skip, items.length)
         self._waiting: dict[int, Outcomes] = {}  # by the numbers of their first items
         self._waiting_bytes = self._items_done = 0
+        self._taken: list[int] = []  # the first items of outcomes that the run still counts
+        self._taken_bytes = self._items_fed = 0
+        self._warn_of_input: Callable[[], None] | None = None
         self._start_s = 0.0
         self._before_first_call = 0.0, 0  # the time, and the items that were done by then
 
@@ -69,19 +78,39 @@ class MapLoop:
         """Yield the results. An error of the input is raised after those of the items before it."""
         self._start_s = time.monotonic()
         self._before_first_call = self._start_s, 0
-        if not self._input.is_empty():
-            self._run, self._feeder, told = self._start()
-            with closing(self._feeder), closing(self._run):
-                with self._bar:
-                    yield from self._hand_out(ordered)
-                state = self._run.finish()
-                self._feeder.finish()
-            if state is not None:
-                if state.failure is not None:  # such as too many counters in the last batch
-                    raise self._run.fail(state.failure)
-                self._context.tell_end(state, told)
+        with closing(self._input):
+            if not self._input.is_empty():
+                self._run, self._feeder, told = self._start()
+                with closing(self._feeder), closing(self._run):
+                    self._watch_input()
+                    with self._bar:
+                        yield from self._hand_out(ordered)
+                    state = self._run.finish()
+                    self._feeder.finish()
+                if state is not None:
+                    if state.failure is not None:  # such as too many counters in the last batch
+                        raise self._run.fail(state.failure)
+                    self._context.tell_end(state, told)
         if self._input.error is not None:
             raise self._input.error
+
+    def _watch_input(self) -> None:
+        self._input.on_arrival = self._run.wake
+        self._warn_of_input = prepare_warning(
+            f"{self._name} has waited {INPUT_WAIT_S_MAX:g} seconds for its input to give the next "
+            "item, and can hand out no results meanwhile. If the input is slow, or waits for these "
+            "results, pass read_in_thread=True to server.map"
+        )
+        self._run.watch(self._check_input)
+
+    def _check_input(self) -> None:
+        """This runs in the run's thread, because the loop's own one may be blocked in the input."""
+        items = self._input
+        items.hurry()
+        is_in_the_way = self._run.has_outcomes or items.count_so_far > self._items_fed
+        if is_in_the_way and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
+            warn, self._warn_of_input = self._warn_of_input, None
+            warn()
 
     def _hand_out(self, ordered: bool) -> Iterator[Any]:
         items, run, skips, waiting = self._input, self._run, self._skips, self._waiting
@@ -91,7 +120,7 @@ class MapLoop:
             while waiting and (wanted in waiting or not ordered):
                 outcomes = waiting.pop(wanted) if ordered else waiting.pop(next(iter(waiting)))
                 wanted = outcomes.end
-                self._waiting_bytes -= _memory_of(outcomes)
+                self._note_taken(outcomes)
                 self._bar.make_room()
                 if skips is not None and (count := skips.count(outcomes)) is not None:
                     yield from self._list_results(outcomes)[:count]
@@ -102,6 +131,18 @@ class MapLoop:
             if skips.is_exceeded:
                 raise run.fail(skips.describe())
 
+    def _note_taken(self, outcomes: Outcomes) -> None:
+        size_bytes = outcomes.memory_bytes
+        self._waiting_bytes -= size_bytes
+        self._taken_bytes += size_bytes
+        self._taken.append(outcomes.first)
+        if self._taken_bytes >= TAKEN_BYTES_MIN:
+            self._report_taken()
+
+    def _report_taken(self) -> None:
+        self._run.note_taken(self._taken)
+        self._taken, self._taken_bytes = [], 0
+
     def _list_results(self, outcomes: Outcomes) -> list[Any]:
         if isinstance(outcomes, ReusedResults):
             return outcomes.values
@@ -109,8 +150,11 @@ class MapLoop:
 
     def _advance(self) -> None:
         """Add items, and wait for outcomes."""
+        if self._taken and self._waiting_bytes + self._taken_bytes >= WAITING_BYTES_MAX:
+            self._report_taken()
         run, timeout_s = self._run, self._feed()
-        if self._items_done < self._input.count or run.latest.is_failing or timeout_s == 0:
+        expects_news = self._items_done < self._input.count or self._input.is_awaited
+        if expects_news or run.latest.is_failing or timeout_s == 0:
             for outcomes in run.receive(timeout_s):
                 self._keep([outcomes])
                 self._keep(self._feeder.note(outcomes))
@@ -119,24 +163,28 @@ class MapLoop:
 
     def _feed(self) -> float | None:
         """Add items while there is room. Returns how long the loop can then wait for outcomes."""
+        deadline_s = time.monotonic() + FEED_S_MAX
         while self._has_room():
             start_s, done = time.monotonic(), self._items_done
             self._keep(self._feeder.feed())
+            self._items_fed = self._input.count
             if self._items_done > done:
                 return 0.0
             if (taken_s := time.monotonic() - start_s) > BATCH_S_MIN and self._has_room():
                 return min(taken_s, BAR_S)  # the results need not wait for a slow input
+            if start_s > deadline_s:
+                return 0.0
         return BAR_S if self._bar.is_shown else signals.TURN_S
 
     def _has_room(self) -> bool:
-        has_memory = self._waiting_bytes < WAITING_BYTES_MAX
+        has_memory = self._waiting_bytes < WAITING_BYTES_MAX and self._run.has_memory_for_items
         return has_memory and not self._run.latest.is_failing and self._feeder.can_feed()
 
     def _keep(self, arrived: Iterable[Outcomes]) -> None:
         for outcomes in arrived:
             self._waiting[outcomes.first] = outcomes
             self._items_done += outcomes.end - outcomes.first
-            self._waiting_bytes += _memory_of(outcomes)
+            self._waiting_bytes += outcomes.memory_bytes
 
     def _show_progress(self) -> None:
         """The answers that a resumed loop finds at its start say nothing about its pace."""
@@ -149,11 +197,3 @@ class MapLoop:
             rest = JobProgress.of_items(done - reused, length - reused, now_s - since_s)
             progress = progress._replace(remaining_s=rest.remaining_s)
         self._bar.show(progress)
-
-
-def _memory_of(outcomes: Outcomes) -> int:
-    if isinstance(outcomes, ReusedResults):
-        data_bytes = UNPICKLED_FACTOR * outcomes.size_bytes
-    else:
-        data_bytes = len(outcomes.results)
-    return data_bytes + BATCH_BYTES + RESULT_BYTES * (outcomes.end - outcomes.first)

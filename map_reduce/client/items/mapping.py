@@ -17,16 +17,17 @@ from map_reduce.calls import CallPolicy, is_async
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
 from map_reduce.client.inputs.items.lengths import count_items
 from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
+from map_reduce.client.items import map_loop
 from map_reduce.client.items.batch_feeder import BatchFeeder
 from map_reduce.client.items.call_feeder import CallFeeder
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.context import LoopContext, without_time_limit
 from map_reduce.client.items.feeding import LoopInput
-from map_reduce.client.items.map_loop import MapLoop, StartedRun
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import LoopRun
+from map_reduce.client.items.threaded_input import ThreadedInput
 from map_reduce.client.pipeline import arguments
-from map_reduce.errors import FunctionError
+from map_reduce.errors import ConfigError, FunctionError
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
 from map_reduce.execution.pipeline import spreading
@@ -48,6 +49,8 @@ def map_items(
     ordered: bool,
     options: Options | None,
     limits: Mapping[str, Any],
+    *,
+    read_in_thread: bool = False,
 ) -> Iterator[Any]:
     """Check the arguments at once, and return the results; see :meth:`ServerInterface.map`."""
     name = arguments.name_call("map", arguments.check_function("map", function, can_be_async=True))
@@ -60,6 +63,8 @@ def map_items(
     policy = arguments.choose_step_policy("map", function, **limits)
     has_calls_on_engine = policy is not None and context.session.uses_engine
     if has_calls_on_engine or (policy is None and (options.cache or maps.is_ready_made(function))):
+        if read_in_thread:
+            raise ConfigError(_describe_thread_refusal(name, function, has_calls_on_engine))
         from map_reduce.client.items import windows
 
         step = windows.MapStep(name, function, limits, policy)
@@ -77,14 +82,27 @@ def map_items(
     job = Job(loop, loop, None, name, options)
     iterators = [stable_items(iterable, singly=True) for iterable in iterables]
     items = iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
-    given = LoopInput(
+    given = (ThreadedInput if read_in_thread else LoopInput)(
         items,
         length,
         start_singly=_must_start_singly(iterables, length),
         can_change=not all(map(keeps_its_items, iterables)),
     )
     start = partial(_start, context.session, job, loop, policy, given)
-    return MapLoop(context, job, given, start).results(ordered)
+    return map_loop.MapLoop(context, job, given, start).results(ordered)
+
+
+def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engine: bool) -> str:
+    if is_on_engine:
+        reason, remedy = "limits on calls on Dask, Ray or Spark", "use a cluster of map-reduce"
+    elif maps.is_ready_made(function):
+        reason, remedy = "a ready-made map", "pass a function of your own"
+    else:
+        reason, remedy = "the cache and no limits on calls", "add a limit such as retry=1"
+    return (
+        f"{name}: read_in_thread=True does not work with {reason}, because such a loop runs as "
+        f"jobs, which need their items before they start. Leave the argument out, or {remedy}"
+    )
 
 
 def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
@@ -98,7 +116,7 @@ def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -
 
 def _start(
     session: Session, job: Job, loop: LoopFunction, policy: CallPolicy | None, items: LoopInput
-) -> StartedRun:
+) -> map_loop.StartedRun:
     session.check_usable()
     if not job.options.cache:  # with the cache, no item may need a worker
         session.expect_work(items.length)  # workers start while the function is pickled
@@ -116,10 +134,17 @@ def _start(
 
             cache = LoopCache(session, job, loop, policy)
         told = {subject for subject, _ in warnings_so_far()}
-    start_run = partial(LoopRun, session, job, length=items.length, avoided=avoided)
+    start_run = partial(
+        LoopRun,
+        session,
+        job,
+        length=items.length,
+        avoided=avoided,
+        untaken_bytes_max=map_loop.WAITING_BYTES_MAX,
+    )
     if policy is None:
         run = start_run()
-        return StartedRun(run, BatchFeeder(items, run, ItemNeeds(code)), told)
+        return map_loop.StartedRun(run, BatchFeeder(items, run, ItemNeeds(code)), told)
     equal_items = None
     if policy.dedupe:
         from map_reduce.client.items.equal_items import EqualItems
@@ -130,7 +155,9 @@ def _start(
         policy.concurrency, policy.rate_per_s, key, policy.calls_max, step=loop.label.text
     )
     run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
-    return StartedRun(run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items), told)
+    return map_loop.StartedRun(
+        run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items), told
+    )
 
 
 def _name_unpicklable(loop: LoopFunction) -> None:

@@ -7,7 +7,7 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty
@@ -41,6 +41,9 @@ from map_reduce.system.names import user_name
 INLINE_BYTES_MAX = 4 << 10
 """A larger batch is a file on its node, which all attempts at its items read."""
 
+AHEAD_BYTES_MAX = 128 << 20
+"""Items in flight exceed this size only if they are needed to keep the workers busy."""
+
 ID_BYTES = 32
 
 
@@ -64,6 +67,8 @@ class LoopRun:
         length: the number of items, if it is known.
         avoided: nodes that get no items.
         workers_max: how many batches can run at a time on all nodes together.
+        untaken_bytes_max: while so many bytes of outcomes lack a :meth:`note_taken`, only items
+            before them are started.
 
     Attributes:
         latest: what the loop's scheduler has said last.
@@ -79,6 +84,7 @@ class LoopRun:
         length: int | None = None,
         avoided: Collection[Member] = (),
         workers_max: int | None = None,
+        untaken_bytes_max: float = math.inf,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
@@ -86,14 +92,22 @@ class LoopRun:
         self.items_added = 0
         self._session = session
         self._job = job
-        self._batches_added = 0
+        self._batches_added = self._bytes_added = self._outcomes_received = 0
+        self._concurrency = 0 if limits is None else limits.concurrency
         self._error: BaseException | None = None
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
         rules = make_task_rules(job.options, tuple(sorted(avoided)))
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
         terms = LoopTerms(
-            self.id, rules, session.cluster.attempts_max, lease_s, length, workers_max, job.name
+            job_id=self.id,
+            rules=rules,
+            attempts_max=session.cluster.attempts_max,
+            lease_s=lease_s,
+            length=length,
+            workers_max=workers_max,
+            label=job.name,
+            untaken_bytes_max=untaken_bytes_max,
         )
         self._scheduler = _create_scheduler(terms, limits, has_answers)
         if session.is_embedded and self._scheduler.has_cache:
@@ -111,6 +125,25 @@ class LoopRun:
     def batches_in_flight(self) -> int:
         """How many batches have items whose outcomes were not received."""
         return self._batches_added - self.latest.batches_done
+
+    @property
+    def has_memory_for_items(self) -> bool:
+        """Whether the items in flight are small, or too few for each call to have a next one."""
+        is_small = self._bytes_added - self.latest.bytes_done < AHEAD_BYTES_MAX
+        return is_small or self.batches_in_flight < 2 * (self._concurrency or self.latest.slots)
+
+    @property
+    def has_outcomes(self) -> bool:
+        """Whether outcomes wait to be received. Ask this in the action of :meth:`watch`."""
+        return self._scheduler.ledger.tasks_done > self._outcomes_received
+
+    def watch(self, action: Callable[[], None]) -> None:
+        """Let the run's own thread call this several times a second. Its error ends the run."""
+        self._driver.on_tick = action
+
+    def wake(self) -> None:
+        """Let the current or next :meth:`receive` return at once. For any thread."""
+        self._driver.news.put(None)
 
     def add(self, items: Sequence[Any], needs: ItemNeeds, item_s: float = 0.0) -> int:
         """Send a batch whose items take about so long each, and return their size in bytes.
@@ -139,6 +172,10 @@ class LoopRun:
         ]
         self._send(chunks, [call.digest for call in calls], needs, tokens=tokens)
         return sum(len(chunk.data) for chunk in chunks)
+
+    def note_taken(self, firsts: Sequence[int]) -> None:
+        """Note that the outcomes which begin with these items no longer wait."""
+        self._driver.call_soon(partial(self._scheduler.ledger.note_taken, firsts))
 
     def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
         """Count items that have needed no call, and the counters of their stored answers."""
@@ -170,6 +207,7 @@ class LoopRun:
                 split, data = chunk.in_block(own.refer(self.id)), (*common, own)
             batches.append(LoopBatch(split, functions, side_inputs, item_s, data, digest, tokens))
             self.items_added += chunk.count
+            self._bytes_added += len(chunk.data)
         self._batches_added += len(batches)
         self._driver.call_soon(partial(self._scheduler.add, *batches))
 
@@ -189,10 +227,12 @@ class LoopRun:
         with suppress(Empty):
             latest = news.get(timeout=timeout_s)
             while not isinstance(latest, BaseException):
-                outcomes += latest.outcomes
-                self.latest = latest._replace(outcomes=())
+                if latest is not None:
+                    outcomes += latest.outcomes
+                    self.latest = latest._replace(outcomes=())
                 latest = news.get_nowait()
             self._error = latest
+        self._outcomes_received += len(outcomes)
         return outcomes
 
     def unpickle(self, outcomes: ItemOutcomes) -> list[Any]:
@@ -218,6 +258,7 @@ class LoopRun:
     def close(self) -> None:
         """End the loop as cancelled, unless it has ended. This never waits, but the next use
         of the cache and the script's exit wait until the answers are stored."""
+        self.watch(lambda: None)  # the action's owner is freed at once, and with it the input
         self._driver.close()
 
     def _end(self, phase: str, failure: Failure | None) -> PastJob | None:

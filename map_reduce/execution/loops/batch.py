@@ -1,7 +1,12 @@
-"""Gives the map loop the functions for a batch of a loop's items."""
+"""Gives the map loop the functions for a batch of a loop's items.
+
+A batch was cut by the size of earlier results. If its own prove far larger, the attempt gives the
+remaining items back.
+"""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -14,6 +19,13 @@ from map_reduce.execution.loops.function import LoopFunction, place_of_item
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.util.size_meter import SizeMeter
+
+PICKLED_BYTES_MAX = 8 << 20
+"""An attempt begins no further item once its pickled results exceed this."""
+
+UNPICKLED_BYTES_MAX = 32 << 20
+"""The same for the estimated memory of the results that are not pickled yet."""
 
 
 def select_for_batch(loop: LoopFunction, tracker: ProgressTracker) -> LoadedFunctions:
@@ -21,27 +33,72 @@ def select_for_batch(loop: LoopFunction, tracker: ProgressTracker) -> LoadedFunc
     if tracker.note is not None:
         tracker.note = partial(_note_with_label, tracker.note, loop.label)
     function = loop.function if loop.seeder is None else partial(_call_seeded, loop, tracker)
-    mapper = _ItemMap(function, loop.label)
-    return LoadedFunctions(mapper, reducers.first, None, step=loop.label, open_writer=_open_writer)
+    limit = _ResultLimit(tracker)
+    mapper, writer = _ItemMap(function, loop.label, limit), partial(_LimitedWriter, limit)
+    return LoadedFunctions(mapper, reducers.first, None, step=loop.label, open_writer=writer)
+
+
+class _ResultLimit:
+    """Ends an attempt whose results are large enough.
+
+    Attributes:
+        countdown: how many results come until the next one is measured.
+    """
+
+    def __init__(self, tracker: ProgressTracker) -> None:
+        self.countdown = 1
+        self._tracker = tracker
+        self._meter = SizeMeter()
+
+    def measure(self, result: Any) -> None:
+        self._meter.add(result)
+        self.countdown = self._meter.stride
+        if self._meter.size_bytes > UNPICKLED_BYTES_MAX:
+            self._give_back()
+
+    def note_pickled(self, size_bytes: int) -> None:
+        """Note that all results so far are pickled, and have this size."""
+        self._meter, self.countdown = SizeMeter(), 1
+        if size_bytes > PICKLED_BYTES_MAX:
+            self._give_back()
+
+    def _give_back(self) -> None:
+        self._tracker.window.give_back(time.monotonic(), is_full=True)
+
+
+class _LimitedWriter(ItemWriter):
+    def __init__(self, limit: _ResultLimit, path: Path, digests: bool) -> None:
+        super().__init__(path, digests=digests)
+        self._limit = limit
+
+    def flush(self) -> None:
+        super().flush()
+        self._limit.note_pickled(self.encoded_bytes)
 
 
 class _ItemMap(PerTask):
     """A map function whose only pair has the result of an item as its value."""
 
-    def __init__(self, function: Callable[[Any], Any], label: StepLabel) -> None:
+    def __init__(
+        self, function: Callable[[Any], Any], label: StepLabel, limit: _ResultLimit
+    ) -> None:
         self._function = function
+        self._limit = limit
         self._label = label
 
     def begin(self) -> TaskFunction:
         return TaskFunction(lambda _, item: self._map((), [item]), no_final_pairs, self._map)
 
     def _map(self, keys: Iterable[Any], items: Iterable[Any]) -> Iterator[tuple[None, Any]]:
-        function = self._function
+        function, limit = self._function, self._limit
         for item in items:
             try:
                 result = function(item)
             except BaseException as error:
                 raise StepFailure(self._label, item, error) from error
+            limit.countdown -= 1
+            if not limit.countdown:
+                limit.measure(result)
             yield None, result
 
 
@@ -55,7 +112,3 @@ def _note_with_label(
     note: TraceRecord, label: StepLabel, phase: str, position: int, where: str, record: str
 ) -> None:
     note(phase, position, f"{where}, in {label.text}", record)
-
-
-def _open_writer(path: Path, digests: bool) -> ItemWriter:
-    return ItemWriter(path, digests=digests)

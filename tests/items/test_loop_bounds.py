@@ -1,0 +1,102 @@
+"""A loop stays within its bounds of memory, also if its items or results become large."""
+
+import itertools
+from dataclasses import dataclass
+
+import pytest
+from waiting import eventually
+
+from map_reduce import Options
+from map_reduce.client.items import feeding, map_loop, run
+from map_reduce.client.items.feeding import LoopInput
+from map_reduce.execution.loops import batch
+
+MIB = 1 << 20
+
+
+@dataclass
+class Picture:
+    pixels: bytes
+
+
+def input_of(items, *, can_change=True):
+    return LoopInput(iter(items), None, start_singly=False, can_change=can_change)
+
+
+@pytest.mark.parametrize("wrap", [bytes, Picture, lambda data: {"parts": [data]}])
+def test_a_batch_ends_when_its_items_become_large(wrap):
+    items = input_of(wrap(bytes(MIB * (n >= 5000))) for n in range(5500))
+    assert 5000 < len(items.read(100_000)) <= 5061
+    assert len(items.read(100_000)) <= 1 + feeding.READ_BYTES_MAX // MIB
+    assert items.has_more
+
+
+@pytest.mark.parametrize("can_change", [True, False])
+def test_small_items_that_share_a_large_object_fill_their_batch(can_change):
+    shared = bytes(2 * feeding.READ_BYTES_MAX)
+    items = input_of(zip(range(30_000), itertools.repeat(shared)), can_change=can_change)
+    assert [number for number, _ in items.read(20_000)] == [*range(20_000)]
+    assert (len(items.read(20_000)), items.has_more) == (10_000, False)
+
+
+@pytest.fixture
+def arrived(monkeypatch):
+    """The sizes of the results that the script receives, for each attempt."""
+    sizes, receive = [], run.LoopRun.receive
+
+    def note(self, timeout_s):
+        outcomes = receive(self, timeout_s)
+        sizes.extend(len(one.results) for one in outcomes)
+        return outcomes
+
+    monkeypatch.setattr(run.LoopRun, "receive", note)
+    return sizes
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [Options(), Options(on_bad_record="skip")], ids=["", "skip"])
+def test_a_batch_ends_when_its_results_become_large(server, arrived, options):
+    def work(number):
+        return number, bytes(200_000 * (number >= 20_000))
+
+    results = server.map(work, range(200_000), options=options)
+    assert [number for number, _ in itertools.islice(results, 20_600)] == [*range(20_600)]
+    results.close()
+    assert max(arrived) < batch.PICKLED_BYTES_MAX + batch.UNPICKLED_BYTES_MAX + 61 * 200_000
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize("way", [{}, {"concurrency": 4}, {"dedupe": True}], ids=str)
+def test_a_loop_ends_however_little_can_wait(server, monkeypatch, ordered, way):
+    monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", 1)
+    items = [number % 70 for number in range(100)]
+    results = [*server.map(abs, items, ordered=ordered, **way)]
+    assert results == items if ordered else sorted(results) == sorted(items)
+
+
+@pytest.mark.long
+def test_the_rest_of_a_batch_waits_for_a_slow_loop(server, monkeypatch):
+    monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", MIB)
+    schedulers, create = [], run._create_scheduler
+    monkeypatch.setattr(
+        run, "_create_scheduler", lambda *given: schedulers.append(create(*given)) or schedulers[0]
+    )
+    results = server.map(lambda n: bytes(200_000 * (n >= 20_000)), range(200_000))
+    assert any(results)
+    [scheduler] = schedulers
+    eventually(lambda: not scheduler.attempts and scheduler.ledger.peek() is None)
+    assert scheduler.ledger.batches
+    assert scheduler.ledger.items_done < 25_000
+    results.close()
+
+
+@pytest.mark.long
+def test_large_items_are_read_only_as_far_ahead_as_the_calls_need(server, monkeypatch):
+    monkeypatch.setattr(run, "AHEAD_BYTES_MAX", MIB)
+    read = itertools.count()
+    items = (bytes(MIB * (next(read) >= 1000)) for _ in range(5000))
+    results = server.map(len, items, concurrency=2)
+    assert any(results)
+    assert next(read) < 1020
+    results.close()

@@ -1,0 +1,136 @@
+"""A result that is ready is handed out, also if the input is slow or waits."""
+
+import contextvars
+import itertools
+import queue
+import threading
+import warnings
+
+import pytest
+from waiting import eventually
+
+from map_reduce import Options
+from map_reduce.client.items import feeding, map_loop
+from map_reduce.client.items.feeding import LoopInput
+from map_reduce.client.items.threaded_input import ThreadedInput
+from map_reduce.errors import ConfigError, MapReduceWarning
+
+WAYS = {
+    "batches": {},
+    "limits": {"concurrency": 4},
+    "cached calls": {"concurrency": 4, "options": Options(cache=True)},
+}
+each_way = pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
+
+
+def has_reader():
+    return any(thread.name == "map-reduce-input" for thread in threading.enumerate())
+
+
+def test_a_read_that_takes_too_long_ends_after_its_current_item(monkeypatch):
+    def numbers():
+        for number in range(10_000):
+            if number == 1000:
+                monkeypatch.setattr(feeding, "READ_S_MAX", -1.0)
+            items.hurry()
+            yield number
+
+    monkeypatch.setattr(feeding, "READ_S_MAX", 600.0)
+    items = LoopInput(numbers(), None, start_singly=False, can_change=True)
+    assert items.read(5000) == [*range(1001)]
+    assert items.read(5000) == [1001]
+    assert items.has_more
+
+
+def test_a_thread_reads_no_more_than_a_batch_of_large_items():
+    large = (bytes(1 << 20) for _ in range(500))
+    items = ThreadedInput(large, None, start_singly=False, can_change=True)
+    assert not items.is_empty()
+    assert len(items.read(100_000)) == 1
+    eventually(lambda: items.can_read() and not items._is_requested)
+    assert len(items.read(100_000)) <= 1 + (feeding.READ_BYTES_MAX >> 20)
+    items.close()
+
+
+@pytest.mark.long
+@each_way
+def test_a_loop_can_fill_its_own_input(server, way):
+    def find_links(page):
+        return [link for link in (2 * page, 2 * page + 1) if link < 40]
+
+    todo, seen, open_pages = queue.Queue(), [], 1
+    todo.put(1)
+    for links in server.map(find_links, iter(todo.get, None), read_in_thread=True, **way):
+        seen += links
+        open_pages += len(links) - 1
+        for link in links if open_pages else [None]:
+            todo.put(link)
+    assert seen == [*range(2, 40)]
+
+
+@pytest.mark.long
+@each_way
+@pytest.mark.parametrize("count", [0, 60])
+def test_a_thread_keeps_the_items_as_they_were_and_the_error_in_its_place(server, way, count):
+    def rows():
+        row = {}
+        for row["n"] in range(count):
+            yield row
+        raise KeyError("the input")
+
+    got = []
+    with pytest.raises(KeyError, match="the input"):
+        got += server.map(lambda row: row["n"], rows(), read_in_thread=True, **way)
+    assert got == [*range(count)]
+
+
+@pytest.mark.long
+def test_the_thread_sees_context_variables_and_ends_with_the_loop(server):
+    unit = contextvars.ContextVar("unit")
+    unit.set("m")
+    results = server.map(str.upper, (unit.get() for _ in itertools.count()), read_in_thread=True)
+    assert next(results) == "M"
+    assert has_reader()
+    results.close()
+    eventually(lambda: not has_reader())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("count", [1, 100])
+@each_way
+def test_by_default_a_waiting_input_causes_one_warning(server, way, count, monkeypatch):
+    monkeypatch.setattr(map_loop, "INPUT_WAIT_S_MAX", 0.2)
+    threads = set()
+
+    def numbers():
+        threads.add(threading.current_thread())
+        yield from range(count)
+        eventually(lambda: told)
+        yield count
+
+    with warnings.catch_warnings(record=True) as told:
+        warnings.simplefilter("ignore")
+        warnings.simplefilter("always", MapReduceWarning)
+        assert [*server.map(abs, numbers(), **way)] == [*range(count + 1)]
+    [warning] = told
+    assert "read_in_thread=True" in str(warning.message)
+    assert warning.filename == __file__
+    assert threads == {threading.current_thread()}
+
+
+@pytest.mark.long
+def test_leaving_a_loop_frees_its_generator_at_once(server):
+    def numbers():
+        try:
+            yield from itertools.count()
+        finally:
+            ended.append(True)
+
+    ended = []
+    assert next(server.map(abs, numbers())) == 0
+    eventually(lambda: ended)
+
+
+def test_a_loop_that_runs_as_jobs_refuses_a_thread(server):
+    with pytest.raises(ConfigError, match="read_in_thread=True does not work with the cache"):
+        server.map(abs, [1], options=Options(cache=True), read_in_thread=True)
