@@ -1,0 +1,120 @@
+"""Loops whose scripts are killed, stopped or cut off, on an impatient node in this process."""
+
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+from waiting import eventually
+
+from map_reduce import ServerInterface
+from map_reduce.cli import main
+from map_reduce.client.history.listing import all_jobs
+from map_reduce.client.items import links
+from map_reduce.errors import JobCancelledError
+from map_reduce.loops import lender
+from map_reduce.server import health
+from map_reduce.server.configs import NodeConfig
+from map_reduce.server.node import Node
+from map_reduce.server.tokens import credentials
+from map_reduce.transport.pyro import PyroTransport
+
+pytestmark = [pytest.mark.long, pytest.mark.slow]
+
+ITEMS = 12
+
+SCRIPT = """
+import sys, time
+from map_reduce import ServerInterface
+list(ServerInterface(sys.argv[1], quiet=True).map(time.sleep, [600]))
+"""
+
+
+@pytest.fixture
+def node(monkeypatch):
+    monkeypatch.setattr(lender, "SCRIPT_ABSENT_S", 2.5)  # longer than a lane without items lives
+    monkeypatch.setattr(health, "INTERVAL_S", 0.05)
+    config = NodeConfig(host="127.0.0.1", port=0, slots=1)
+    node = Node(PyroTransport(credentials(None)), config=config)
+    yield node
+    node.close()
+
+
+@pytest.fixture
+def server(node):
+    with ServerInterface(str(node.address), quiet=True) as server:
+        yield server
+
+
+@pytest.fixture
+def is_cut_off(monkeypatch):
+    """While this event is set, the links of this process have no connections, as if their tunnel
+    had closed."""
+    event, send = threading.Event(), links.RemoteLink._send
+
+    def send_when_connected(link, message):
+        eventually(lambda: not event.is_set())
+        return send(link, message)
+
+    monkeypatch.setattr(links.RemoteLink, "_send", send_when_connected)
+    monkeypatch.setattr(links._Attendance, "renew", lambda attendance: True)
+    monkeypatch.setattr(links, "HOLD_S", 0.05)
+    yield event
+    event.clear()
+
+
+def list_phases(server):
+    return [job.phase for job in all_jobs(server._session)]
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="it stops a process")
+def test_a_stopped_script_keeps_its_call_until_it_is_killed(node, server, monkeypatch):
+    pool, sweeps = node._parts.local.pool, []
+    with subprocess.Popen([sys.executable, "-c", SCRIPT, str(node.address)]) as script:
+        try:
+            eventually(lambda: pool.running() and server.jobs())
+            script.send_signal(signal.SIGSTOP)
+            monkeypatch.setattr(node._lender, "_limit_cleared", lambda: sweeps.append(None))
+            eventually(lambda: len(sweeps) > 60)
+            assert (pool.busy(), list_phases(server)) == (1, ["map"])
+        finally:
+            script.kill()
+    eventually(lambda: not pool.busy() and list_phases(server) == ["cancelled"])
+
+
+def test_a_script_that_was_cut_off_goes_on_with_all_its_calls(node, server, is_cut_off, gate):
+    wait, folder = gate.waiter(), gate.path.parent
+
+    def call(number):
+        with open(folder / "calls", "a") as file:
+            file.write(f"{number} ")
+        if number:
+            wait()
+        return [number] * 100_000
+
+    results = server.map(call, range(ITEMS), concurrency=2, calls_max=ITEMS)
+    got = [next(results)]
+    is_cut_off.set()
+    gate.open()
+    eventually(lambda: list_phases(server) == ["cancelled"])
+    is_cut_off.clear()
+    eventually(lambda: list_phases(server) == ["map"])
+    assert [*got, *results] == [[number] * 100_000 for number in range(ITEMS)]
+    assert sorted(map(int, (folder / "calls").read_text().split())) == [*range(ITEMS)]
+    eventually(lambda: list_phases(server) == ["done"])
+
+
+def test_the_loop_of_a_script_that_is_cut_off_can_be_cancelled(node, server, is_cut_off, capsys):
+    results = server.map(abs, range(10**9))
+    next(results)
+    [job] = eventually(server.jobs)
+    target = [job.id[:8], "--address", str(node.address)]
+    assert main(["fetch", *target]) != 0
+    assert "only to its script" in capsys.readouterr().err
+    is_cut_off.set()
+    eventually(lambda: list_phases(server) == ["cancelled"])
+    assert main(["cancel", *target]) == 0
+    is_cut_off.clear()
+    with pytest.raises(JobCancelledError, match="cancelled by"):
+        list(results)
