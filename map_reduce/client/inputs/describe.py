@@ -33,7 +33,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.inputs.items.lengths import find_length
+from map_reduce.client.inputs.items.chunking import find_length
 from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput
 from map_reduce.errors import (
     InputEncodingError,

@@ -20,8 +20,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.calls import CallPolicy
-from map_reduce.client.inputs.items.chunking import stable_items
-from map_reduce.client.inputs.items.lengths import find_length
+from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.item_parts import stable_chunks
 from map_reduce.client.pipeline import collection

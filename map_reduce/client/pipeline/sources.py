@@ -15,8 +15,7 @@ from msgspec.structs import replace
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.items.chunking import stable_items
-from map_reduce.client.inputs.items.lengths import find_length
+from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
 from map_reduce.errors import InputError, shortened, with_article

@@ -49,6 +49,19 @@ _UNMEASURED_ITEMS_MAX = 1024
 """The most items in the first chunk, because their size is not known yet."""
 
 
+def find_length(data: Any) -> int | None:
+    """Return the number of items, or None if the data cannot tell it.
+
+    Having ``__len__`` is not enough. It fails for a generator in tqdm, for a data loader over a
+    stream, and for a range that is longer than any index, yet a loop over each of them works.
+    The results of ``server.map`` are not ``Sized``: they are cut and cached as a generator is.
+    """
+    try:
+        return len(data) if isinstance(data, Sized) else None
+    except Exception:  # noqa: BLE001  each library raises an error of its own choice
+        return None
+
+
 def keeps_its_items(items: Iterable[Any]) -> bool:
     """Whether this is a list or another collection, which changes no item that it has yielded."""
     return isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections")

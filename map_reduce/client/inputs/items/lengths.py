@@ -1,23 +1,19 @@
-"""Asks the user's data for its length."""
+"""Tells how many calls the iterables of ``server.map`` lead to."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from map_reduce.client.inputs.items.chunking import find_length, keeps_its_items
 from map_reduce.errors import InputTypeError
 
 
-def find_length(data: Any) -> int | None:
-    """Return the number of items, or None if the data cannot tell it.
-
-    Having ``__len__`` is not enough. It fails for a generator in tqdm, for a data loader over a
-    stream, and for a range that is longer than any index, yet a loop over each of them works.
-    """
-    try:
-        return len(data)
-    except Exception:  # noqa: BLE001  each library raises an error of its own choice
-        return None
+def has_exact_length(data: Any) -> bool:
+    """Whether a loop over it is sure to yield ``len`` items, as for a list or an array. A data
+    frame, for example, counts its rows but yields its columns."""
+    is_array = hasattr(type(data), "dtype") and hasattr(type(data), "shape")
+    return (is_array or keeps_its_items(data)) and find_length(data) is not None
 
 
 def count_items(iterables: Sequence[Iterable[Any]]) -> int | None:

@@ -19,9 +19,9 @@ from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
     TASKS_PER_SLOT,
+    find_length,
     stable_items,
 )
-from map_reduce.client.inputs.items.lengths import find_length
 from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
