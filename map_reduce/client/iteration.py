@@ -1,4 +1,4 @@
-"""Words the errors and the state of a loop over results, for ``server.map`` and for pipelines."""
+"""Words the errors of a loop over results, for ``server.map`` and for pipelines."""
 
 from __future__ import annotations
 
@@ -17,14 +17,6 @@ if TYPE_CHECKING:
     from map_reduce.session.cluster import Session
 
 T = TypeVar("T")
-
-
-def name_map_results(results: Generator[T, None, None]) -> Generator[T, None, None]:
-    """Let the generator say in a notebook what it is. A wrapper would not do, because libraries
-    such as NumPy recognise generators by their type."""
-    name = "server.map (the calls run when you loop over it, as in list(server.map(...)))"
-    results.__qualname__ = name  # type: ignore[attr-defined]
-    return results
 
 
 def while_open(session: Session, results: Iterator[T]) -> Generator[T, None, None]:

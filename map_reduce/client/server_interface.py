@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar, cast, overload
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.bootstrap import open_session
-from map_reduce.client.iteration import name_map_results, while_open
+from map_reduce.client.iteration import while_open
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.util.user_warnings import one_run
 
@@ -352,6 +352,7 @@ class ServerInterface:
                 the loop's own thread reads them, which a cursor of SQLite needs.
         """
         from map_reduce.client.items import mapping
+        from map_reduce.client.items.results import present_results
 
         limits = {
             "concurrency": concurrency,
@@ -370,7 +371,8 @@ class ServerInterface:
             limits,
             read_in_thread=read_in_thread,
         )
-        return name_map_results(while_open(self._session, results))
+        can_skip = options is not None and options.skip is not None
+        return present_results(while_open(self._session, results), iterables, can_skip=can_skip)
 
     def executor(
         self,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from map_reduce.jobs.scheduling.time_left import TimeLeftEstimator
 from map_reduce.jobs.scheduling.timeline import TimelineRecorder
 from map_reduce.loops.ledger import LoopLedger
 from map_reduce.messages.jobs import Figures, Spread
@@ -16,9 +17,11 @@ SAMPLED_TIMES_MAX = 1000
 
 
 class LoopFigures:
-    """The costs of one loop so far."""
+    """The costs of one loop so far. ``length``: the number of its items, if it is known."""
 
-    def __init__(self, began_s: float) -> None:
+    def __init__(self, began_s: float, length: int | None) -> None:
+        self.time_left = TimeLeftEstimator(reduces=False)
+        self._length = length
         self.timeline = TimelineRecorder(began_s, spans_max=SPANS_MAX)
         self.attempts = self.failed = self.calls_started = self.calls_retried = 0
         self._sums = dict.fromkeys(Counts.__struct_fields__, 0.0)
@@ -40,7 +43,10 @@ class LoopFigures:
         self._sums["wall_s"] += counts.wall_s
 
     def mark(self, now_s: float, ledger: LoopLedger, attempts: int, slots: int) -> None:
-        """Note the loop's progress, if that is due."""
+        """Note the loop's progress. Answers from the cache say nothing about its pace."""
+        if self._length is not None and (needed := self._length - ledger.items_reused) > 0:
+            share = (ledger.items_done - ledger.items_reused) / needed
+            self.time_left.note_mapped(min(1.0, share), now_s)
         if now_s >= self.timeline.next_mark_s:
             done = ledger.items_done, int(self._sums["bytes_in"]), ledger.tasks_done
             self.timeline.mark(now_s, *done, min(attempts, slots))

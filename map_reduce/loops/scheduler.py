@@ -66,7 +66,7 @@ class LoopScheduler:
 
     def __init__(self, terms: LoopTerms, now_s: Callable[[], float]) -> None:
         self.ledger = LoopLedger(terms.untaken_bytes_max)
-        self.figures = LoopFigures(now_s())
+        self.figures = LoopFigures(now_s(), terms.length)
         self.nodes: dict[Member, NodeState] = {}
         self.attempts: dict[AttemptId, Attempt] = {}
         self.round_trip_s = 0.0

@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce import Options, ServerInterface, Skip
 from map_reduce.client.dashboard.sources import JobViewCache
@@ -38,6 +38,13 @@ def test_a_loop_is_a_job_that_the_dashboard_shows_and_that_can_be_cancelled(serv
     server.attach(job.id).cancel()
     with pytest.raises(JobCancelledError, match="cancelled"):
         next(results)
+
+
+@pytest.mark.long
+def test_the_list_of_jobs_has_the_remaining_time_of_a_loop_over_a_list(server):
+    results = server.map(take_time, [0.1] * 500)
+    assert any(any(job.remaining_s for job in server.jobs()) for _ in results)
+    results.close()
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["batches", "lanes"])

@@ -1,20 +1,26 @@
 """``server.map`` means what the built-in ``map`` means."""
 
+import gc
 import inspect
 import io
 import itertools
 import math
 import os
+import pickle
 import random
 import sys
 import threading
+import weakref
+from collections.abc import Sized
 from pathlib import Path
 
 import pytest
+from tqdm import tqdm
 from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client import progress_bar
+from map_reduce.client.inputs.items.chunking import find_length
 from map_reduce.client.items import map_loop, mapping
 from map_reduce.errors import (
     BadRecordsError,
@@ -266,6 +272,49 @@ def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(ser
     (items,), arrays = mapping._take_repeated_arrays([itertools.repeat(array, 2)])
     assert arrays[0] is array
     assert list(items) == ["<array>"] * 2
+
+
+def test_the_results_of_a_collection_have_a_length_until_the_loop_begins(server):
+    items = [-1, -2]
+    results = server.map(abs, items)
+    items.append(-3)
+    assert tqdm(results, file=io.StringIO()).total == 3
+    assert next(results) == 1
+    assert tqdm(results, file=io.StringIO()).total is None
+    assert list(results) == [2, 3]
+    assert len(server.map(pow, range(5), {1, 2})) == 2
+
+
+def test_the_results_have_no_length_if_it_could_be_wrong(server):
+    frame = pytest.importorskip("pandas").DataFrame({"column": [1, 2]})
+    assert len(server.map(abs, frame["column"])) == 2
+    for results in (
+        server.map(abs, iter([1])),
+        server.map(len, frame),
+        server.map(abs, [1], options=Options(on_bad_record="skip")),
+    ):
+        with pytest.raises(TypeError):
+            len(results)
+
+
+def test_results_with_a_length_pass_for_a_generator(server):
+    results = server.map(abs, [])
+    assert results
+    assert iter(results) is results
+    assert not isinstance(results, Sized)  # or Polars would index them
+    assert not hasattr(results, "__len__")
+    assert find_length(results) is None  # a length would change the chunks in the cache
+    with pytest.raises(TypeError, match="cannot pickle 'generator' object"):
+        pickle.dumps(results)
+
+
+def test_results_that_were_read_do_not_keep_their_input(server):
+    items = {-1}
+    results, watched = server.map(abs, items), weakref.ref(items)
+    del items
+    assert list(results) == [1]
+    gc.collect()
+    assert watched() is None
 
 
 def test_the_results_are_a_generator_that_says_when_the_calls_run(server):

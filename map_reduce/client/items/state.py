@@ -119,6 +119,7 @@ def _describe_progress(
         elapsed_s=elapsed_s,
         stages=(stage,),
         calls=None if phase in ENDED else scheduler.calls,
+        left=None if phase in ENDED else figures.time_left.estimate(),
     )
 
 

@@ -1,0 +1,81 @@
+"""Gives the results of ``server.map`` a length, so that ``tqdm(server.map(...))`` shows a total.
+
+The results are a generator, and programs rely on that. NumPy recognises a generator by its class.
+Polars and pandas take anything that is ``Sized`` or has ``__len__`` for a collection, which they
+may index or read twice. tqdm, however, just calls ``len``. So the object here answers ``len``, and
+passes for its generator in every other respect.
+"""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from types import GeneratorType
+from typing import Any, TypeVar
+
+from map_reduce.client.inputs.items.lengths import count_items, has_exact_length
+
+T = TypeVar("T")
+
+_NAME = "server.map (the calls run when you loop over it, as in list(server.map(...)))"
+
+
+def present_results(
+    results: Iterator[T], iterables: Sequence[Iterable[Any]], *, can_skip: bool
+) -> Iterator[T]:
+    """Return the results as a generator that says in a notebook what it is. It has a length if
+    each item is sure to give a result, and the number of items is known."""
+    unread = [*iterables]
+    generator = _release_at_start(results, unread)
+    generator.__qualname__ = _NAME  # type: ignore[attr-defined]
+    if can_skip or not all(map(has_exact_length, iterables)):
+        return generator
+    return _GeneratorWithLength(generator, unread)
+
+
+def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:
+    """Yield the results. A variable that still holds them must not keep the input in memory."""
+    unread.clear()
+    yield from results
+
+
+class _PassesForGenerator(type):
+    """Abstract classes such as ``Sized`` look for their methods in ``__mro__``."""
+
+    @property
+    def __mro__(cls) -> tuple[type, ...]:  # type: ignore[override]
+        return GeneratorType.__mro__
+
+
+class _GeneratorWithLength(itertools.compress, metaclass=_PassesForGenerator):  # type: ignore[type-arg]
+    """A proxy of a generator. Its base class hands the items on without running Python code."""
+
+    __slots__ = ("__weakref__", "_generator", "_unread")
+
+    def __new__(cls, generator: Iterator[Any], unread: list[Any]) -> _GeneratorWithLength:
+        return super().__new__(cls, generator, itertools.repeat(True))
+
+    def __init__(self, generator: Iterator[Any], unread: list[Any]) -> None:
+        self._generator, self._unread = generator, unread
+
+    def __getattribute__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_generator"), name)
+
+    def __repr__(self) -> str:
+        return repr(object.__getattribute__(self, "_generator"))
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __len__(self) -> int:
+        is_unused = inspect.getgeneratorstate(self) == inspect.GEN_CREATED  # type: ignore[arg-type]
+        length = count_items(object.__getattribute__(self, "_unread")) if is_unused else None
+        if length is None:
+            raise TypeError("the results of server.map have a length only until the loop begins")
+        return length
+
+
+# Error messages show these names.
+_GeneratorWithLength.__module__ = GeneratorType.__module__
+_GeneratorWithLength.__name__ = _GeneratorWithLength.__qualname__ = GeneratorType.__name__

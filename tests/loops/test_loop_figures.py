@@ -1,0 +1,25 @@
+"""A loop estimates the time that it still needs, as a job does."""
+
+import pytest
+
+from map_reduce.loops.figures import LoopFigures
+from map_reduce.loops.ledger import LoopLedger
+
+
+def estimate(length, reused_per_s=0):
+    """Return the estimate after ten seconds with one call in each."""
+    figures, ledger = LoopFigures(0.0, length), LoopLedger()
+    for now_s in range(1, 11):
+        ledger.items_done += 1
+        ledger.note_reused(reused_per_s if now_s < 4 else 0, {})
+        figures.mark(now_s, ledger, 1, 1)
+    return figures.time_left.estimate()
+
+
+def test_the_time_left_follows_the_pace_of_the_calls():
+    assert estimate(100).likely_s == pytest.approx(90)
+    assert estimate(400, reused_per_s=100).likely_s == pytest.approx(90, rel=0.2)
+
+
+def test_a_loop_without_a_length_has_no_time_left():
+    assert estimate(None) is None
