@@ -15,7 +15,7 @@ from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.needs import CodeBytes, ItemNeeds
 from map_reduce.client.items.pool_arguments import PoolArguments
 from map_reduce.client.items.queued_calls import CallRange, FutureRecipient, MapRecipient
-from map_reduce.errors import JobCancelledError, TaskTimeoutError, WorkerDiedError
+from map_reduce.errors import JobCancelledError, JobLostError, TaskTimeoutError, WorkerDiedError
 from map_reduce.loops.ledger import ItemOutcomes
 from map_reduce.messages.tally import BadRecord
 
@@ -34,10 +34,19 @@ class FakeRun:
         self.items_added = 0
         self._is_open, self._batches = is_open, batches
         self._news = queue.SimpleQueue()
+        self._is_gone = False
+
+    def was_cut_off_before(self, time_s):
+        return self._is_gone
 
     def add(self, calls, needs, item_s):
         assert self._is_open.wait(WAIT_S)
         items = [argument for _, (argument,) in calls]
+        if self._is_gone:
+            self._news.put(JobLostError("no node answers"))
+            self.items_added += len(items)
+            return len(items)
+        self._is_gone = "is the last before a restart" in items
         self._batches.append(items)
         half = len(items) // 2
         for start, part in ((half, items[half:]), (0, items[:half])):
@@ -149,3 +158,9 @@ def test_a_run_that_ends_fails_only_unanswered_calls_and_another_one_begins(pool
     assert get_outcome(answered) == 1
     assert get_outcome(pool.submit("ends the run")) is JobCancelledError
     assert get_outcome(pool.submit(2)) == 2
+
+
+def test_calls_that_come_after_the_end_of_an_idle_run_go_to_another_one(pool):
+    pool.open()
+    pool.submit("is the last before a restart").result(WAIT_S)
+    assert [*map(get_outcome, [*map(pool.submit, range(9))])] == [*range(9)]

@@ -78,12 +78,19 @@ def test_a_call_that_takes_too_long_fails_alone(server):
     assert quick.result() == 1
 
 
-def test_after_its_job_has_failed_it_begins_another(server, gate):
+def test_a_cancel_ends_only_the_calls_that_run(server, gate, tmp_path):
+    def cancel():
+        (job,) = eventually(lambda: [job for job in server.jobs() if job.phase == "map"])
+        server.attach(job.id).cancel()
+
+    began, wait = tmp_path / "began", gate.waiter()
     with server.executor() as pool:
         pool.submit(abs, 1).result(WAIT_S)
-        (job,) = (job for job in server.jobs() if job.name)
-        server.attach(job.id).cancel()
-        assert isinstance(pool.submit(gate.waiter()).exception(WAIT_S), JobCancelledError)
+        cancel()
+        running = pool.submit(lambda: began.touch() or wait())
+        eventually(began.exists)
+        cancel()
+        assert isinstance(running.exception(WAIT_S), JobCancelledError)
         assert pool.submit(abs, -2).result(WAIT_S) == 2
 
 

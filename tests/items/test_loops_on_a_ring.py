@@ -60,6 +60,15 @@ def test_a_loop_outlasts_a_network_that_loses_all_answers(cluster, monkeypatch, 
         assert [*got, *results] == [[n] * 30_000 for n in range(ITEMS)]
 
 
+def test_an_idle_executor_outlasts_a_cancel(cluster):
+    with cluster.server() as server, server.executor() as pool:
+        assert pool.submit(abs, -1).result(30) == 1
+        [job] = eventually(lambda: [job for job in server.jobs() if job.phase == "map"])
+        server.attach(job.id).cancel()
+        eventually(lambda: not server._session.loops)  # the news has reached the script
+        assert list(pool.map(abs, range(-9, 0), timeout=30)) == [*range(9, 0, -1)]
+
+
 def test_another_client_can_cancel_a_loop(cluster):
     with cluster.server() as server, cluster.server() as other:
         results = server.map(abs, itertools.count())

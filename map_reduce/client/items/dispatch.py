@@ -9,6 +9,9 @@ The run skips a call that ends its worker or takes too long, and its future gets
 If workers cannot load a function, the run fails after all earlier calls have ended. The calls of
 that function get the error, and a new run gets the others. Any other failure goes to all running
 futures, and the next batch begins a new run. Only an initializer that fails breaks the executor.
+
+A run can also end unnoticed while it has no calls, if its job is cancelled or its cluster is
+restarted. The batches that were added after its last contact with a node then go to a new run.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ from map_reduce.client.items.run import LoopRun
 from map_reduce.client.job_warnings import left_out_subject
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.errors import FunctionError, JobCancelledError, TaskTimeoutError
+from map_reduce.errors import FunctionError, JobCancelledError, JobLostError, TaskTimeoutError
 from map_reduce.execution.loops.submitted_calls import count_call_bytes
 from map_reduce.job import Job
 from map_reduce.loops.ledger import ItemOutcomes
@@ -72,6 +75,7 @@ class _SentCalls:
         self.pacer = pacer
         self.count = self.missing = sum(len(one.calls) for one in ranges)
         self.answered: list[tuple[int, int]] = []
+        self.sent_s = time.monotonic()
 
     def select(self, start: int, end: int) -> Iterator[CallRange]:
         """Yield its calls from number ``start`` up to ``end``."""
@@ -322,8 +326,11 @@ class CallDispatcher:
 
     def _give_up_run(self, run: LoopRun, error: Exception) -> None:
         batches = self._close_run(run)
+        is_gone = isinstance(error, JobCancelledError | JobLostError) and not self._abort_error
         for batch in batches:
-            if isinstance(error, FunctionError) and batch.needs.code is not batches[0].needs.code:
+            has_other_code = batch.needs.code is not batches[0].needs.code
+            came_later = is_gone and run.was_cut_off_before(batch.sent_s)
+            if came_later or (isinstance(error, FunctionError) and has_other_code):
                 self._send(_SentCalls(batch.list_unanswered(), batch.needs, batch.pacer))
             else:
                 self._fail(batch.list_unanswered(), error)

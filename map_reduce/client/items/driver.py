@@ -83,6 +83,7 @@ class LoopDriver:
             threads can put None there, to wake its reader.
         on_tick: is called in this thread at each tick.
         last_state: gets the loop's entry for the history, when it is closed.
+        reached_s: the latest ``reached_s`` of all its links.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class LoopDriver:
         self.on_tick: Callable[[], None] = lambda: None
         self.last_state: SimpleQueue[PastJob | None] = SimpleQueue()
         self.is_closing = False
+        self.reached_s = 0.0
         self._session = session
         self._identity = identity
         self._scheduler = scheduler
@@ -256,6 +258,7 @@ class LoopDriver:
         self._scheduler.note_members(members)
 
     def _on_room(self, link: NodeLink, room: LoopRoom) -> None:
+        self.reached_s = max(self.reached_s, link.reached_s)
         if self._links.get(link.member) is link:
             self._session.rooms[link.member] = room
             self._scheduler.note_room(link.member, room)

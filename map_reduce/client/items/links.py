@@ -102,6 +102,7 @@ class NodeLink:
     Attributes:
         is_silent: whether the node has failed to answer the latest request.
         round_trip_s: the shortest time in which it has answered orders; 0 until then.
+        reached_s: when the latest orders that it has accepted were sent; 0 until then.
     """
 
     _piece_bytes = PIECE_BYTES
@@ -117,7 +118,7 @@ class NodeLink:
     ) -> None:
         self.member = member
         self.is_silent = False
-        self.round_trip_s = 0.0
+        self.round_trip_s = self.reached_s = 0.0
         self._session = session
         self._job_id = job_id
         self._number = number
@@ -207,6 +208,7 @@ class NodeLink:
         room = self._ask(message, LoopRoom)
         taken_s = time.monotonic() - asked_s
         self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
+        self.reached_s = asked_s
         self._ordered += 1
         self._listener.note_room(self, room)
 

@@ -145,6 +145,10 @@ class LoopRun:
         """Let the current or next :meth:`receive` return at once. For any thread."""
         self._driver.news.put(None)
 
+    def was_cut_off_before(self, time_s: float) -> bool:
+        """Whether nodes have accepted its orders, but none that were sent since that time."""
+        return 0 < self._driver.reached_s < time_s
+
     def add(self, items: Sequence[Any], needs: ItemNeeds, item_s: float = 0.0) -> int:
         """Send a batch whose items take about so long each, and return their size in bytes.
 
