@@ -3,6 +3,7 @@
 import pickle
 import threading
 import time
+import tracemalloc
 from functools import partial
 from types import SimpleNamespace
 
@@ -33,7 +34,7 @@ def run(tmp_path):
     """Return a function that makes a packed call as a worker would, and returns its result."""
 
     def run_packed(packed):
-        call, needs = packed
+        call, needs = pickle.loads(pickle.dumps(packed[0])), packed[1]
         files = {shared.name: tmp_path / shared.name for shared in needs.shared}
         for shared in needs.shared:
             if not files[shared.name].exists():
@@ -77,6 +78,68 @@ def test_a_large_function_is_sent_once_and_again_after_a_change(packer, run):
     third = packer.pack((look_up, (1,), {}))
     assert first[1].shared == second[1].shared != third[1].shared
     assert [*map(run, (first, second, third))] == [0, 0, 5]
+
+
+class Scorer:
+    def __init__(self, weights):
+        self.weights = weights
+
+    def score(self, document):
+        return len(self.weights) + len(document)
+
+
+def score(document, scorer):
+    return scorer.score(document)
+
+
+WAYS = {
+    "method": lambda packer, scorer, text: packer.pack((scorer.score, (text,), {})),
+    "argument": lambda packer, scorer, text: packer.pack((score, (text, scorer), {})),
+    "keyword": lambda packer, scorer, text: packer.pack((score, (text,), {"scorer": scorer})),
+    "map": lambda packer, scorer, text: packer.pack_arguments(
+        packer.pack_function(score), (text, scorer)
+    ),
+}
+WEIGHTS = {
+    "small array": lambda: np.zeros(50_000, "u1"),
+    "array": lambda: np.zeros(900_000, "u1"),
+    "large array": lambda: np.zeros(SHARED_BYTES_MIN, "u1"),
+    "list": lambda: [0] * 30_000,
+}
+
+
+@pytest.mark.parametrize("weights", WEIGHTS)
+@pytest.mark.parametrize("way", WAYS)
+def test_waiting_calls_keep_one_copy_of_each_object(packer, run, way, weights):
+    scorers = [Scorer(WEIGHTS[weights]()) for _ in range(2)]
+    scorers[1].weights[1] = 1  # too small a difference for a sample of the bytes
+    size = len(scorers[0].weights)
+    WAYS[way](packer, Scorer(scorers[0].weights[:1]), "")  # imports what it needs
+    tracemalloc.start()
+    try:
+        calls = [WAYS[way](packer, scorers[n % 2], "x" * n) for n in range(40)]
+        held_bytes = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 10 * size
+    assert [*map(run, calls)] == [size + n for n in range(40)]
+
+
+@pytest.mark.parametrize("weights", WEIGHTS)
+def test_calls_that_share_an_argument_get_own_copies_of_it_as_it_was(packer, run, weights):
+    def add_one(values, same):
+        values[1] += 1
+        return int(same[0][1])
+
+    values, calls = WEIGHTS[weights](), []
+    for values[1] in (0, 0, 5, 0):
+        calls.append(packer.pack((add_one, (values,), {"same": [values]})))
+    assert [*map(run, calls)] == [1, 1, 6, 1]
+
+
+def test_the_size_of_a_call_includes_what_it_shares_with_waiting_calls(packer):
+    call, _ = packer.pack((max, (bytes(5000), np.zeros(100_000, "u1")), {}))
+    assert 105_000 < submitted_calls.count_call_bytes(call) < 106_000
 
 
 def test_arguments_and_closures_are_taken_as_they_are_at_packing(packer, run):

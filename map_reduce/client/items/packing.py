@@ -8,6 +8,9 @@
 A worker process loads a single code bundle. So each function has a bundle and processes of its own.
 The bundle is made again if a call needs a further definition, or if one of its functions names a
 global that now has another value. Arrays are recognised by their bytes, so a changed one is new.
+
+Each call is pickled when it is submitted. While calls wait, they keep a single copy of each part
+whose bytes are equal: of the function, of an argument, or of an array in either.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Callable, Hashable, Mapping
+import zlib
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -42,6 +46,9 @@ SHARED_BYTES_MIN = 1 << 20
 
 FUNCTION_BYTES_MAX = 4 << 10
 """A larger pickle of a function is kept and sent once for all calls that have an equal one."""
+
+COMPARED_BYTES_MIN = 512
+"""A smaller part of a call takes less memory than the bookkeeping that could share it."""
 
 SHARED_PER_CALL_MAX = 64
 """Each takes a file descriptor in the worker."""
@@ -76,6 +83,23 @@ class SharedFunction(NamedTuple):
         return not self.packed[2]
 
 
+class _JoinedBytes:
+    """Bytes that a waiting call holds in parts, which other calls can hold too. The worker gets
+    them as one ``bytes``."""
+
+    __slots__ = ("_kept", "_parts")
+
+    def __init__(self, parts: list[bytes | SharedBytes]) -> None:
+        self._kept = parts
+        self._parts = [part if isinstance(part, bytes) else part.data for part in parts]
+
+    def __len__(self) -> int:
+        return sum(map(len, self._parts))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bytes.join, (b"", self._parts)
+
+
 class CallPacker:
     """Packs the calls of one executor. Any thread can use it.
 
@@ -101,12 +125,13 @@ class CallPacker:
 
     def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
         """Return a call as it is now. Raises InputTypeError, FunctionError or ConfigError."""
-        (head, tail), pickler = _dump_or_explain(call, call[0], call[1:], kind=self._pickler_type)
+        values = call[0], *_split_arguments(*call[1:])
+        (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._pickler_type)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
             source = self._keep_function(head, FUNCTION_BYTES_MAX, shared)
             function: PackedFunction = source, [], False
-            arguments = [tail, self._keep_buffers(pickler, shared), True]
+            arguments = [self._keep_inline(tail), self._keep_buffers(pickler, shared), True]
             needs = self._find_needs(pickler.definitions, call[0], shared)
         return with_submit_time((function, arguments)), needs
 
@@ -134,11 +159,11 @@ class CallPacker:
             with self._lock:
                 needs = self._find_needs(function.definitions, call[0], shared)
             return with_submit_time((function.packed, arguments)), needs
-        (data,), pickler = _dump_or_explain(call, call[1:])
+        pickles, pickler = _dump_or_explain(call, *_split_arguments(arguments, {}))
         if function.parts and not function.parts.keys().isdisjoint(pickler.memo.copy()):
             return self.pack(call)  # the function and its arguments must go on sharing an object
         with self._lock:
-            packed = [data, self._keep_buffers(pickler, shared), False]
+            packed = [self._keep_inline(pickles), self._keep_buffers(pickler, shared), False]
             definitions = {**function.definitions, **pickler.definitions}
             needs = self._find_needs(definitions, call[0], shared)
         return with_submit_time((function.packed, packed)), needs
@@ -148,19 +173,25 @@ class CallPacker:
         with self._lock:
             return [(bundle.definitions, bundle.code) for bundle in self._bundles.values()]
 
-    def _keep_function(
-        self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]
-    ) -> bytes | str:
+    def _keep_function(self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]) -> Any:
         if len(data) <= bytes_max:
-            return data
-        shared[kept := self._share(memoryview(data))] = None
+            return self._keep_inline([data])
+        shared[kept := self._share(data)] = None
         return kept.name
+
+    def _keep_inline(self, parts: Sequence[bytes | memoryview]) -> bytes | _JoinedBytes:
+        """Return the bytes of these parts, to be sent with their call."""
+        if max(map(len, parts)) < COMPARED_BYTES_MIN:
+            return b"".join(parts)
+        return _JoinedBytes(
+            [bytes(part) if len(part) < COMPARED_BYTES_MIN else self._share(part) for part in parts]
+        )
 
     def _keep_buffers(self, pickler: _CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
         buffers: Buffers = []
         for buffer in pickler.buffers:
             if buffer.nbytes < SHARED_BYTES_MIN or len(shared) >= SHARED_PER_CALL_MAX:
-                buffers.append(bytes(buffer))
+                buffers.append(self._keep_inline([buffer]))
             else:
                 shared[kept := self._share(buffer)] = None
                 buffers.append(kept.name)
@@ -172,11 +203,18 @@ class CallPacker:
         self._latest = tuple(shared) or self._latest
         return ItemNeeds(self._find_bundle(definitions, function).code, tuple(shared))
 
-    def _share(self, buffer: memoryview) -> SharedBytes:
-        key = buffer.nbytes, bytes(buffer[:: buffer.nbytes // SAMPLED_BYTES + 1])
-        known = self._shared.get(key)
-        if known is None or not known.data.startswith(buffer):  # == would be far slower
-            known = self._shared[key] = SharedBytes(bytes(buffer))
+    def _share(self, buffer: bytes | memoryview) -> SharedBytes:
+        """A sample of the bytes finds the latest object with that sample. If that is another one,
+        a checksum finds an earlier one."""
+        sample = len(buffer), bytes(buffer[:: len(buffer) // SAMPLED_BYTES + 1])
+        known = self._shared.get(sample)
+        if known is None:
+            known = SharedBytes(bytes(buffer))
+        elif not known.data.startswith(buffer):  # == would be far slower
+            known = self._shared.get(checksum := (len(buffer), zlib.crc32(buffer)))
+            if known is None or not known.data.startswith(buffer):
+                known = self._shared[checksum] = SharedBytes(bytes(buffer))
+        self._shared[sample] = known
         return known
 
     def _find_bundle(self, needed: Definitions, function: object) -> _CallBundle:
@@ -274,6 +312,17 @@ class _MemmapSharingPickler(_CallPickler):
             if (reduced := reduce_to_reference(value)) is not NotImplemented:
                 return reduced
         return super().reducer_override(value)
+
+
+def _split_arguments(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> list[Any]:
+    """Return the values to pickle one after another: each argument that can be large, and then all
+    arguments together. That last pickle only refers to the earlier ones."""
+    large = (
+        value
+        for value in (*arguments, *keywords.values())
+        if type(value) not in PLAIN_TYPES or sys.getsizeof(value) >= COMPARED_BYTES_MIN
+    )
+    return [*large, (arguments, keywords)]
 
 
 def _is_defined_by_script(value: Any) -> bool:

@@ -32,8 +32,9 @@ PackedFunction = tuple[bytes | str, Buffers, bool]
 """A pickle or the name of its file, and whether one copy can serve all calls."""
 
 PackedCall = tuple[PackedFunction, tuple[Any, ...] | list[Any]]
-"""A function, and either its plain arguments, or a list: the pickle of its arguments and keywords,
-its buffers, and whether it continues the function's pickle, whose objects it can then refer to."""
+"""A function, and either its plain arguments, or a list: pickles of which the last has its
+arguments and keywords, their buffers, and whether they continue the function's pickle. Each pickle
+can refer to the objects of those before it."""
 
 CallOutcome = Any
 """A plain result, or a tuple: the pickled result or exception, and an exception's traceback."""
@@ -45,7 +46,7 @@ def count_call_bytes(call: PackedCall) -> int:
     """Return about how many bytes a call takes in its batch."""
     (function, buffers, _), arguments = call
     parts = arguments if type(arguments) is tuple else (arguments[0], *arguments[1])
-    return sum(len(part) for part in (function, *buffers, *parts) if type(part) in (bytes, str))
+    return sum(len(part) for part in (function, *buffers, *parts) if hasattr(part, "__len__"))
 
 
 def with_submit_time(call: PackedCall) -> PackedCall:
@@ -106,7 +107,7 @@ def _load_call(
     (source, buffers, is_reusable), arguments = call
     if type(arguments) is list and arguments[2]:
         both = _CallUnpickler(_read(source) + arguments[0], buffers + arguments[1], definitions)
-        return both.load(), *both.load()
+        return both.load(), *both.load_last()
     if function is None:
         function = _CallUnpickler(_read(source), buffers, definitions).load()
         if is_reusable:
@@ -114,7 +115,7 @@ def _load_call(
             _reusable[source] = function
     if type(arguments) is tuple:
         return function, arguments, {}
-    return function, *_CallUnpickler(arguments[0], arguments[1], definitions).load()
+    return function, *_CallUnpickler(arguments[0], arguments[1], definitions).load_last()
 
 
 def _read(source: bytes | str) -> bytes:
@@ -123,8 +124,16 @@ def _read(source: bytes | str) -> bytes:
 
 class _CallUnpickler(pickle.Unpickler):
     def __init__(self, data: bytes, buffers: Buffers, definitions: Mapping[Hashable, Any]) -> None:
-        super().__init__(io.BytesIO(data), buffers=map(_open_buffer, buffers))
+        self._file, self._size_bytes = io.BytesIO(data), len(data)
+        super().__init__(self._file, buffers=map(_open_buffer, buffers))
         self._definitions = definitions
+
+    def load_last(self) -> Any:
+        """Load all remaining pickles, and return the value of the last one."""
+        value = self.load()
+        while self._file.tell() < self._size_bytes:
+            value = self.load()
+        return value
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
