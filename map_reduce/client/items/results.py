@@ -44,7 +44,7 @@ class _PassesForGenerator(type):
     """Abstract classes such as ``Sized`` look for their methods in ``__mro__``."""
 
     @property
-    def __mro__(cls) -> tuple[type, ...]:  # type: ignore[override]
+    def __mro__(cls) -> tuple[type, ...]:
         return GeneratorType.__mro__
 
 
@@ -69,7 +69,7 @@ class _GeneratorWithLength(itertools.compress, metaclass=_PassesForGenerator):  
         return True
 
     def __len__(self) -> int:
-        is_unused = inspect.getgeneratorstate(self) == inspect.GEN_CREATED  # type: ignore[arg-type]
+        is_unused = inspect.getgeneratorstate(self) == inspect.GEN_CREATED
         length = count_items(object.__getattribute__(self, "_unread")) if is_unused else None
         if length is None:
             raise TypeError("the results of server.map have a length only until the loop begins")
