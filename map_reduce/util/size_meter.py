@@ -7,7 +7,7 @@ import sys
 from types import BuiltinFunctionType, FunctionType, GetSetDescriptorType, ModuleType
 from typing import Any
 
-STRIDE_MAX = 61
+STRIDE_MAX = 127
 """It is a prime, so that the samples follow no usual period of an input."""
 
 LARGE_BYTES = 16 << 10
@@ -15,6 +15,9 @@ LARGE_BYTES = 16 << 10
 
 PARTS_MAX, PARTS_OF_ONE_MAX = 32, 12
 """How many parts of an object are measured in all, and how many of a single container."""
+
+TINY_BYTES = 100
+"""A series of numbers or texts up to this size is not worth counting."""
 
 _SCALARS = frozenset((int, float, str, bytes, bool, type(None)))
 _DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType)
@@ -39,6 +42,9 @@ class SizeMeter:
 
     def add(self, sample: Any) -> None:
         """Count ``stride`` objects of this size, and choose the next stride."""
+        is_tiny = type(sample) in _SCALARS and sample.__sizeof__() <= TINY_BYTES
+        if is_tiny and self.stride == self._stride_max:
+            return
         weight = self.stride if self._seen else 0
         size_bytes = self._measure(sample)
         self.size_bytes += weight * size_bytes

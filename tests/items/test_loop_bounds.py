@@ -10,6 +10,7 @@ from map_reduce import Options
 from map_reduce.client.items import feeding, map_loop, run
 from map_reduce.client.items.feeding import LoopInput
 from map_reduce.execution.loops import batch
+from map_reduce.util.size_meter import STRIDE_MAX
 
 MIB = 1 << 20
 
@@ -26,7 +27,7 @@ def input_of(items, *, can_change=True):
 @pytest.mark.parametrize("wrap", [bytes, Picture, lambda data: {"parts": [data]}])
 def test_a_batch_ends_when_its_items_become_large(wrap):
     items = input_of(wrap(bytes(MIB * (n >= 5000))) for n in range(5500))
-    assert 5000 < len(items.read(100_000)) <= 5061
+    assert 5000 < len(items.read(100_000)) <= 5000 + STRIDE_MAX
     assert len(items.read(100_000)) <= 1 + feeding.READ_BYTES_MAX // MIB
     assert items.has_more
 
@@ -62,7 +63,7 @@ def test_a_batch_ends_when_its_results_become_large(server, arrived, options):
     results = server.map(work, range(200_000), options=options)
     assert [number for number, _ in itertools.islice(results, 20_600)] == [*range(20_600)]
     results.close()
-    assert max(arrived) < batch.PICKLED_BYTES_MAX + batch.UNPICKLED_BYTES_MAX + 61 * 200_000
+    assert max(arrived) < batch.PICKLED_BYTES_MAX + batch.UNPICKLED_BYTES_MAX + STRIDE_MAX * 200_000
 
 
 @pytest.mark.long

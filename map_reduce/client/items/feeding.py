@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, NamedTuple, Protocol
 
 from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
@@ -84,18 +84,27 @@ class LoopInput:
         return items
 
     def _fill(self, items: list[Any], size: int) -> None:
-        """Compiled code takes the items of a stride, and :meth:`hurry` can stop it at any item."""
         meter = SizeMeter(STRIDE_MAX if self.can_change else COLLECTION_STRIDE_MAX)
-        while (before := len(items)) < size:
-            turns = self._turns = [self._items] * min(meter.stride, size - before)
-            items += map(next, turns)
-            if len(items) - before < len(turns):
-                self.has_more = False
-            if not (turns and self.has_more) or len(items) == size:
+        while size - len(items) > meter.stride:
+            if not self._take(items, meter.stride):
                 return
             meter.add(items[-1])
             if meter.size_bytes > READ_BYTES_MAX:
                 return
+        self._take(items, size - len(items))
+
+    def _take(self, items: list[Any], count: int) -> bool:
+        """Append so many items. Returns False if the input has ended, or the read was hurried."""
+        end = len(items) + count
+        if self.can_change:  # compiled code takes the items, yet hurry() can stop it at any one
+            turns = self._turns = [self._items] * count
+            items += map(next, turns)
+            if not turns:
+                return False
+        else:
+            items += islice(self._items, count)
+        self.has_more = len(items) == end
+        return self.has_more
 
     @property
     def reading_s(self) -> float:

@@ -39,26 +39,22 @@ def select_for_batch(loop: LoopFunction, tracker: ProgressTracker) -> LoadedFunc
 
 
 class _ResultLimit:
-    """Ends an attempt whose results are large enough.
-
-    Attributes:
-        countdown: how many results come until the next one is measured.
-    """
+    """Ends an attempt whose results are large enough."""
 
     def __init__(self, tracker: ProgressTracker) -> None:
-        self.countdown = 1
         self._tracker = tracker
         self._meter = SizeMeter()
 
-    def measure(self, result: Any) -> None:
+    def measure(self, result: Any) -> int:
+        """Take a sample, and return after how many results the next one is due."""
         self._meter.add(result)
-        self.countdown = self._meter.stride
         if self._meter.size_bytes > UNPICKLED_BYTES_MAX:
             self._give_back()
+        return self._meter.stride
 
     def note_pickled(self, size_bytes: int) -> None:
         """Note that all results so far are pickled, and have this size."""
-        self._meter, self.countdown = SizeMeter(), 1
+        self._meter = SizeMeter()
         if size_bytes > PICKLED_BYTES_MAX:
             self._give_back()
 
@@ -83,23 +79,23 @@ class _ItemMap(PerTask):
         self, function: Callable[[Any], Any], label: StepLabel, limit: _ResultLimit
     ) -> None:
         self._function = function
-        self._limit = limit
         self._label = label
+        self._limit = limit
+        self._countdown = 1  # to the next result that is measured
 
     def begin(self) -> TaskFunction:
         return TaskFunction(lambda _, item: self._map((), [item]), no_final_pairs, self._map)
 
     def _map(self, keys: Iterable[Any], items: Iterable[Any]) -> Iterator[tuple[None, Any]]:
-        function, limit = self._function, self._limit
+        function, countdown = self._function, self._countdown
         for item in items:
             try:
                 result = function(item)
             except BaseException as error:
                 raise StepFailure(self._label, item, error) from error
-            limit.countdown -= 1
-            if not limit.countdown:
-                limit.measure(result)
+            countdown = countdown - 1 or self._limit.measure(result)
             yield None, result
+        self._countdown = countdown
 
 
 def _call_seeded(loop: LoopFunction, tracker: ProgressTracker, item: Any) -> Any:
