@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from map_reduce.errors import ProtocolError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.loops.batch import select_for_batch
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import (
@@ -117,6 +116,8 @@ def select_functions(
     """Return the functions for an attempt: those of its job, or those of its task in a pipeline."""
     work = order.work
     if isinstance(functions.map, LoopFunction):
+        from map_reduce.execution.loops.batch import select_for_batch  # late: jobs do not need it
+
         return select_for_batch(functions.map, tracker)
     if not isinstance(functions.map, StagedFunctions) or isinstance(work, CheckWork):
         return functions
