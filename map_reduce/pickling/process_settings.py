@@ -21,24 +21,20 @@ import contextlib
 import functools
 import importlib
 import os
-import pickle
 import sys
 import types
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce.pickling.import_hooks import when_imported
+from map_reduce.pickling.log_settings import get_logging, set_logging
+from map_reduce.pickling.option_values import PLAIN, decode_options, encode_options
 from map_reduce.pickling.ownership import is_user_module
-from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util import advice
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
-
-if TYPE_CHECKING:
-    import logging
-
 
 OWN_FRAMES = 100
 """The most stack frames of this library below the user's functions in a worker process."""
@@ -52,7 +48,6 @@ _USUAL_WARNINGS = (
     ("ignore", "", "builtins", "ImportWarning", "", 0),
     ("ignore", "", "builtins", "ResourceWarning", "", 0),
 )
-_STREAMS = ("stdout", "stderr")
 
 _USUAL_DECIMAL = (
     *(28, "ROUND_HALF_EVEN", -999999, 999999, 1, 0),
@@ -66,7 +61,6 @@ _DIALECT_OPTIONS = (
     *("quotechar", "quoting", "skipinitialspace", "strict"),
 )
 
-_PLAIN = (int, float, str, bool)
 
 _USUAL_NUMPY = (
     {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"},
@@ -91,10 +85,6 @@ Setting = tuple[str, Callable[..., Any], Any, Callable[[Any], None]]
 _SLOW_MODULES = ("numpy", "pandas", "matplotlib")
 """Modules that are not imported only because of their settings."""
 
-_USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
-
-_USUAL_LOGGING = {"disabled": 0, "loggers": {"root": (30, *_USUAL_LOGGER[1:], "")}}
-
 
 def _pickle_alone(value: Any) -> bytes:
     from map_reduce.pickling import pickler
@@ -112,7 +102,7 @@ def capture_settings(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str,
     settings: dict[str, Any] = {
         "argv": [str(argument) for argument in sys.argv],
         "path": import_path(),
-        "logging": _get_logging(dumps),
+        "logging": get_logging(dumps),
     }
     if (django := _get_django(dumps)) is not None:
         settings["django"] = django
@@ -166,7 +156,7 @@ def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
             when_imported({module: adopt})
         elif name in settings:
             adopt()
-    _set_logging(settings["logging"])
+    set_logging(settings["logging"])
 
 
 def _apply_setting(name: str, wanted: Any, _: object = None) -> None:
@@ -281,45 +271,15 @@ def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_alone) -> tuple[Any, Any]
     if numpy is None or not hasattr(numpy, "get_printoptions"):  # it is being imported
         return None
     options = {k: v for k, v in numpy.get_printoptions().items() if v is not None}
-    setting = numpy.geterr(), _encode_options(options, dumps)
+    setting = numpy.geterr(), encode_options(options, dumps)
     return None if setting == _USUAL_NUMPY else setting
-
-
-def _encode_options(options: Mapping[str, Any], dumps: Callable[[Any], bytes]) -> dict[str, Any]:
-    """Return the options that can be sent; those that are not plain values are pickled."""
-    encoded = {}
-    for name, value in options.items():
-        try:
-            encoded[name] = value if type(value) in _PLAIN else dumps(value)
-        except MemoryError:
-            raise
-        except Exception:  # noqa: BLE001, S112  a user's __reduce__ can raise anything
-            continue
-    return encoded
-
-
-def _decode_options(encoded: Mapping[str, Any]) -> dict[str, Any]:
-    """Return these options, without those that need a package that only the script has."""
-    options = {}
-    for name, value in encoded.items():
-        try:
-            options[name] = pickle.loads(value) if isinstance(value, bytes) else value
-        except MemoryError:
-            raise
-        except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
-            warn(
-                f"{name} is not as in the script, because a node cannot load it: "
-                f"{type(error).__name__}: {error}",
-                of_process=True,
-            )
-    return options
 
 
 def _set_numpy(setting: tuple[Any, Any] | None) -> None:
     numpy: Any = sys.modules["numpy"]
     errors, options = setting or _USUAL_NUMPY
     numpy.seterr(**errors)
-    numpy.set_printoptions(**_decode_options(options))
+    numpy.set_printoptions(**decode_options(options))
 
 
 def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
@@ -332,12 +292,12 @@ def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, 
     changed = {name: value for name in names if (value := now[name]) != usual.get(name)}
     if _COLORMAP in changed:  # its name may be known only to another package, such as seaborn
         changed[_COLORMAP] = matplotlib.colormaps.get_cmap(changed[_COLORMAP])
-    return _encode_options(changed, dumps)
+    return encode_options(changed, dumps)
 
 
 def _set_matplotlib(setting: dict[str, Any]) -> None:
     matplotlib: Any = sys.modules["matplotlib"]
-    for name, value in _decode_options(setting).items():
+    for name, value in decode_options(setting).items():
         if name == _COLORMAP:
             if value.name not in matplotlib.colormaps:
                 matplotlib.colormaps.register(value)
@@ -355,15 +315,15 @@ def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]
         for part in name.split("."):
             value = value[part]
         if callable(value):  # how to show numbers
-            options |= _encode_options({name: value}, dumps)
-        elif type(value) in (*_PLAIN, type(None)) and value != option.defval:
+            options |= encode_options({name: value}, dumps)
+        elif type(value) in (*PLAIN, type(None)) and value != option.defval:
             options[name] = value
     return options
 
 
 def _set_pandas(setting: dict[str, Any]) -> None:
     pandas: Any = sys.modules["pandas"]
-    for name, value in _decode_options(setting).items():
+    for name, value in decode_options(setting).items():
         pandas.set_option(name, value)
 
 
@@ -383,7 +343,7 @@ def _get_django(dumps: Callable[[Any], bytes]) -> tuple[str, dict[str, Any], boo
         own = [app.models_module or app.module for app in apps.get_app_configs()]
         dumps([module for module in own if is_user_module(module)])
     module = getattr(holder, "SETTINGS_MODULE", None) or ""
-    return module, _encode_options(values, dumps), apps.ready
+    return module, encode_options(values, dumps), apps.ready
 
 
 def _set_up_django(
@@ -392,10 +352,10 @@ def _set_up_django(
     settings = importlib.import_module("django.conf").settings
     if module:
         os.environ.setdefault("DJANGO_SETTINGS_MODULE", module)
-        for name, value in _decode_options(values).items():
+        for name, value in decode_options(values).items():
             setattr(settings, name, value)
     else:
-        settings.configure(**_decode_options(values))
+        settings.configure(**decode_options(values))
     if is_set_up:
         django.setup()
 
@@ -447,147 +407,3 @@ _SETTINGS: Mapping[str, Setting] = {
     "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, _set_warnings),
 }
 """Each setting's module, and how to read it, its usual value, and how to set it."""
-
-
-def _get_logging(dumps: Callable[[Any], bytes]) -> dict[str, Any]:
-    """Return the logging settings that differ from a process that has not configured logging."""
-    if "logging" not in sys.modules:
-        return {}
-    import logging
-
-    manager = logging.root.manager
-    loggers = {"root": (*_describe_logger(logging.root, dumps), "")}
-    for name, logger in [*manager.loggerDict.items()]:
-        if (
-            isinstance(logger, logging.Logger)
-            and (description := _describe_logger(logger, dumps)) != _USUAL_LOGGER
-        ):
-            loggers[name] = (*description, _creating_package(logger))
-    options = {"disabled": manager.disable, "loggers": loggers}
-    return {} if options == _USUAL_LOGGING else options
-
-
-def _describe_logger(logger: logging.Logger, dumps: Callable[[Any], bytes]) -> tuple[Any, ...]:
-    handlers = [
-        description
-        for handler in logger.handlers
-        if (description := _describe_handler(handler, dumps))
-    ]
-    filters = _describe_filters(logger, dumps)
-    return logger.level, logger.propagate, logger.disabled, handlers, filters
-
-
-def _creating_package(logger: logging.Logger) -> str:
-    """Return the installed package that makes this logger in its own way when it is imported; ""
-    for others. astropy has a class of loggers, and openai gives its logger a filter, which no
-    worker could unpickle without importing the package."""
-    if package := _installed_package_of(type(logger)):
-        return package
-    package = logger.name.partition(".")[0]
-    return package if {*map(_installed_package_of, logger.filters)} == {package} else ""
-
-
-def _installed_package_of(value: object) -> str:
-    """Return the package that defines this class, function or object's class; "" if that is
-    ``logging`` or the user's."""
-    name = getattr(value, "__module__", None) or "logging"
-    return "" if name == "logging" or is_user_module(sys.modules.get(name)) else name.split(".")[0]
-
-
-def _describe_handler(
-    handler: logging.Handler, dumps: Callable[[Any], bytes]
-) -> tuple[Any, ...] | None:
-    """Return a handler that writes to a standard stream or a file, with the format of its lines."""
-    import logging
-
-    stream = getattr(handler, "stream", None)
-    names = [name for name in _STREAMS if stream is not None and stream is getattr(sys, name)]
-    if type(handler) is not logging.StreamHandler or not names:
-        from map_reduce.pickling.script_files import find_log_file
-
-        if not (path := find_log_file(handler)):
-            return None
-        names = [path]
-    formatter, filters = handler.formatter, _describe_filters(handler, dumps)
-    if type(formatter) is not logging.Formatter:
-        return names[0], handler.level, filters, None, None
-    return names[0], handler.level, filters, formatter._fmt, formatter.datefmt
-
-
-def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) -> dict[str, bytes]:
-    return _encode_options(
-        {f"log filter {n}": entry for n, entry in enumerate(owner.filters)}, dumps
-    )
-
-
-def _set_logging(settings: Mapping[str, Any]) -> None:
-    if not settings:
-        return
-    import logging
-
-    logging.disable(settings["disabled"])
-    for name, (*description, creator) in settings["loggers"].items():
-        if creator:
-            when_imported({creator: partial(_set_logger, (), name, *description)})
-            continue
-        added = _set_logger((), name, *description)
-        package = name.partition(".")[0]
-        if added and name != "root" and package not in sys.modules:  # it can add the same handlers
-            when_imported({package: partial(_set_logger, added, name, *description)})
-
-
-def _set_logger(
-    former: Sequence[logging.Handler],
-    name: str,
-    level: int,
-    propagates: bool,
-    disabled: bool,
-    handlers: Sequence[Sequence[Any]],
-    filters: Mapping[str, bytes],
-    _: object = None,
-) -> list[logging.Handler]:
-    """Set up a logger, without these former handlers. Return those that were added."""
-    import logging
-
-    logger = logging.getLogger(name) if name != "root" else logging.root
-    for handler in former:
-        logger.removeHandler(handler)
-    logger.setLevel(level)
-    logger.propagate, logger.disabled = propagates, disabled
-    if not logger.filters:  # else the user's modules have set up logging
-        _add_filters(logger, filters)
-    wanted = [] if logger.handlers else [entry for entry in handlers if _can_write_to(entry[0])]
-    added = [_make_handler(*description) for description in wanted]
-    for handler in added:
-        logger.addHandler(handler)
-    return added
-
-
-def _can_write_to(stream: str) -> bool:
-    """Whether this is a standard stream, or a file on the script's machine."""
-    return stream in _STREAMS or PROCESS.is_private
-
-
-def _make_handler(
-    stream: str, level: int, filters: Mapping[str, bytes], line: str | None, date: str | None
-) -> logging.Handler:
-    import logging
-
-    handler: logging.Handler
-    if stream in _STREAMS:
-        handler = logging.StreamHandler(getattr(sys, stream))
-    else:
-        from map_reduce.pickling.shared_log import SharedLogHandler
-
-        handler = SharedLogHandler(stream, encoding="utf-8", delay=True)
-    handler.setLevel(level)
-    _add_filters(handler, filters)
-    if line is not None:
-        style = "%" if "%(" in line else "{" if "{" in line else "$"
-        handler.setFormatter(logging.Formatter(line, date, style))  # type: ignore[arg-type]
-    return handler
-
-
-def _add_filters(owner: logging.Filterer, filters: Mapping[str, bytes]) -> None:
-    for entry in _decode_options(filters).values():
-        owner.addFilter(entry)

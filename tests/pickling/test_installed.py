@@ -9,7 +9,7 @@ import wave
 
 import pytest
 
-from map_reduce.pickling import changes, dumps, import_hooks, process_settings
+from map_reduce.pickling import changes, dumps, import_hooks, log_settings, process_settings
 from map_reduce.pickling.changes import encode_change
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.bundle import BundleBuilder
@@ -67,7 +67,7 @@ def test_a_logger_that_a_package_makes_in_its_own_way_is_set_after_that(tmp_path
         "root": (logging.root.level, *usual, ""),
         "stars": (logging.ERROR, *usual, "stars"),
     }
-    process_settings._set_logging({"disabled": 0, "loggers": loggers})
+    log_settings.set_logging({"disabled": 0, "loggers": loggers})
     try:
         assert importlib.import_module("stars").log.level == logging.ERROR
     finally:
@@ -85,7 +85,7 @@ def test_a_package_that_adds_handlers_to_its_logger_logs_each_line_once(tmp_path
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
     told = logging.ERROR, True, False, [("stderr", 0, {}, None, None)], {}, ""
-    process_settings._set_logging({"disabled": 0, "loggers": {"loud": told}})
+    log_settings.set_logging({"disabled": 0, "loggers": {"loud": told}})
     try:
         assert len(logging.getLogger("loud").handlers) == 1
         loud = importlib.import_module("loud")
@@ -196,7 +196,7 @@ def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
 
 
 def test_a_package_is_not_imported_for_the_filter_of_its_own_logger(tmp_path, monkeypatch):
-    monkeypatch.setattr(process_settings, "is_user_module", lambda module: False)
+    monkeypatch.setattr(log_settings, "is_user_module", lambda module: False)
     (tmp_path / "chat.py").write_text(
         "import logging\nclass Redact(logging.Filter):\n    pass\n"
         "logging.getLogger('chat.client').addFilter(Redact())\n"
@@ -212,7 +212,7 @@ def test_a_package_is_not_imported_for_the_filter_of_its_own_logger(tmp_path, mo
     logger.filters.clear()
     logger.setLevel(logging.NOTSET)
     try:
-        process_settings._set_logging(settings)
+        log_settings.set_logging(settings)
         assert "chat" not in sys.modules
         chat = importlib.import_module("chat")
         assert (logger.level, [*map(type, logger.filters)]) == (logging.DEBUG, [chat.Redact])

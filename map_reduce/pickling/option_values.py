@@ -1,0 +1,41 @@
+"""Pickles the values of settings one by one, so that a bad value does not lose the others."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from map_reduce.util.user_warnings import warn
+
+PLAIN = (int, float, str, bool)
+
+
+def encode_options(options: Mapping[str, Any], dumps: Callable[[Any], bytes]) -> dict[str, Any]:
+    """Return the options that can be sent; those that are not plain values are pickled."""
+    encoded = {}
+    for name, value in options.items():
+        try:
+            encoded[name] = value if type(value) in PLAIN else dumps(value)
+        except MemoryError:
+            raise
+        except Exception:  # noqa: BLE001, S112  a user's __reduce__ can raise anything
+            continue
+    return encoded
+
+
+def decode_options(encoded: Mapping[str, Any]) -> dict[str, Any]:
+    """Return these options, without those that need a package that only the script has."""
+    options = {}
+    for name, value in encoded.items():
+        try:
+            options[name] = pickle.loads(value) if isinstance(value, bytes) else value
+        except MemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
+            warn(
+                f"{name} is not as in the script, because a node cannot load it: "
+                f"{type(error).__name__}: {error}",
+                of_process=True,
+            )
+    return options
