@@ -60,6 +60,7 @@ from map_reduce.execution.failures import (
 )
 from map_reduce.execution.faults import Fault
 from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.inline import is_in_script
 from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.map.task import MappedSplit, MapPhase
@@ -605,9 +606,9 @@ def _rare_garbage_collection() -> Iterator[None]:
     """Collect garbage less often, and only among the attempt's own objects.
 
     It is not switched off, since reference cycles of user code could fill the memory. The setting
-    is for the whole process, so it is not changed if attempts run in threads.
+    is for the whole process, so it is not changed if attempts run in threads or in the script.
     """
-    if threading.current_thread() is not threading.main_thread():
+    if is_in_script() or threading.current_thread() is not threading.main_thread():
         yield
         return
     before = gc.get_threshold()
