@@ -1,0 +1,206 @@
+"""The program of each script: ``python NAME.py ADDRESS``, with its plan in ``NAME.json``.
+
+It is copied and run as a user's script, so it imports nothing from its package, and its functions
+travel by value. The script and its calls append events to ``NAME.log``:
+
+    read      the loop has read an item from its input
+    begin     a call has begun
+    alive     a call still waits for the file ``NAME.gate``
+    end       a call has ended
+    got       the loop has handed out a result; the value is its checksum
+    memory    the value is the most memory that the script has had, in bytes
+    outcome   the script's loops are over; the value says how they ended
+
+After its outcome the script lives on until its standard input is closed. So whatever the nodes free
+before that, they do not free because the process has ended.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import os
+import resource
+import signal
+import socket
+import sys
+import threading
+import time
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from map_reduce import ServerInterface
+from map_reduce.errors import CallLimitError, JobCancelledError
+
+ALIVE_S = 0.1
+"""How often a waiting call shows that it still runs."""
+
+Payload = tuple[int, bytes]
+"""An item or a result: its number, and its data."""
+
+
+@dataclass(frozen=True)
+class ScriptPlan:
+    """What one script does, and what is done to it.
+
+    Attributes:
+        path: that of its files, without a suffix.
+        story: one of ``plan.STORIES``.
+        kind: ``"batches"``, ``"lanes"`` or ``"executor"``.
+        loops: how many loops it zips.
+        concurrency: of each loop with lanes, or the ``max_workers`` of an executor.
+        quick: so many items at the start are empty, take no time, and their calls log nothing.
+        sizes: the bytes of an item and of its result. The other items take them in turn, each pair
+            for ``stretch`` items.
+        held: the item of the first loop whose call waits for the gate.
+        opens_gate: whether the script opens the gate, when it has got the result before ``held``.
+        burst: after so many items, the input waits until all their results were handed out.
+        body_s: how long the body of the loop takes for a result that is not quick.
+        leaves_after: the script leaves its loop when it has got so many results.
+        stopped_s: how long it stays stopped; if it is asleep, after the nodes have given it up.
+        loses_node: whether a node is killed during its round.
+    """
+
+    path: str
+    story: str
+    kind: str
+    items: int
+    loops: int = 1
+    concurrency: int | None = None
+    calls_max: int | None = None
+    call_s: float = 0.0
+    quick: int = 0
+    sizes: tuple[tuple[int, int], ...] = ((0, 0),)
+    stretch: int = 1
+    held: int | None = None
+    opens_gate: bool = False
+    burst: int | None = None
+    read_in_thread: bool = False
+    body_s: float = 0.0
+    leaves_after: int | None = None
+    stopped_s: float = 0.0
+    loses_node: bool = False
+
+    def file(self, suffix: str) -> Path:
+        return Path(f"{self.path}.{suffix}")
+
+    def sizes_of(self, number: int) -> tuple[int, int]:
+        """Return the bytes of this item and of its result."""
+        if number < self.quick:
+            return 0, 0
+        return self.sizes[(number - self.quick) // self.stretch % len(self.sizes)]
+
+
+def make_item(plan: ScriptPlan, number: int) -> Payload:
+    return number, bytes([number % 251]) * plan.sizes_of(number)[0]
+
+
+def answer(plan: ScriptPlan, loop: int, item: Payload) -> Payload:
+    """Return the result of an item, which depends on all of its data."""
+    number, data = item
+    digest = zlib.crc32(data, 1000 * number + loop).to_bytes(4, "big")
+    return number, digest * (1 + plan.sizes_of(number)[1] // 4)
+
+
+def _note(plan: ScriptPlan, event: str, loop: int = 0, number: int = 0, value: object = 0) -> None:
+    line = f"{event} {loop} {number} {os.getpid()} {threading.get_ident()} {time.monotonic()}"
+    with open(f"{plan.path}.log", "ab", buffering=0) as log:
+        log.write(f"{line} {value}\n".encode())
+
+
+def _call(plan: ScriptPlan, loop: int, item: Payload) -> Payload:
+    number = item[0]
+    if number >= plan.quick:
+        _note(plan, "begin", loop, number)
+        time.sleep(plan.call_s)
+        if (loop, number) == (0, plan.held):
+            plan.file("held").touch()
+            while not plan.file("gate").exists():
+                _note(plan, "alive", loop, number)
+                time.sleep(ALIVE_S)
+        _note(plan, "end", loop, number)
+    return answer(plan, loop, item)
+
+
+def _read_items(plan: ScriptPlan, loop: int, taken: threading.Semaphore) -> Iterator[Payload]:
+    for number in range(plan.items):
+        if plan.burst and number and number % plan.burst == 0:
+            for _ in range(plan.burst):
+                taken.acquire()
+        if number >= plan.quick:
+            _note(plan, "read", loop, number)
+        yield make_item(plan, number)
+
+
+def _consume(
+    plan: ScriptPlan, loops: Iterable[Iterable[Payload]], taken: threading.Semaphore
+) -> str:
+    """Take the results of the loops side by side, and return the outcome."""
+    for count, row in enumerate(zip(*loops, strict=True), 1):
+        for loop, (number, data) in enumerate(row):
+            _note(plan, "got", loop, number, zlib.crc32(data))
+        taken.release()
+        if plan.opens_gate and count == plan.held:
+            plan.file("gate").touch()
+        if count > plan.quick:
+            time.sleep(plan.body_s)
+        if count == plan.leaves_after or (plan.story == "abandoned" and plan.file("held").exists()):
+            return "left"
+    return "done"
+
+
+def _run_maps(server: ServerInterface, plan: ScriptPlan) -> str:
+    taken = threading.Semaphore(0)
+    loops = [
+        server.map(
+            partial(_call, plan, loop),
+            _read_items(plan, loop, taken),
+            ordered=plan.story != "abandoned",  # results must go on while a call is held
+            read_in_thread=plan.read_in_thread,
+            concurrency=plan.concurrency,
+            calls_max=plan.calls_max,
+        )
+        for loop in range(plan.loops)
+    ]
+    return _consume(plan, loops, taken)
+
+
+def _run_executor(server: ServerInterface, plan: ScriptPlan) -> str:
+    call, taken = partial(_call, plan, 0), threading.Semaphore(0)
+    with server.executor(plan.concurrency) as pool:
+        futures = [pool.submit(call, item) for item in _read_items(plan, 0, taken)]
+        return _consume(plan, [(future.result() for future in futures)], taken)
+
+
+def _fall_asleep(*_: object) -> None:
+    """Lose all connections, and stop until SIGCONT, as if this were a laptop that is closed."""
+    libc, interval_s = ctypes.PyDLL(None), sys.getswitchinterval()
+    sys.setswitchinterval(60)  # PyDLL keeps the GIL too, so no thread can connect again
+    for each in gc.get_objects():
+        if isinstance(each, socket.socket) and each.family == socket.AF_INET:
+            libc.shutdown(each.fileno(), socket.SHUT_RDWR)
+    libc.kill(os.getpid(), signal.SIGSTOP)
+    sys.setswitchinterval(interval_s)
+
+
+def main() -> None:
+    """Run the loops of the plan, log their outcome, and wait for the end of the standard input."""
+    plan = ScriptPlan(**json.loads(Path(__file__).with_suffix(".json").read_text()))
+    signal.signal(signal.SIGUSR1, _fall_asleep)
+    with ServerInterface(sys.argv[1], quiet=True) as server:
+        try:
+            outcome = (_run_executor if plan.kind == "executor" else _run_maps)(server, plan)
+        except (CallLimitError, JobCancelledError) as error:
+            outcome = type(error).__name__
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        _note(plan, "memory", value=peak if sys.platform == "darwin" else peak << 10)
+        _note(plan, "outcome", value=outcome)
+        sys.stdin.read()
+
+
+if __name__ == "__main__":
+    main()
