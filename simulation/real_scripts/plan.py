@@ -109,6 +109,7 @@ def _fit_to_story(draw: random.Random, plan: ScriptPlan) -> ScriptPlan:
             return replace(free, items=580, quick=500, call_s=0.0, sizes=(*sizes,), stretch=10)
         case "flooded":
             large = draw.choice([(LARGE_BYTES, 0), (0, LARGE_BYTES)])
-            free = replace(free, items=200_000, quick=20_000, call_s=0.0, sizes=(large,))
-            return replace(free, body_s=0.05, leaves_after=20_200)
+            quick = 20_000 if plan.kind == "batches" else 2_000
+            free = replace(free, items=200_000, quick=quick, call_s=0.0, sizes=(large,))
+            return replace(free, body_s=0.05, leaves_after=quick + 200)
     return plan
