@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from map_reduce import ServerInterface
+from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import CallLimitError, JobCancelledError
 
 ALIVE_S = 0.1
