@@ -47,7 +47,7 @@ from map_reduce.messages.calls import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.lanes import FeedLane, LaneAnswers, LaneItem
-from map_reduce.messages.loops import BatchEnded, LaneStatus, NewsItem
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, NewsItem
 from map_reduce.messages.orders import AllowCalls
 from map_reduce.messages.tally import Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
@@ -85,6 +85,7 @@ class _OpenLane(msgspec.Struct, eq=False):
     Attributes:
         items: those without an answer, by their numbers.
         answered: how many answers have come since the last tick.
+        is_withdrawn: whether its node was asked to stop it if it still waits for a slot.
         is_idle: whether its latest feed has said that the loop has no item for it.
         started, retried: its calls so far, by its statuses and its answers.
     """
@@ -94,6 +95,8 @@ class _OpenLane(msgspec.Struct, eq=False):
     status: CallStatus
     calls: int  # of its latest allowance
     items: dict[int, MapTask] = msgspec.field(default_factory=dict)
+    has_begun: bool = False
+    is_withdrawn: bool = False
     takes_items: bool = False
     is_idle: bool = False
     answered: int = 0
@@ -162,15 +165,17 @@ class LaneScheduler(LoopScheduler):
             self._item_bytes = _follow_size(self._item_bytes, batch.size_bytes)
 
     def note_news(self, member: Member, news: NewsItem) -> None:
-        assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded)
-        lane = self._lanes.get(news.attempt if isinstance(news, BatchEnded) else news.lane)
-        if lane is None:  # it was stopped, or has ended
+        assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
+        id_ = news.lane if isinstance(news, LaneAnswers | LaneStatus) else news.attempt
+        if (lane := self._lanes.get(id_)) is None:  # it was stopped, or has ended
             return
         if isinstance(news, LaneAnswers):
             self._on_answers(lane, news)
         elif isinstance(news, BatchEnded):
             assert isinstance(news.outcome, MapOutput | Failed)
             self._on_end(lane, news.outcome)
+        elif isinstance(news, BatchWithdrawn):
+            self._on_withdrawal(lane)
         else:
             self._on_status(lane, news.status)
             self._rebalance()
@@ -196,20 +201,48 @@ class LaneScheduler(LoopScheduler):
                 self._open_lanes(task)
 
     def _make_room_if_urgent(self) -> None:
+        """A lane that has not begun can be loading a model, or waiting behind the other lanes. It
+        is withdrawn to find that out."""
         self._errors.forget_settled()
-        now_s, task = self._now_s(), self._errors.find_first()
-        if task is None or task is not self.ledger.peek() or self._is_ending:
+        if (task := self._find_urgent()) is None:
             self._stop_at_s = math.inf
-            return
-        if math.isinf(self._stop_at_s):
-            self._stop_at_s = now_s + URGENT_WAIT_S
-        nodes, lanes = self._choose_nodes(task), [*self._lanes.values()]
-        lanes = [lane for lane in lanes if lane.attempt.node in nodes] or lanes
-        if now_s >= self._stop_at_s and lanes and all(map(self._has_only_later_items, lanes)):
+        elif math.isinf(self._stop_at_s):
+            self._stop_at_s = self._now_s() + URGENT_WAIT_S
+        elif self._now_s() >= self._stop_at_s:
+            nodes, lanes = self._choose_nodes(task), [*self._lanes.values()]
+            lanes = [lane for lane in lanes if lane.attempt.node in nodes] or lanes
+            if all(lane.has_begun for lane in lanes):
+                self._stop_one_of(lanes)
+            elif all(self._has_only_later_items(lane) for lane in lanes if lane.has_begun):
+                self._withdraw_behind_others(lanes)
+
+    def _find_urgent(self) -> MapTask | None:
+        """Return the first urgent item, if it waits for a lane."""
+        task = self._errors.find_first()
+        return task if task is self.ledger.peek() and not self._is_ending else None
+
+    def _withdraw_behind_others(self, lanes: list[_OpenLane]) -> None:
+        busy = [lane.attempt.node for lane in lanes if lane.has_begun]
+        for lane in lanes:
+            if lane.attempt.node in busy and not (lane.has_begun or lane.is_withdrawn):
+                lane.is_withdrawn = True
+                self._stop(lane.attempt, if_waiting=True)
+
+    def _on_withdrawal(self, lane: _OpenLane) -> None:
+        if self._budget is not None:
+            self._budget.settle(lane.attempt.id, 0)
+        self._close(lane, "", may_run=False)
+        if self._now_s() >= self._stop_at_s and self._find_urgent() is not None:
+            lanes = (self._lanes[id_] for id_ in lane.attempt.node.attempts)
+            self._stop_one_of([other for other in lanes if other.has_begun])
+
+    def _stop_one_of(self, lanes: list[_OpenLane]) -> None:
+        """Stop the lane with the fewest items, if all of them have only later ones."""
+        if lanes and all(map(self._has_only_later_items, lanes)):
             lane = min(reversed(lanes), key=lambda lane: len(lane.items))
             self._stop(lane.attempt)
             self._abandon(lane.attempt)
-            self._stop_at_s = self._shares.settled_s(now_s) + URGENT_WAIT_S
+            self._stop_at_s = self._shares.settled_s(self._now_s()) + URGENT_WAIT_S
 
     def _has_only_later_items(self, lane: _OpenLane) -> bool:
         return bool(lane.items) and not any(map(self._errors.is_urgent, lane.items.values()))
@@ -352,7 +385,7 @@ class LaneScheduler(LoopScheduler):
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
     def _on_answers(self, lane: _OpenLane, news: LaneAnswers) -> None:
-        lane.takes_items = not news.is_closing
+        lane.has_begun, lane.takes_items = True, not news.is_closing
         lane.answered += len(news.answers)
         self.ledger.count(news.tally)
         self.figures.add_lane_time(news.counts)

@@ -30,6 +30,10 @@ from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt, T
 LOSSES_MAX = 20
 """How often a task can be lost with its node."""
 
+MEMBERS_GAP_S_MAX = 5.0
+"""A longer time between two lists of members counts only this much towards a stall. The script was
+stopped or cut off, so it knows nothing about the nodes of that time."""
+
 NO_MASTER = Address("a script", 0)
 
 
@@ -76,7 +80,8 @@ class LoopScheduler:
         self._orders: list[tuple[Member, LoopOrder]] = []
         self._rooms: dict[Member, LoopRoom] = {}
         self._refusal: tuple[Member, str] | None = None
-        self._stalled_s = math.inf  # since when tasks wait and no node can run them
+        self._stalled_s = 0.0  # for how long tasks have waited that no node can run
+        self._listed_s = math.inf  # when the members were last noted during that time
         unlimited = replace(terms.rules, skips_max=-1)
         self._retries = RetryPolicy(unlimited, terms.attempts_max, self.ledger, self)
 
@@ -130,14 +135,15 @@ class LoopScheduler:
         """Note the nodes of a cluster that answers. Fail the loop if none will run its tasks."""
         now_s, rules = self._now_s(), self._terms.rules
         if self.nodes or not self.ledger:
-            self._stalled_s = math.inf
+            self._stalled_s, self._listed_s = 0.0, math.inf
             return
-        self._stalled_s = min(self._stalled_s, now_s)
+        self._stalled_s += min(max(0.0, now_s - self._listed_s), MEMBERS_GAP_S_MAX)
+        self._listed_s = now_s
         has_slots = [member for member, room in self._rooms.items() if room.slots]
         is_lacking = bool(has_slots) and not {*has_slots} - {*rules.avoided_nodes}
         if has_slots and not is_lacking and self._rooms.keys() >= {*members}:
             self.ledger.fail(job_failures.no_gpus(rules.gpus_per_worker))
-        elif now_s - self._stalled_s > NO_NODE_S_MAX:
+        elif self._stalled_s > NO_NODE_S_MAX:
             self.ledger.fail(self._describe_stall(is_lacking))
 
     def _describe_stall(self, is_lacking: bool) -> Failure:

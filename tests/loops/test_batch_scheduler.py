@@ -218,10 +218,18 @@ def test_a_loop_that_no_node_runs_fails_after_a_while_and_says_why(cause):
     if cause == "it is silent":
         story.lose(A)
     story.add(1)
-    for story.now_s in (0, NO_NODE_S_MAX, NO_NODE_S_MAX + 1):
+    for story.now_s in range(int(NO_NODE_S_MAX) + 2):
         assert story.ledger.failure is None
         story.scheduler.note_members([A])
     assert cause in story.ledger.failure.message
+
+
+def test_the_time_in_which_a_script_was_stopped_is_no_time_without_nodes():
+    story = LoopStory({})
+    story.add(1)
+    for story.now_s in (0, 10 * NO_NODE_S_MAX):
+        story.scheduler.note_members([A])
+    assert story.ledger.failure is None
 
 
 CRASH = Failed(Failure("WorkerDiedError", "the worker process ended"), True)

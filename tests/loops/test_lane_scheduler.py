@@ -6,7 +6,7 @@ from loop_story import A, B, LoopStory, failed_at
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
-from map_reduce.messages.loops import BatchEnded, LaneStatus, LoopRoom
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopRoom
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
@@ -234,7 +234,8 @@ def test_quick_items_are_sent_far_ahead_unless_their_results_are_large(result_by
 
 
 def stopped(story):
-    return [order.attempt for _, order in story.orders if isinstance(order, StopAttempt)]
+    stops = (order for _, order in story.orders if isinstance(order, StopAttempt))
+    return [order.attempt for order in stops if not order.if_waiting]
 
 
 @pytest.mark.parametrize("skips", [False, True])
@@ -261,6 +262,20 @@ def test_a_second_try_is_not_queued_behind_a_later_call():
     story.tick(10)  # the new lane loads a model
     (successor := lanes_of(story)[2]).begin()
     assert (second.fed, successor.fed, stopped(story)) == ([1], [0], [])
+
+
+def test_a_lane_that_waits_behind_later_calls_on_a_shared_node_gets_their_slot():
+    story, first, second = begin({A: 2}, 1)
+    story.add(1)
+    first.end(CRASH)
+    story.tick(0.1)
+    story.tick(2 * URGENT_WAIT_S)
+    waiting = lanes_of(story)[2]
+    assert (A, StopAttempt(waiting.id, 1, True)) in story.orders
+    story.hear(A, BatchWithdrawn(waiting.id))
+    assert stopped(story) == [second.id]
+    (successor := lanes_of(story)[3]).begin()
+    assert successor.fed == [0, 1]
 
 
 def test_a_lane_is_told_once_that_the_loop_has_no_item_for_it():
