@@ -1,4 +1,4 @@
-"""Simulates a loop: the real schedulers of ``map_reduce/loops`` with simulated nodes.
+"""Simulates loops: the real schedulers, lenders and queues, with simulated scripts and workers.
 
-``python -m simulation.loops --help`` runs seeds. ``run.py`` lists what is checked.
+``python -m simulation.loops --help`` runs seeds. ``judge.py`` lists what is checked.
 """

@@ -1,293 +1,187 @@
-"""Stands in for a node's lender and its workers. An item's result is its number."""
+"""A node with the real lender and the real queue for its slots, and with simulated workers."""
 
 from __future__ import annotations
 
-import math
-from collections import deque
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
+from pathlib import Path
+from typing import NoReturn, cast
 
-from map_reduce.errors import BadPairError, MapError, WorkerDiedError
-from map_reduce.messages.calls import CallStatus
-from map_reduce.messages.lanes import FeedLane, ItemAnswer, ItemOutcome, LaneAnswers
-from map_reduce.messages.loops import (
-    BatchEnded,
-    BatchShortened,
-    BatchWithdrawn,
-    LaneStatus,
-    LoopOrder,
-    NewsItem,
-)
-from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.loops.lender import Lender, LenderHooks
+from map_reduce.loops.scheduler import NO_MASTER
+from map_reduce.messages.base import Message
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.loops import GetLoopNews
 from map_reduce.messages.splits import InlineItems
-from map_reduce.messages.tally import BadRecord, Suspect, Tally
 from map_reduce.messages.work import (
     AttemptId,
-    Counts,
-    Failed,
-    Failure,
-    KeptOutput,
+    Functions,
     LaneWork,
-    MapOutput,
     MapWork,
-    OutputPart,
-    Rest,
+    Outcome,
     StartAttempt,
+    TaskRules,
 )
-from map_reduce.testing.virtual_cluster.world import SECOND_US, VirtualTime
-from simulation.loops.plan import CRASHES, RAISES, UNPICKLABLE, LoopPlan
+from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S
+from map_reduce.testing.virtual_cluster.world import VirtualTime
+from map_reduce.workers.interface import Assignment, WorkerPool, matches
+from map_reduce.workers.pool.fair_queue import FairQueue
+from map_reduce.workers.pool.pool import SHARES_CHECK_S
+from simulation.loops.workers import SimulatedBatch, SimulatedLane, SimulatedWorker, WorkerWitness
 
-QUICK_S, SLOW_S, START_S, POLL_S, IDLE_S = 0.02, 2.5, 0.05, 0.1, 1.0
+HOLD_S = 10.0
 
 
-class LoopWorld(NamedTuple):
-    """What all nodes of a run share. ``on_call`` is called when a lane has begun a call."""
+class LendingPool:
+    """Does what ``workers/pool/pool.py`` does for a lender.
 
-    plan: LoopPlan
-    time: VirtualTime
-    on_call: Callable[[], None]
+    Attributes:
+        jobs: those that have processes here, which keep their models.
+    """
 
-    def item_s(self, number: int) -> float:
-        return SLOW_S if number in self.plan.slow else QUICK_S
+    def __init__(self, time: VirtualTime, slots: int, judges: Mapping[str, WorkerWitness]) -> None:
+        self.time, self.slots = time, slots
+        self.queue = FairQueue(time.now_s, 0, slots, slots + 1)
+        self.workers: list[SimulatedWorker] = []
+        self.jobs: set[str] = set()
+        self._waiting: set[Assignment] = set()  # for the judge, which does not ask the queue
+        self._judges, self._numbers, self._is_watched = judges, count(), False
+
+    def submit(self, task: Assignment) -> None:
+        task.number = next(self._numbers)
+        self.jobs.add(task.order.attempt.job_id)
+        if self.queue.running < self.slots and self.queue.has_room(task.job):
+            self.queue.begin(task)
+            self._start(task)
+        else:
+            self.queue.put(task)
+            self._waiting.add(task)
+        if not self._is_watched and self.queue.is_contested:
+            self._enforce_shares()
+
+    def stop(self, job_id: str, *further: str | int) -> None:
+        self._drop(lambda task: matches(task.order.attempt, job_id, *further))
+        for worker in [*self.workers]:
+            if matches(worker.order.attempt, job_id, *further):
+                worker.task.stopped = True
+                self._free(worker)
+        if not further:
+            self.queue.end_job(job_id)
+            self.jobs.discard(job_id)
+
+    def withdraw(self, attempt: AttemptId) -> bool:
+        return self._drop(lambda task: task.order.attempt == attempt)
+
+    def _drop(self, is_unwanted: Callable[[Assignment], bool]) -> bool:
+        dropped = self.queue.drop(is_unwanted)
+        self._waiting.difference_update(dropped)
+        return bool(dropped)
+
+    def end(self, worker: SimulatedWorker, outcome: Outcome) -> None:
+        self._free(worker)
+        worker.task.ended(outcome, None)
+
+    @property
+    def waiting_jobs(self) -> set[str]:
+        return {task.order.attempt.job_id for task in self._waiting}
+
+    @property
+    def running_jobs(self) -> set[str]:
+        return {worker.order.attempt.job_id for worker in self.workers}
+
+    def add_other_job(self, job_id: str, tasks: int) -> None:
+        """Submit tasks that run until they are stopped."""
+        for number in range(tasks):
+            id_, functions = AttemptId(job_id, "map", number, 0), Functions(b"", None, b"")
+            work = MapWork(InlineItems(b"", 1, 0, False), 1)
+            order = StartAttempt(id_, 1, NO_MASTER, functions, work, TaskRules(), False)
+            self.submit(Assignment(order, LocalInput(), _ignore))
+
+    def close(self) -> None:
+        for job_id in sorted(self.jobs):
+            self.stop(job_id)
+
+    def _free(self, worker: SimulatedWorker) -> None:
+        worker.up = False
+        self.workers.remove(worker)
+        self.queue.end(worker.task)
+        if (task := self.queue.take(worker.task.job)) is not None:
+            self._start(task)
+
+    def _start(self, task: Assignment) -> None:
+        self._waiting.discard(task)
+        if (judge := self._judges.get(task.order.attempt.job_id)) is None:
+            self.workers.append(SimulatedWorker(self, task))
+        else:
+            kind = SimulatedLane if isinstance(task.order.work, LaneWork) else SimulatedBatch
+            self.workers.append(kind(self, task, judge))
+
+    def _enforce_shares(self) -> None:
+        self.queue.rebalance()
+        while (task := self.queue.take()) is not None:
+            self._start(task)
+        self._is_watched = self.queue.is_contested
+        if self._is_watched:
+            self.time.after(SHARES_CHECK_S, self._enforce_shares)
 
 
 class LendingNode:
-    """A node, for as long as one link of the script to it lasts.
+    """A node from its start until its death.
 
     Attributes:
-        is_linked: whether messages get through.
-        taken: how many of its slots another job has.
+        attendances: for each request of that kind, whether its connection is still open.
     """
 
-    def __init__(
-        self, world: LoopWorld, slots: int, send: Callable[[LendingNode, NewsItem], None]
-    ) -> None:
-        self.world, self.slots, self.send = world, slots, partial(send, self)
-        self.is_linked, self.taken = True, 0
-        self.attempts: dict[AttemptId, _BorrowedSlot] = {}
+    def __init__(self, pool: LendingPool, folder: Path) -> None:
+        self.pool, self.folder = pool, folder
+        self.is_alive = self.is_reachable = True
+        self.attendances: dict[str, Callable[[], bool]] = {}
+        hooks = LenderHooks(self._on_news, str, _ignore, _ignore, _ignore, _no_cache, _no_cache)
+        self.lender = Lender(cast(WorkerPool, pool), 0, folder, hooks)
+        self._handlers = self.lender.answers()
+        self._held: dict[GetLoopNews, Callable[[Message], None]] = {}
+        self._clear_absent()
 
-    @property
-    def running(self) -> list[_BorrowedSlot]:
-        return [attempt for attempt in self.attempts.values() if attempt.has_slot]
-
-    def obey(self, order: LoopOrder) -> None:
-        match order:
-            case StartAttempt():
-                assert order.attempt not in self.attempts
-                kind = SimulatedLane if isinstance(order.work, LaneWork) else _SimulatedBatch
-                self.attempts[order.attempt] = kind(self, order)
-            case StopAttempt() if attempt := self.attempts.get(order.attempt):
-                if not order.if_waiting:
-                    attempt.stop()
-                elif not attempt.has_slot:
-                    attempt.stop()
-                    self.send(BatchWithdrawn(order.attempt))
-            case FeedLane() if isinstance(lane := self.attempts.get(order.lane), SimulatedLane):
-                lane.feed(order)
-            case AllowCalls() if isinstance(
-                lane := self.attempts.get(order.attempt), SimulatedLane
-            ):
-                lane.allowance, lane.allowed_s = order.allowance, self.world.time.now_s()
-                if not lane.has_slot:
-                    self.send(LaneStatus(order.attempt, CallStatus(order.allowance)))
-        self.fill_slots()
-
-    def fill_slots(self) -> None:
-        waiting = [attempt for attempt in self.attempts.values() if not attempt.has_slot]
-        for attempt in waiting[: max(0, self.slots - self.taken - len(self.running))]:
-            attempt.has_slot = True
-            attempt.later(START_S, attempt.begin)
-
-    def set_taken(self, slots: int) -> None:
-        self.taken = slots
-        for attempt in self.running[self.slots - slots :]:
-            attempt.is_preempted = True
-        self.fill_slots()
-
-    def clear(self) -> None:
-        for attempt in [*self.attempts.values()]:
-            attempt.stop()
-
-
-class _BorrowedSlot:
-    """An attempt on its node. ``current``: the item that its worker has begun last."""
-
-    paused_until_us = 0
-
-    def __init__(self, node: LendingNode, order: StartAttempt) -> None:
-        self.node, self.order, self.world = node, order, node.world
-        self.up, self.has_slot, self.is_preempted = True, False, False
-        self.current: int | None = None
-        self.first_index = 0
-
-    def begin(self) -> None:
-        raise NotImplementedError
-
-    def later(self, seconds: float, action: Callable[..., None], *arguments: object) -> None:
-        self.world.time.at(int(seconds * SECOND_US), self, action, *arguments)
-
-    def stop(self) -> None:
-        self.up = False
-        del self.node.attempts[self.order.attempt]
-
-    def end(self, outcome: MapOutput | Failed) -> None:
-        self.stop()
-        self.node.send(BatchEnded(self.order.attempt, outcome))
-        self.node.fill_slots()
-
-    def crash(self, *, is_killed: bool = False) -> None:
-        failure = Failure(WorkerDiedError.__name__, f"item {self.current} ")
-        if not self.order.careful or self.current is None:
-            self.end(Failed(failure, True))
-            return
-        suspect = _suspect(self.current, failure.kind, sure=not is_killed)
-        is_local, record = self.order.skipping is not None, self.current - self.first_index
-        self.end(Failed(failure, True, suspect=suspect, is_local=is_local, record=record))
-
-
-class _SimulatedBatch(_BorrowedSlot):
-    def begin(self) -> None:
-        work, skipping = self.order.work, self.order.skipping
-        assert isinstance(work, MapWork)
-        assert isinstance(work.split, InlineItems)
-        self.first_index, self._patience_s = work.split.first_index, work.patience_s
-        self._first = self.first_index + work.first
-        self._end = self.first_index + (work.last or work.split.count)
-        self._known = {suspect.position for suspect in skipping.known} if skipping else set()
-        self._rest: Rest | None = None
-        self._taken_s = 0.0
-        self._map(self._first)
-
-    def _map(self, number: int) -> None:
-        if number == self._end:
-            self._finish()
-            return
-        self.current, item_s = number, self.world.item_s(number)
-        self._taken_s += item_s
-        mean_s = self._taken_s / (number + 1 - self._first)
-        if number + 1 < self._end and (self.is_preempted or mean_s > self._patience_s):
-            self._rest = Rest(number + 1 - self.first_index, 0, 0, mean_s, 0.0)
-            self._end = number + 1
-            self.node.send(BatchShortened(self.order.attempt, self._rest))
-        self.later(item_s, self._conclude, number)
-
-    def _conclude(self, number: int) -> None:
-        flaw = self.world.plan.bad.get(number)
-        if flaw == CRASHES and number not in self._known:
-            self.crash()
-        elif flaw == RAISES and self.order.skipping is None:
-            failure, record = _failure(MapError, number), number - self.first_index
-            self.end(Failed(failure, True, suspect=_suspect(number, "KeyError"), record=record))
+    def ask(self, message: Message, reply: Callable[[Message], None]) -> None:
+        if isinstance(message, GetLoopNews) and not self.lender.has_news(message):
+            self._held[message] = reply
+            self.pool.time.after(HOLD_S, self._release, message, reply)
         else:
-            self._map(number + 1)
+            reply(self._handlers[type(message)](message))
 
-    def _finish(self) -> None:
-        numbers, bad = range(self._first, self._end), self.world.plan.bad
-        left_out = [number for number in numbers if number in bad or number in self._known]
-        if left_out and self.order.skipping is None:  # results are pickled together, at the end
-            failure = _failure(BadPairError, left_out[0])
-            self.end(Failed(failure, False, record=numbers[-1] - self.first_index))
-        else:
-            self.end(_output(numbers, left_out, self._taken_s, self._rest))
+    def die(self) -> None:
+        self.is_alive = self.is_reachable = False
+        self.pool.close()
+        for message, reply in [*self._held.items()]:
+            self._release(message, reply)  # the reply is lost
 
+    def list_holdings(self, job_id: str) -> Sequence[str]:
+        """Return what the node has for a loop. The file with its functions has its id."""
+        files = [path.name for path in self.folder.glob("*") if path.read_text() == job_id]
+        return files + ["slots or processes"] * (job_id in self.pool.jobs)
 
-class SimulatedLane(_BorrowedSlot):
-    """A lane as in ``execution/loops/lane.py``, which obeys its allowance."""
+    def _on_news(self, job_id: str) -> None:
+        self.pool.time.after(0, self._release_ready, job_id)
 
-    def __init__(self, node: LendingNode, order: StartAttempt) -> None:
-        super().__init__(node, order)
-        assert isinstance(order.work, LaneWork)
-        self.allowance, self.allowed_s = order.work.calls.allowance, self.world.time.now_s()
-        self.in_flight = self._started = 0
-        self._queue: deque[int] = deque()
-        self._admitted: deque[int] = deque()  # they wait for the rate
-        self._is_closing = False
-        self._called_s = self._worked_s = -math.inf
+    def _release_ready(self, job_id: str) -> None:
+        for message, reply in [*self._held.items()]:
+            if message.job_id == job_id and self.lender.has_news(message):
+                self._release(message, reply)
 
-    @property
-    def has_lease(self) -> bool:
-        return self.world.time.now_s() - self.allowed_s <= self.allowance.lease_s
+    def _release(self, message: GetLoopNews, reply: Callable[[Message], None]) -> None:
+        if self._held.get(message) is reply:
+            del self._held[message]
+            reply(self._handlers[GetLoopNews](message))
 
-    def begin(self) -> None:
-        self._worked_s = self.world.time.now_s()
-        self.node.send(LaneAnswers(self.order.attempt))
-        self._poll()
-
-    def feed(self, feed: FeedLane) -> None:
-        if feed.recalls:
-            self._give_back()
-        self._queue += (item.split.first_index for item in feed.items)
-        self._worked_s = self.world.time.now_s()
-        self._work()
-
-    def _poll(self) -> None:
-        self._work()
-        admitted = self.in_flight + len(self._admitted)
-        is_idle = self._is_closing or self.world.time.now_s() - self._worked_s > IDLE_S
-        if not self.in_flight and (not self.has_lease or (is_idle and not admitted)):
-            self.end(MapOutput("", (), Counts(calls_started=self._started)))
-            return
-        numbers = self.in_flight, len(self._admitted), admitted + len(self._queue), self._started
-        status = CallStatus(self.allowance, admitted, *numbers)
-        self.node.send(LaneStatus(self.order.attempt, status))
-        self.later(POLL_S, self._poll)
-
-    def _work(self) -> None:
-        allowance, now_s = self.allowance, self.world.time.now_s()
-        if self.is_preempted and not self._is_closing:
-            self._is_closing = True
-            self._tell()
-        if self._is_closing or not self.has_lease:
-            self._give_back()
-        while self._queue and self.in_flight + len(self._admitted) < allowance.calls:
-            self._admitted.append(self._queue.popleft())
-        while self._admitted and self.has_lease and allowance.rate_per_s:
-            is_spent = allowance.total is not None and self._started >= allowance.total
-            if is_spent or now_s < self._called_s + 1 / allowance.rate_per_s:
-                return
-            self.current = number = self._admitted.popleft()
-            self.in_flight, self._started = self.in_flight + 1, self._started + 1
-            self._called_s = now_s
-            self.world.on_call()
-            self.later(self.world.item_s(number), self._answer, number)
-
-    def _answer(self, number: int) -> None:
-        flaw = self.world.plan.bad.get(number)
-        if flaw == CRASHES:
-            self.crash()
-            return
-        outcome: ItemOutcome = _output([number], [number]) if flaw else f"{number} ".encode()
-        if flaw and self.order.skipping is None:
-            failure = _failure(BadPairError if flaw == UNPICKLABLE else MapError, number)
-            outcome, self._is_closing = Failed(failure, False), True
-        self.in_flight, self.current = self.in_flight - 1, None
-        self._worked_s = self.world.time.now_s()
-        self._tell((ItemAnswer(number, outcome),))
-        self._work()
-
-    def _give_back(self) -> None:
-        if self._queue:
-            self._tell((), tuple(self._queue))
-            self._queue.clear()
-
-    def _tell(self, answers: tuple[ItemAnswer, ...] = (), given_back: tuple[int, ...] = ()) -> None:
-        news = LaneAnswers(self.order.attempt, answers, given_back, is_closing=self._is_closing)
-        self.node.send(news)
+    def _clear_absent(self) -> None:
+        if self.is_alive:
+            self.lender.clear_absent(lambda name: self.attendances.get(name, bool)())
+            self.pool.time.after(HEALTH_INTERVAL_S, self._clear_absent)
 
 
-def _failure(kind: type[Exception], number: int) -> Failure:
-    return Failure(kind.__name__, f"item {number} ")
+def _ignore(*_: object) -> None:
+    """Nobody reads the output and the history of a simulated node."""
 
 
-def _suspect(number: int, cause: str, *, sure: bool = False) -> Suspect:
-    return Suspect("map", number, BadRecord(f"item {number}", "", cause), cause, sure)
-
-
-def _output(
-    numbers: Sequence[int], left_out: Sequence[int], wall_s: float = 0.0, rest: Rest | None = None
-) -> MapOutput:
-    results = [str(number) for number in numbers if number not in left_out]
-    kept = KeptOutput(OutputPart(len(results), " ".join(results).encode(), None))
-    tally = Tally(records_skipped=len(left_out), left_out=tuple(left_out))
-    return MapOutput("", (), Counts(wall_s=wall_s), tally, rest, kept)
+def _no_cache(*_: object) -> NoReturn:
+    raise AssertionError("simulated loops have no cache")

@@ -1,4 +1,4 @@
-"""Draws the items, the limits and the faults of a simulated loop."""
+"""Draws the scripts, their loops and the faults of a simulated run."""
 
 from __future__ import annotations
 
@@ -9,8 +9,50 @@ from map_reduce.testing.virtual_cluster.plan import EventPlan, PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 
 RAISES, CRASHES, UNPICKLABLE = "raises", "crashes", "has a result that does not pickle"
+EXHAUSTS = "runs out of memory"
 
-DIES, CUT_OFF, JOINS, PREEMPTS, KILLS = "dies", "is cut off", "joins", "preempts", "kills a worker"
+DIES, CUT_OFF, JOINS = "a node dies", "a node is cut off", "a node joins"
+PREEMPTS, KILLS = "another job takes slots", "a worker is killed"
+NODE_FAULTS = DIES, CUT_OFF, JOINS, PREEMPTS
+
+KILLED, STOPPED, SLEEPS = "a script is killed", "a script is stopped", "a script's machine sleeps"
+CANCELLED, ABANDONS = "a loop is cancelled", "a script abandons its loops"
+SCRIPT_FAULTS = KILLED, STOPPED, SLEEPS, CANCELLED, ABANDONS
+
+QUICK_S, SLOW_S, LONG_S = 0.02, 2.5, 20.0
+
+
+@dataclass(frozen=True)
+class ItemsPlan:
+    """One loop.
+
+    Attributes:
+        limits: for the calls; None if the items go in batches.
+        slow: the seconds of the items that are not quick.
+        bad: what is wrong with the items that always fail.
+        large_items, large_results: the numbers of those that are far larger than the others.
+    """
+
+    items: int
+    limits: CallLimits | None
+    skips: bool
+    backups: bool
+    is_ordered: bool
+    slow: dict[int, float]
+    bad: dict[int, str]
+    large_items: range
+    large_results: range
+
+    def item_s(self, number: int) -> float:
+        return self.slow.get(number, QUICK_S)
+
+
+@dataclass(frozen=True)
+class ScriptPlan:
+    """A script that zips these loops, and takes ``body_s`` for each row of results."""
+
+    loops: tuple[ItemsPlan, ...]
+    body_s: float
 
 
 @dataclass(frozen=True)
@@ -19,49 +61,77 @@ class LoopPlan(EventPlan):
 
     Attributes:
         slots: of each node that is there from the start.
-        limits: for the calls; None if the items go in batches.
-        slow, bad: the items that take seconds, and what is wrong with those that always fail.
         delay_us_max: of a message.
-        acts: a node that dies or is cut off returns after the act's duration.
+        acts: each has the number of a node or of a script. One with a duration is then over.
     """
 
     seed: int
     slots: tuple[int, ...]
-    items: int
-    limits: CallLimits | None
-    skips: bool
-    backups: bool
-    slow: frozenset[int]
-    bad: dict[int, str]
+    scripts: tuple[ScriptPlan, ...]
     delay_us_max: int
     acts: tuple[PlanEvent, ...]
 
 
 def draw_plan(seed: int) -> LoopPlan:
-    """Return a run: with batches for an even seed, and with lanes for an odd one."""
+    """Return a run. Its first loop has batches for an even seed, and lanes for an odd one."""
     draw = RandomStream(seed, "loops")
-    slots = tuple(draw.within(1, 3) for _ in range(draw.within(1, 4)))
-    items, limits = draw.within(1, 80 if seed % 2 else 400), None
-    if seed % 2:
-        calls_max = draw.one_of((None, None, items // 2, items, 5 * items))
+    slots = tuple(draw.within(1, 3) for _ in range(draw.within(1, 3)))
+    scripts = tuple(
+        _draw_script(draw, seed + number) for number in range(draw.one_of((1, 1, 1, 2)))
+    )
+    acts = _draw_node_faults(draw, len(slots)) + _draw_script_faults(draw, len(scripts))
+    acts.sort(key=lambda act: act.at_us)
+    return LoopPlan(seed, slots, scripts, draw.one_of((100, 20_000, 400_000)), tuple(acts))
+
+
+def _draw_script(draw: RandomStream, seed: int) -> ScriptPlan:
+    kinds = [bool(seed % 2), *(draw.chance(0.7) for _ in range(draw.one_of((0, 0, 0, 1, 2))))]
+    items = draw.within(1, 80 if any(kinds) else 400)
+    loops = tuple(_draw_loop(draw, items, has_lanes=kind) for kind in kinds)
+    return ScriptPlan(loops, draw.one_of((0.0, 0.0, 0.03)))
+
+
+def _draw_loop(draw: RandomStream, items: int, *, has_lanes: bool) -> ItemsPlan:
+    limits = None
+    if has_lanes:
+        calls_max = draw.one_of((None, None, None, items // 2, items, 5 * items))
         concurrency, rate_per_s = draw.one_of((0, 1, 3, 20)), draw.one_of((0.0, 0.0, 5.0, 50.0))
         limits = CallLimits(concurrency, rate_per_s, calls_max=calls_max)
-    slow = frozenset(draw.below(items) for _ in range(draw.below(8)))
-    flaws = RAISES, CRASHES, UNPICKLABLE
+    slow = {draw.below(items): SLOW_S for _ in range(draw.below(6))}
+    flaws = RAISES, CRASHES, UNPICKLABLE, EXHAUSTS
     bad = {draw.below(items): draw.one_of(flaws) for _ in range(draw.one_of((0, 0, 1, 3)))}
-    kinds = [draw.one_of((DIES, CUT_OFF, JOINS, PREEMPTS)) for _ in range(draw.below(7))]
-    if draw.chance(0.3):  # after two kills, a good item can rightly count as bad
+    skips = draw.chance(0.4)
+    if bad and not skips and draw.chance(0.7):  # the error must not wait for these
+        slow.update(dict.fromkeys(range(min(bad) + 1, items), LONG_S))
+    if draw.chance(0.15):  # this call outlasts the absence of its script
+        slow[draw.below(min(items, 10))] = LONG_S
+    large = (range(draw.below(2 * items), draw.within(items // 2, 2 * items)) for _ in range(2))
+    return ItemsPlan(items, limits, skips, draw.chance(0.5), draw.chance(0.7), slow, bad, *large)
+
+
+def _draw_node_faults(draw: RandomStream, nodes: int) -> list[PlanEvent]:
+    kinds = [draw.one_of(NODE_FAULTS) for _ in range(draw.one_of((0, 0, 1, 2, 4, 6)))]
+    if draw.chance(0.2):  # after two kills, a good item can rightly count as bad
         kinds.append(KILLS)
-    acts = [
+    return [
         PlanEvent(
             draw.heavy_tailed(0, 15 * SECOND_US),
             kind,
-            (len(slots) + number if kind == JOINS else draw.below(len(slots)),),
+            (nodes + number if kind == JOINS else draw.below(nodes),),
             draw.within(SECOND_US, 12 * SECOND_US) if kind in (DIES, CUT_OFF, PREEMPTS) else 0,
         )
         for number, kind in enumerate(kinds)
     ]
-    acts.sort(key=lambda act: act.at_us)
-    options = draw.chance(0.4), draw.chance(0.5)
-    delay_us_max = draw.one_of((100, 20_000, 400_000))
-    return LoopPlan(seed, slots, items, limits, *options, slow, bad, delay_us_max, tuple(acts))
+
+
+def _draw_script_faults(draw: RandomStream, scripts: int) -> list[PlanEvent]:
+    kinds = [draw.one_of(SCRIPT_FAULTS) for _ in range(draw.one_of((0, 0, 1, 1, 2)))]
+    return [
+        PlanEvent(
+            draw.below(5 * SECOND_US),
+            kind,
+            (draw.below(scripts),),
+            draw.within(SECOND_US, 60 * SECOND_US) if kind in (STOPPED, SLEEPS) else 0,
+        )
+        for kind in kinds
+    ]

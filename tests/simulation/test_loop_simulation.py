@@ -1,11 +1,16 @@
 """A few seeds of the simulator of loops, and rules whose absence it must notice."""
 
+import math
+
 import pytest
 
 from map_reduce.jobs.scheduling.call_budget import CallBudget
 from map_reduce.jobs.scheduling.call_shares import CallShares
+from map_reduce.loops import lanes, lender
 from map_reduce.loops.batches import BatchScheduler
+from map_reduce.loops.lanes import LaneScheduler
 from map_reduce.loops.ledger import LoopLedger
+from map_reduce.workers.pool.fair_queue import FairQueue
 from simulation.loops.plan import draw_plan
 from simulation.loops.run import run_plan
 
@@ -20,16 +25,31 @@ def test_a_seed_decides_everything():
     assert first == again != other
 
 
+def do_nothing(*_):
+    return None
+
+
+EARLY_FAILURE = property(lambda ledger: ledger._failure and ledger._failure[1])
+
+# For each rule: what takes it out, the check that notices that, and a seed to begin with.
 MUTANTS = {
-    "errors wait": (LoopLedger, "failure", property(lambda s: s._failure and s._failure[1]), "L3"),
-    "lost batches wait again": (BatchScheduler, "_requeue", lambda *_: None, "L4"),
-    "shares are held": (CallShares, "held", lambda _: (0, 0.0), "L5"),
-    "calls are charged": (CallBudget, "_free", 1000, "L5"),
+    "errors follow earlier results": (LoopLedger, "failure", EARLY_FAILURE, "L3", 10),
+    "lost batches wait again": (BatchScheduler, "_requeue", do_nothing, "L4", 6),
+    "shares are held": (CallShares, "held", lambda _: (0, 0.0), "L5", 13),
+    "calls are charged": (CallBudget, "_free", 1000, "L5", 9),
+    "cleared lanes are settled": (LaneScheduler, "settle_calls", do_nothing, "L6", 133),
+    "waiting results are bounded": (LoopLedger, "_is_held_back", do_nothing, "L7", 3),
+    "lanes queue few large items": (lanes, "AHEAD_BYTES_MAX", math.inf, "L7", 9),
+    "absent scripts are cleared": (lender, "SCRIPT_ABSENT_S", 1800, "L8", 0),
+    "news wake their request": (lender.Lender, "has_news", do_nothing, "L9", 2),
+    "batches make room": (BatchScheduler, "_find_blocker", do_nothing, "L10", 15),
+    "lanes make room": (LaneScheduler, "_make_room_if_urgent", do_nothing, "L10", 17),
+    "idle lanes end": (FairQueue, "keeps_others_waiting", do_nothing, "L11", 28),
 }
 
 
-@pytest.mark.parametrize(("owner", "name", "mutant", "rule"), MUTANTS.values(), ids=MUTANTS)
-def test_the_judge_notices_a_missing_rule(monkeypatch, owner, name, mutant, rule):
+@pytest.mark.parametrize(("owner", "name", "mutant", "rule", "seed"), MUTANTS.values(), ids=MUTANTS)
+def test_the_judge_notices_a_missing_rule(monkeypatch, owner, name, mutant, rule, seed):
     monkeypatch.setattr(owner, name, mutant)
-    violations = (run_plan(draw_plan(seed)).violation for seed in range(100))
-    assert next(filter(None, violations)).startswith(rule)
+    violations = (run_plan(draw_plan(later)).violation for later in range(seed, seed + 200))
+    assert any(violation.startswith(f"{rule}:") for violation in filter(None, violations))

@@ -1,0 +1,231 @@
+"""Judges one loop by what its script and its workers do, not by what its scheduler believes.
+
+    L1  no item has two outcomes, and each result is that of its item
+    L2  if the loop is done, each item has its outcome, and exactly the bad ones are left out
+    L3  an error names the first bad item, and all items before that have their results
+    L4  the loop ends
+    L5  the calls in flight, the rates that lanes obey, and all calls stay within the limits
+    L6  a loop fails for ``calls_max`` only if that many calls were made, or a worker was lost
+    L7  no item starts behind too many bytes of waiting results, and lanes queue few large items
+    L8  no node holds anything for a loop 30 s after its end, or after its script has gone
+    L9  a result that is ready reaches the script at once
+    L10 an error waits for no later item
+    L11 a lane without items keeps no other job waiting
+
+L9 to L11 hold while the script runs and no node is failing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from map_reduce.errors import CallLimitError
+from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.messages.lanes import FeedLane
+from map_reduce.messages.loops import LoopOrder
+from map_reduce.messages.orders import StopAttempt
+from map_reduce.messages.splits import InlineItems
+from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S, ALLOWANCE_TRANSIT_S
+from map_reduce.messages.work import Failure, MapWork, StartAttempt
+from map_reduce.testing.virtual_cluster.world import SECOND_US
+from simulation.loops.plan import CRASHES, CUT_OFF, DIES, EXHAUSTS, KILLS, ItemsPlan
+from simulation.loops.workers import LoopWorker, SimulatedLane
+from simulation.loops.world import LoopWorld
+
+UNTAKEN_BYTES_MAX = 10_000
+"""The bound for the waiting results of a simulated loop."""
+
+LARGE_ITEM_BYTES = 16 << 20
+
+HELD_S_MAX = 30.0
+
+RESULT_S_MAX, ERROR_S_MAX, IDLE_LANE_S_MAX = 0.2, 3.0, 0.5
+"""What L9, L10 and L11 allow besides the delays of messages."""
+
+
+class LoopJudge:
+    """Keeps the facts about one loop, and raises ``Violation``.
+
+    Attributes:
+        is_over: whether its script has ended it, or was killed.
+    """
+
+    def __init__(self, world: LoopWorld, job_id: str, plan: ItemsPlan) -> None:
+        self.job_id, self.plan, self.is_over = job_id, plan, False
+        self._world, self._now_s = world, world.time.now_s
+        self._delay_s = world.plan.delay_us_max / SECOND_US
+        self._is_left_out: dict[int, bool] = {}  # of the items that have an outcome
+        self._untaken: dict[int, int] = {}  # the bytes of outcomes, by their first items
+        self._ordered: set[int] = set()
+        self._ready_s: dict[int, float] = {}  # of outcomes under way, by their first items
+        self._calls = 0
+        self._back_s = 0.0  # when its script has last come back
+        self._first_bad = -1 if plan.skips else min(plan.bad, default=-1)
+        self._failed_s = self._error_waits_s = -math.inf  # its latest failure, and since when
+        self._has_verdict = False
+        self._contested_s: dict[SimulatedLane, float] = {}  # since when another job waits
+
+    def _require(self, holds: object, violation: str) -> None:
+        self._world.require(holds, f"{violation} ({self.job_id}, at {self._now_s():.1f} s)")
+
+    def _list_workers(self) -> Iterator[LoopWorker]:
+        for node in self._world.nodes.values():
+            for worker in node.pool.workers:
+                if isinstance(worker, LoopWorker) and worker.judge is self:
+                    yield worker
+
+    def note_ready(self, first: int) -> None:
+        if first not in self._is_left_out:
+            self._ready_s.setdefault(first, self._now_s())
+
+    def note_failure(self, number: int) -> None:
+        if number == self._first_bad:
+            self._failed_s = self._error_waits_s = self._now_s()
+
+    def note_verdict(self) -> None:
+        """Note that the loop's error is there for its reader."""
+        self._has_verdict = True
+
+    def note_taken(self, first: int) -> None:
+        del self._untaken[first]
+
+    def note_pause(self, duration_s: float, *, is_connected: bool) -> None:
+        self._back_s = max(self._back_s, self._now_s() + duration_s)
+        if not is_connected and duration_s > HELD_S_MAX:
+            self._world.time.after(HELD_S_MAX, self._check_holdings)
+
+    def note_over(self) -> None:
+        self.is_over = True
+        self._world.time.after(HELD_S_MAX, self._check_holdings)
+
+    def _check_holdings(self) -> None:
+        for number, node in self._world.nodes.items():
+            held = node.list_holdings(self.job_id) if node.is_alive else ()
+            self._require(not held, f"L8: node {number} still has {held}")
+
+    def check_order(self, order: LoopOrder) -> None:
+        """An item that was ordered before may be started again, since its bytes were allowed."""
+        if isinstance(order, StopAttempt) and not order.if_waiting:
+            self._ready_s.clear()  # a result that crosses this order is rightly dropped
+        if (items := list_items(order)) and items[-1] not in self._ordered:
+            size_bytes = sum(self._untaken.values())
+            is_allowed = size_bytes < UNTAKEN_BYTES_MAX or items[-1] < min(self._untaken)
+            self._require(is_allowed, f"L7: item {items[-1]} starts behind {size_bytes} bytes")
+        self._ordered.update(items)
+
+    def check_queue(self, queue: Sequence[int]) -> None:
+        """Check the items that a lane has just got, and those that it has not admitted."""
+        assert self.plan.limits is not None
+        large = sum(number in self.plan.large_items for number in queue)
+        allowed = 2 * max(1, self.plan.limits.concurrency)
+        self._require(large <= allowed, f"L7: a lane queues {large} large items")
+
+    def check_outcomes(self, outcomes: ItemOutcomes) -> None:
+        numbers = range(outcomes.first, outcomes.end)
+        expected = [number for number in numbers if number not in outcomes.left_out]
+        results = [*map(int, outcomes.results.split())]
+        self._require(results == expected, f"L1: {numbers} has the results {results}")
+        is_new = self._is_left_out.keys().isdisjoint(numbers)
+        self._require(is_new, f"L1: an item of {numbers} has a second outcome")
+        self._is_left_out.update((number, number in outcomes.left_out) for number in numbers)
+        self._untaken[outcomes.first] = len(outcomes.results)
+        for number in numbers:
+            self._ready_s.pop(number, None)
+
+    def check_call(self) -> None:
+        """A call that outlasts the lease of its lane cannot be counted by anybody."""
+        limits = self.plan.limits
+        assert limits is not None
+        self._calls += 1
+        self._world.verdict.work["calls"] += 1
+        lanes = [
+            lane
+            for lane in self._list_workers()
+            if isinstance(lane, SimulatedLane) and lane.has_lease
+        ]
+        calls = sum(len(lane.in_flight) for lane in lanes)
+        rate = sum(lane.allowance.rate_per_s for lane in lanes if lane.first_item is not None)
+        self._require(calls <= (limits.concurrency or calls), f"L5: {calls} calls are in flight")
+        self._require(rate <= 1.001 * (limits.rate_per_s or math.inf), f"L5: the rate is {rate}")
+        is_allowed = limits.calls_max is None or self._calls <= limits.calls_max
+        self._require(is_allowed, f"L5: {self._calls} calls have begun")
+
+    def check_waiting(self) -> None:
+        """Call this several times a second while the script runs."""
+        calm_s = max(self._world.calm_s, self._back_s)
+        self._check_results(calm_s)
+        self._check_error(calm_s)
+        self._check_idle_lanes(calm_s)
+
+    def _check_results(self, calm_s: float) -> None:
+        """A result from before a fault can be lost, and one after an error is not needed."""
+        for first, ready_s in self._ready_s.items():
+            if ready_s > calm_s + 4 * self._delay_s and not 0 <= self._first_bad < first:
+                is_due = self._now_s() - ready_s > RESULT_S_MAX + 3 * self._delay_s
+                self._require(self._has_verdict or not is_due, f"L9: the result of {first} waits")
+
+    def _check_error(self, calm_s: float) -> None:
+        """A failure from before a fault can be lost. With ``calls_max``, a second try can rightly
+        wait for the calls that others leave."""
+        now_s, limits = self._now_s(), self.plan.limits
+        if self._failed_s <= calm_s or (limits and limits.calls_max is not None):
+            return
+        items = [worker.first_item for worker in self._list_workers()]
+        earliest = min((item for item in items if item is not None), default=-1)
+        pools = (node.pool for node in self._world.nodes.values())
+        awaits_other_jobs = any(self.job_id in p.waiting_jobs - p.running_jobs for p in pools)
+        is_due = min(self._untaken, default=math.inf) > self._first_bad and not self._has_verdict
+        if earliest <= self._first_bad or awaits_other_jobs or not is_due:
+            self._error_waits_s = now_s
+        allowed_s = ERROR_S_MAX + 12 * self._delay_s
+        if limits is not None:  # the share of a lane that is stopped is free only after its lease
+            allowed_s += ALLOWANCE_LEASE_S + ALLOWANCE_TRANSIT_S
+        is_in_time = now_s - self._error_waits_s <= allowed_s
+        self._require(is_in_time, f"L10: the error of {self._first_bad} waits for item {earliest}")
+
+    def _check_idle_lanes(self, calm_s: float) -> None:
+        now_s = self._now_s()
+        self._contested_s = {
+            lane: self._contested_s.get(lane, now_s)
+            for node in self._world.nodes.values()
+            if node.pool.waiting_jobs - {self.job_id}
+            for lane in node.pool.workers
+            if isinstance(lane, SimulatedLane) and lane.judge is self
+        }
+        for lane, since_s in self._contested_s.items():
+            held_s = min(lane.idle_s, now_s - max(since_s, calm_s))
+            is_in_time = held_s <= IDLE_LANE_S_MAX + 6 * self._delay_s
+            self._require(is_in_time, f"L11: lane {lane.order.attempt.task} holds a slot")
+
+    def check_end(self, failure: Failure | None) -> None:
+        """Check a loop whose reader has got its last result, or its error."""
+        plan, work = self.plan, self._world.verdict.work
+        left_out = {number for number, is_left_out in self._is_left_out.items() if is_left_out}
+        if failure is None:
+            work["loops are done"] += 1
+            self._require(len(self._is_left_out) == plan.items, "L2: outcomes are missing")
+            self._require(left_out == plan.bad.keys(), f"L2: {left_out} are left out")
+        elif failure.kind == CallLimitError.__name__:
+            work["loops need more calls"] += 1
+            assert plan.limits is not None
+            faults = {*plan.bad.values(), *(act.kind for act in self._world.plan.acts)}
+            has_losses = not faults.isdisjoint((CRASHES, EXHAUSTS, CUT_OFF, DIES, KILLS))
+            is_spent = self._calls == plan.limits.calls_max
+            self._require(is_spent or has_losses, f"L6: only {self._calls} calls")
+        else:
+            work["loops fail at an item"] += 1
+            self._require(f"item {self._first_bad} " in failure.message, f"L3: {failure.message}")
+            missing = {*range(self._first_bad)} - self._is_left_out.keys()
+            self._require(not missing, f"L3: {missing} lack their results")
+
+
+def list_items(order: LoopOrder) -> Sequence[int]:
+    """Return the numbers of the items that an order gives to a worker."""
+    if isinstance(order, FeedLane):
+        return [item.split.first_index for item in order.items]
+    if isinstance(order, StartAttempt) and isinstance(work := order.work, MapWork):
+        assert isinstance(work.split, InlineItems)
+        offset = work.split.first_index
+        return range(offset + work.first, offset + (work.last or work.split.count))
+    return ()

@@ -1,0 +1,272 @@
+"""A script in the roles of its loops' drivers and links, and of the user's ``for`` loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+
+from map_reduce.client.items.driver import TICK_S
+from map_reduce.client.items.needs import CodeBytes, ItemNeeds
+from map_reduce.loops.batches import BatchScheduler
+from map_reduce.loops.lanes import LaneScheduler
+from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
+from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.messages.base import Message
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.lanes import FeedLane
+from map_reduce.messages.loops import (
+    EndLoop,
+    GetLoopNews,
+    LinkCleared,
+    LoopNews,
+    LoopOrder,
+    LoopOver,
+    LoopRoom,
+    OrderLoop,
+    PutData,
+    name_attendance,
+)
+from map_reduce.messages.splits import InlineItems
+from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
+from map_reduce.messages.work import StartAttempt, TaskRules
+from map_reduce.testing.virtual_cluster.world import SECOND_US
+from simulation.loops.judge import LARGE_ITEM_BYTES, UNTAKEN_BYTES_MAX, LoopJudge, list_items
+from simulation.loops.node import LendingNode
+from simulation.loops.plan import QUICK_S, ScriptPlan
+from simulation.loops.world import LoopWorld
+
+ATTEMPTS_MAX, BATCH_ITEMS_MAX, RETRY_US = 4, 30, SECOND_US // 2
+
+_LARGE_ITEM = bytes(LARGE_ITEM_BYTES)
+
+
+class SimulatedScript:
+    """Takes a result from each loop in turn, as ``zip`` does. It owns the events of its loops."""
+
+    def __init__(self, world: LoopWorld, plan: ScriptPlan, judges: list[LoopJudge]) -> None:
+        self.world, self.up, self.paused_until_us = world, True, 0
+        self.asleep_until_us = 0
+        self.loops = [SimulatedLoop(self, judge) for judge in judges]
+        self._plan, self._taken, self._is_in_body = plan, 0, False
+
+    @property
+    def is_connected(self) -> bool:
+        return self.up and self.world.time.now_us >= self.asleep_until_us
+
+    def later(self, seconds: float, action: Callable[[], None]) -> None:
+        self.world.time.at(int(seconds * SECOND_US), self, action)
+
+    def read(self) -> None:
+        """Take the results that are there, until the body of the ``for`` loop runs."""
+        while not self._is_in_body:
+            loop = self.loops[self._taken % len(self.loops)]
+            if not loop.take():
+                if loop.judge.is_over:
+                    self.leave()
+                return
+            self._taken += 1
+            if self._plan.body_s and loop is self.loops[-1]:
+                self._is_in_body = True
+                self.later(self._plan.body_s, self._end_body)
+
+    def leave(self) -> None:
+        for loop in self.loops:
+            loop.close()
+
+    def _end_body(self) -> None:
+        self._is_in_body = False
+        self.read()
+
+
+class SimulatedLoop:
+    """The real scheduler of a loop, fed and read as by ``client/items/map_loop.py``."""
+
+    def __init__(self, script: SimulatedScript, judge: LoopJudge) -> None:
+        self.script, self.judge, self.world = script, judge, script.world
+        self.code = CodeBytes(judge.job_id.encode(), b"", ())
+        self.code.name = "code"
+        plan, now_s = judge.plan, self.world.time.now_s
+        rules = TaskRules(skips=plan.skips, backups=plan.backups)
+        terms = LoopTerms(judge.job_id, rules, ATTEMPTS_MAX, ALLOWANCE_LEASE_S, plan.items)
+        terms = terms._replace(untaken_bytes_max=UNTAKEN_BYTES_MAX)
+        self.scheduler: LoopScheduler = BatchScheduler(terms, now_s)
+        if plan.limits is not None:
+            self.scheduler = LaneScheduler(terms, plan.limits, now_s)
+        self.links: dict[Member, _SimulatedLink] = {}
+        self._link_numbers = count(1)
+        self._has_begun = False
+        self._waiting: dict[int, ItemOutcomes] = {}  # by their first items
+        self._added = self._taken = self._in_hand = 0
+
+    def take(self) -> bool:
+        """Hand out the outcome of one item, or return False. The first call starts the loop."""
+        if self.judge.is_over:
+            return False
+        if not self._has_begun:
+            self._has_begun = True
+            self.script.later(0, self._tick)
+        if not self._in_hand:
+            first = self._taken if self.judge.plan.is_ordered else next(iter(self._waiting), -1)
+            if (outcomes := self._waiting.pop(first, None)) is None:
+                self._await_outcomes()
+                return False
+            self._in_hand = outcomes.end - outcomes.first
+            self.judge.note_taken(first)
+            self.scheduler.ledger.note_taken([first])
+        self._in_hand, self._taken = self._in_hand - 1, self._taken + 1
+        if self._taken == self.judge.plan.items:
+            self.judge.check_end(None)
+            self.close()
+        return True
+
+    def _await_outcomes(self) -> None:
+        plan, scheduler, ledger = self.judge.plan, self.scheduler, self.scheduler.ledger
+        if ledger.failure is not None:
+            self.judge.check_end(ledger.failure)
+            self.close()
+            return
+        functions, _ = ItemNeeds(self.code).refer(self.judge.job_id)
+        while self._added < plan.items and len(ledger.batches) < scheduler.batches_wanted:
+            size = 1 if plan.limits else self.world.draw.within(1, BATCH_ITEMS_MAX)
+            data = _LARGE_ITEM if self._added in plan.large_items else b""
+            split = InlineItems(data, min(size, plan.items - self._added), self._added, False)
+            scheduler.add(LoopBatch(split, functions, item_s=QUICK_S))
+            self._added += split.count
+        self._send_orders()
+
+    def close(self) -> None:
+        if not self.judge.is_over:
+            self.judge.note_over()
+            self.scheduler.finish(is_done=False)
+            for link in self.links.values():
+                link.close([EndLoop()])
+
+    def lose(self, member: Member) -> None:
+        if not self.judge.is_over and (link := self.links.pop(member, None)) is not None:
+            link.close([])
+            self.scheduler.lose(member, "it is silent")
+
+    def act(self) -> None:
+        """Do what follows from an event."""
+        ledger = self.scheduler.ledger
+        for outcomes in ledger.outcomes:
+            self.judge.check_outcomes(outcomes)
+            self._waiting[outcomes.first] = outcomes
+        ledger.outcomes.clear()
+        if ledger.failure is not None:
+            self.judge.note_verdict()
+        self._send_orders()
+        self.script.read()
+
+    def _send_orders(self) -> None:
+        if not self.judge.is_over:
+            for member, order in self.scheduler.take_orders():
+                self.judge.check_order(order)
+                self.links[member].orders.append(order)
+            for link in self.links.values():
+                link.flush()
+
+    def _tick(self) -> None:
+        if self.judge.is_over:
+            return
+        for number, node in self.world.nodes.items():
+            if node.is_reachable and (member := name_member(number)) not in self.links:
+                self.links[member] = _SimulatedLink(self, number, next(self._link_numbers))
+        self.scheduler.tick()
+        self.scheduler.note_members([*self.links])
+        self.act()
+        self.judge.check_waiting()
+        self.script.later(TICK_S, self._tick)
+
+
+class _SimulatedLink:
+    """The conversation with one node. A request is repeated until its reply has arrived."""
+
+    def __init__(self, loop: SimulatedLoop, node: int, number: int) -> None:
+        self.orders: list[LoopOrder] = [PutData(loop.code.name, loop.code.data)]
+        self._loop, self._world, self._node_number, self._number = loop, loop.world, node, number
+        self._job_id, self._member = loop.judge.job_id, name_member(node)
+        self._ordered = self._received = 0
+        self._is_open, self._is_sending = True, False
+        self._node.attendances[name_attendance(self._job_id, number)] = self._is_attending
+        self._fetch()
+
+    @property
+    def _node(self) -> LendingNode:
+        return self._world.nodes[self._node_number]
+
+    def flush(self) -> None:
+        if self.orders and not self._is_sending:
+            orders, self.orders, self._is_sending = tuple(self.orders), [], True
+            self._send(OrderLoop(self._job_id, self._number, self._ordered, orders))
+
+    def close(self, last_orders: list[LoopOrder]) -> None:
+        self._is_open, self.orders = False, last_orders
+        self.flush()
+
+    def _is_attending(self) -> bool:
+        return self._is_open and self._loop.script.is_connected and self._node.is_reachable
+
+    def _fetch(self) -> None:
+        self._send(GetLoopNews(self._job_id, self._number, self._received, self._ordered))
+
+    def _send(self, request: Message) -> None:
+        self._world.time.at(self._world.draw_delay_us(), None, self._arrive, request)
+
+    def _arrive(self, request: Message) -> None:
+        world, node, script = self._world, self._node, self._loop.script
+
+        def send_reply(reply: Message) -> None:
+            if node.is_reachable:
+                world.time.at(world.draw_delay_us(), script, self._receive, request, reply)
+            else:
+                repeat()
+
+        def repeat() -> None:
+            if self._is_open:
+                world.time.at(RETRY_US, script, self._send, request)
+
+        world.trace.note(world.time.now_us, isinstance(request, OrderLoop), self._node_number, 0)
+        if not node.is_reachable:
+            repeat()
+            return
+        if isinstance(request, OrderLoop):
+            world.tell(self._job_id, "to", self._member, *map(_describe, request.orders))
+        node.ask(request, send_reply)
+
+    def _receive(self, request: Message, reply: Message) -> None:
+        loop, scheduler, member = self._loop, self._loop.scheduler, self._member
+        if isinstance(request, OrderLoop):
+            self._ordered, self._is_sending = self._ordered + 1, False
+        if not self._is_open:
+            self.flush()
+            return
+        if not isinstance(reply, LoopRoom):
+            self._world.tell(self._job_id, "from", member, reply)
+        if isinstance(reply, LoopRoom):
+            scheduler.note_room(member, reply)
+        elif isinstance(reply, LoopNews):
+            self._received += len(reply.news)
+            for news in reply.news:
+                scheduler.note_news(member, news)
+            self._fetch()
+        elif isinstance(reply, LoopOver):
+            loop.close()
+        else:
+            if isinstance(reply, LinkCleared) and reply.calls_started is not None:
+                scheduler.settle_calls(member, dict(reply.calls_started))
+            loop.lose(member)
+        loop.act()
+
+
+def _describe(order: LoopOrder) -> object:
+    """Return an order without the data of its items, for a trace."""
+    if isinstance(order, FeedLane) and order.items:
+        return "FeedLane", order.lane, list_items(order)
+    if isinstance(order, StartAttempt):
+        return "StartAttempt", order.attempt, list_items(order)
+    return order
+
+
+def name_member(number: int) -> Member:
+    return Member(Address("node", number + 1), 0)

@@ -1,0 +1,310 @@
+"""Stands in for the worker processes of a node. An item's result is its number."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from map_reduce.errors import BadPairError, MapError, WorkerDiedError
+from map_reduce.execution.loops.lane import IDLE_S_MAX
+from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.lanes import ItemAnswer, ItemOutcome, LaneAnswers
+from map_reduce.messages.splits import InlineItems
+from map_reduce.messages.tally import BadRecord, Suspect, Tally
+from map_reduce.messages.work import (
+    Counts,
+    Failed,
+    Failure,
+    KeptOutput,
+    LaneWork,
+    MapOutput,
+    MapWork,
+    OutputPart,
+    Rest,
+)
+from map_reduce.testing.virtual_cluster.world import SECOND_US, VirtualTime
+from map_reduce.workers.call_link import LaneLink
+from map_reduce.workers.frames import REPORT_INTERVAL_S
+from map_reduce.workers.interface import Assignment
+from map_reduce.workers.pool.fair_queue import FairQueue
+from simulation.loops.plan import CRASHES, EXHAUSTS, RAISES, UNPICKLABLE, ItemsPlan
+
+START_S = 0.05
+
+LARGE_RESULT_BYTES = 2000
+
+
+class WorkerWitness(Protocol):
+    """Is told what the workers of a loop do (``judge.py``)."""
+
+    plan: ItemsPlan
+
+    def note_ready(self, first: int) -> None: ...
+
+    def note_failure(self, number: int) -> None: ...
+
+    def check_queue(self, queue: Sequence[int]) -> None: ...
+
+    def check_call(self) -> None: ...
+
+
+class SlotOwner(Protocol):
+    """What a worker needs of its pool (``node.py``)."""
+
+    time: VirtualTime
+    queue: FairQueue
+
+    def end(self, worker: SimulatedWorker, outcome: MapOutput | Failed) -> None: ...
+
+
+class SimulatedWorker:
+    """An attempt in a slot. This one is of another job, and runs until it is stopped."""
+
+    paused_until_us = 0
+
+    def __init__(self, pool: SlotOwner, task: Assignment) -> None:
+        self.pool, self.task, self.order, self.up = pool, task, task.order, True
+        self.later(START_S, self.begin)
+
+    def begin(self) -> None:
+        """Begin the work, once the process is ready."""
+
+    def later(self, seconds: float, action: Callable[..., None], *arguments: object) -> None:
+        self.pool.time.at(math.ceil(seconds * SECOND_US), self, action, *arguments)
+
+
+class LoopWorker(SimulatedWorker):
+    """An attempt of a loop. ``current``: the item that it has begun last."""
+
+    def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
+        super().__init__(pool, task)
+        self.judge, self.plan = judge, judge.plan
+        self.current: int | None = None
+        self.first_index = 0
+
+    @property
+    def first_item(self) -> int | None:
+        """The earliest item that it works on."""
+        raise NotImplementedError
+
+    def crash(self, *, is_killed: bool = False) -> None:
+        failure = Failure(WorkerDiedError.__name__, f"item {self.current} ")
+        if not self.order.careful or self.current is None:
+            self.pool.end(self, Failed(failure, True))
+            return
+        suspect = _suspect(self.current, failure.kind, sure=not is_killed)
+        is_local, record = self.order.skipping is not None, self.current - self.first_index
+        self.pool.end(self, Failed(failure, True, (), suspect, is_local, record=record))
+
+    def _encode(self, number: int) -> bytes:
+        width = LARGE_RESULT_BYTES if number in self.plan.large_results else 0
+        return f"{number:{width}} ".encode()
+
+    def _output(
+        self,
+        numbers: Sequence[int],
+        left_out: Sequence[int],
+        wall_s: float = 0.0,
+        rest: Rest | None = None,
+    ) -> MapOutput:
+        results = [self._encode(number) for number in numbers if number not in left_out]
+        kept = KeptOutput(OutputPart(len(results), b"".join(results), None))
+        tally = Tally(records_skipped=len(left_out), left_out=tuple(left_out))
+        return MapOutput("", (), Counts(wall_s=wall_s), tally, rest, kept)
+
+
+class SimulatedBatch(LoopWorker):
+    """Maps items one after another, and gives the rest back if they are slow."""
+
+    @property
+    def first_item(self) -> int | None:
+        return None if self.current is None else self._first
+
+    def begin(self) -> None:
+        work, skipping = self.order.work, self.order.skipping
+        assert isinstance(work, MapWork)
+        assert isinstance(work.split, InlineItems)
+        self.first_index, self._patience_s = work.split.first_index, work.patience_s
+        self._first: int = self.first_index + work.first
+        self._end = self.first_index + (work.last or work.split.count)
+        self._known = {suspect.position for suspect in skipping.known} if skipping else set()
+        self._rest: Rest | None = None
+        self._taken_s = 0.0
+        self._map(self._first)
+
+    def _map(self, number: int) -> None:
+        if number == self._end:
+            self._finish()
+            return
+        self.current, item_s = number, self.plan.item_s(number)
+        self._taken_s += item_s
+        mean_s = self._taken_s / (number + 1 - self._first)
+        if number + 1 < self._end and (self.task.is_preempted or mean_s > self._patience_s):
+            self._rest = Rest(number + 1 - self.first_index, 0, 0, mean_s, 0.0)
+            self._end = number + 1
+            self.task.gave_back(self._rest)
+        self.later(item_s, self._conclude, number)
+
+    def _conclude(self, number: int) -> None:
+        flaw = self.plan.bad.get(number)
+        if flaw == CRASHES and number not in self._known:
+            self.judge.note_failure(number)
+            self.crash()
+        elif flaw in (RAISES, EXHAUSTS) and self.order.skipping is None:
+            self.judge.note_failure(number)
+            suspect, record = _suspect(number, _CAUSES[flaw]), number - self.first_index
+            failed = Failed(_failure(MapError, number), True, suspect=suspect, record=record)
+            self.pool.end(self, failed)
+        else:
+            self._map(number + 1)
+
+    def _finish(self) -> None:
+        numbers = range(self._first, self._end)
+        left_out = [
+            number for number in numbers if number in self.plan.bad or number in self._known
+        ]
+        if left_out and self.order.skipping is None:  # results are pickled together, at the end
+            self.judge.note_failure(left_out[0])
+            failure = _failure(BadPairError, left_out[0])
+            self.pool.end(self, Failed(failure, False, record=numbers[-1] - self.first_index))
+        else:
+            self.judge.note_ready(self._first)
+            self.pool.end(self, self._output(numbers, left_out, self._taken_s, self._rest))
+
+
+class SimulatedLane(LoopWorker):
+    """A lane as in ``execution/loops/lane.py``, together with the thread of its slot."""
+
+    def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
+        super().__init__(pool, task, judge)
+        assert isinstance(self.order.work, LaneWork)
+        assert isinstance(task.calls, LaneLink)
+        self.allowance, self._allowed_s = self.order.work.calls.allowance, pool.time.now_s()
+        self.in_flight: set[int] = set()
+        self._link, self._started = task.calls, 0
+        self._queue: deque[int] = deque()
+        self._admitted: deque[int] = deque()  # they wait for the rate
+        self._has_begun = self._is_closing = self._awaits_rate = False
+        self._called_s = self._worked_s = -math.inf
+        self._link.connect(lambda: self.later(0, self._work))
+
+    @property
+    def has_lease(self) -> bool:
+        return self.pool.time.now_s() - self._allowed_s <= self.allowance.lease_s
+
+    @property
+    def first_item(self) -> int | None:
+        return min([*self.in_flight, *self._admitted], default=None)
+
+    @property
+    def idle_s(self) -> float:
+        """For how long it has had no item."""
+        has_work = self.in_flight or self._admitted or self._queue or not self._has_begun
+        return 0.0 if has_work else self.pool.time.now_s() - self._worked_s
+
+    def begin(self) -> None:
+        self._has_begun, self._worked_s = True, self.pool.time.now_s()
+        self._tell()
+        self._report()
+
+    def _report(self) -> None:
+        self._work()
+        if self.up:
+            in_flight, waiting = len(self.in_flight), len(self._admitted)
+            admitted = in_flight + waiting
+            numbers = admitted, in_flight, waiting, admitted + len(self._queue), self._started
+            self._link.note(CallStatus(self.allowance, *numbers))
+            self.later(REPORT_INTERVAL_S, self._report)
+
+    def _work(self) -> None:
+        if not self._has_begun:
+            return
+        self.allowance, self._allowed_s = self._link.take() or (self.allowance, self._allowed_s)
+        is_ending = self._take_feeds()
+        if (is_ending or self.task.is_preempted) and not self._is_closing:
+            self._is_closing = True
+            self._tell()
+        if self._is_closing or not self.has_lease:
+            self._give_back()
+        while self._queue and len(self.in_flight) + len(self._admitted) < self.allowance.calls:
+            self._admitted.append(self._queue.popleft())
+        self._call()
+        is_done = self._is_closing and not self._admitted
+        if not self.in_flight and (is_done or not self.has_lease or self.idle_s > IDLE_S_MAX):
+            self.pool.end(self, MapOutput("", (), Counts(calls_started=self._started)))
+
+    def _take_feeds(self) -> bool:
+        """Returns whether the lane is to end."""
+        if self.pool.queue.keeps_others_waiting(self.task.job):
+            self._link.end_if_idle()
+        is_ending = False
+        while self._link.feeds:
+            feed, _ = self._link.feeds.popleft()
+            if feed.recalls:
+                self._give_back()
+            self._queue += (item.split.first_index for item in feed.items)
+            self._worked_s, is_ending = self.pool.time.now_s(), is_ending or feed.ends
+            if feed.items and not self._is_closing:
+                self.judge.check_queue(self._queue)
+        return is_ending
+
+    def _call(self) -> None:
+        allowance, now_s = self.allowance, self.pool.time.now_s()
+        while self._admitted and self.has_lease and allowance.rate_per_s:
+            if allowance.total is not None and self._started >= allowance.total:
+                return
+            if (wait_s := self._called_s + 1 / allowance.rate_per_s - now_s) > 0:
+                if not self._awaits_rate:
+                    self._awaits_rate = True
+                    self.later(min(wait_s, REPORT_INTERVAL_S), self._resume)
+                return
+            self.current = number = self._admitted.popleft()
+            self.in_flight.add(number)
+            self._started, self._called_s = self._started + 1, now_s
+            self.judge.check_call()
+            self.later(self.plan.item_s(number), self._answer, number)
+
+    def _resume(self) -> None:
+        self._awaits_rate = False
+        self._work()
+
+    def _answer(self, number: int) -> None:
+        flaw = self.plan.bad.get(number)
+        if flaw is not None:
+            self.judge.note_failure(number)
+        if flaw == CRASHES:
+            self.crash()
+            return
+        outcome: ItemOutcome = self._output([number], [number]) if flaw else self._encode(number)
+        if flaw and self.order.skipping is None:
+            failure = _failure(BadPairError if flaw == UNPICKLABLE else MapError, number)
+            outcome, self._is_closing = Failed(failure, flaw == EXHAUSTS), True
+        else:
+            self.judge.note_ready(number)
+        self.in_flight.remove(number)
+        self.current, self._worked_s = None, self.pool.time.now_s()
+        self._tell((ItemAnswer(number, outcome),))
+        self._work()
+
+    def _give_back(self) -> None:
+        if self._queue:
+            self._tell((), tuple(self._queue))
+            self._queue.clear()
+
+    def _tell(self, answers: tuple[ItemAnswer, ...] = (), given_back: tuple[int, ...] = ()) -> None:
+        news = answers, given_back, Tally(), self._is_closing, Counts(calls_started=self._started)
+        self._link.on_answers(LaneAnswers(self.order.attempt, *news))
+
+
+_CAUSES = {RAISES: "KeyError", EXHAUSTS: ""}
+"""An error without a cause can be temporary, so its item gets all attempts."""
+
+
+def _failure(kind: type[Exception], number: int) -> Failure:
+    return Failure(kind.__name__, f"item {number} ")
+
+
+def _suspect(number: int, cause: str, *, sure: bool = False) -> Suspect:
+    return Suspect("map", number, BadRecord(f"item {number}", "", cause), cause, sure)

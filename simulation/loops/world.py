@@ -1,0 +1,37 @@
+"""What the scripts, the nodes and the judges of a run share."""
+
+from __future__ import annotations
+
+from map_reduce.testing.virtual_cluster.world import RandomStream, Trace, VirtualTime
+from simulation.loops.node import LendingNode
+from simulation.loops.plan import LoopPlan
+from simulation.verdict import Verdict, Violation
+
+TOLD_CHARACTERS_MAX = 1500
+
+
+class LoopWorld:
+    """One run.
+
+    Attributes:
+        nodes: the latest one with each number.
+        calm_s: when the latest fault of a node or of a worker is over.
+    """
+
+    def __init__(self, plan: LoopPlan, *, readable: bool) -> None:
+        self.plan, self.time, self.trace = plan, VirtualTime(), Trace(readable)
+        self.draw, self.verdict = RandomStream(plan.seed, "loop run"), Verdict()
+        self.nodes: dict[int, LendingNode] = {}
+        self.calm_s = 0.0
+
+    def draw_delay_us(self) -> int:
+        return self.draw.heavy_tailed(1, self.plan.delay_us_max)
+
+    def tell(self, *parts: object) -> None:
+        if self.trace.lines is not None:
+            self.trace.tell(self.time.now_us, " ".join(map(str, parts))[:TOLD_CHARACTERS_MAX])
+
+    def require(self, holds: object, violation: str) -> None:
+        self.verdict.checks += 1
+        if not holds:
+            raise Violation(violation)
