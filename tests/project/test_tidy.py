@@ -326,6 +326,11 @@ def test_no_global_is_assigned_to_by_a_function():
     ]
 
 
+def test_no_file_has_the_marks_of_a_merge_conflict():
+    marks = re.compile(rb"^(<{7}|>{7}) ", re.MULTILINE)
+    assert [path for path in TEXTS if marks.search(path.read_bytes())] == []
+
+
 def test_nothing_is_left_to_be_done():
     marks = "|".join(["TO" + "DO", "FIX" + "ME", "X" * 3])
     found = []
