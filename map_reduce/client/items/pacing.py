@@ -5,7 +5,8 @@ from __future__ import annotations
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
 from map_reduce.loops.ledger import ItemOutcomes
 
-BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.04, 0.25, 0.05
+BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.08, 0.25, 0.25
+"""A batch costs about 5 ms of processor time, but a long one delays its first results."""
 
 GROWTH = 8
 """A batch has at most so many times the items of the largest one that has ended."""
