@@ -79,7 +79,7 @@ def _poll_until_accepted(
                     f"write its record, which is stored on {_format_addresses(birth.members)}; "
                     "check these nodes with `map-reduce ring`, then submit the job again"
                 )
-        waiter.pause(wait_s, POLL_S_MAX)
+        waiter.pause(wait_s, POLL_S_MAX, works=False)
         wait_s = min(2 * wait_s, POLL_S_MAX)
 
 

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 EMBEDDED = "embedded"
 """Used instead of an address: a node in this process, even if a cluster is known."""
 
+INLINE = "inline"
+"""Used instead of an address: the script calls the functions itself, and starts no process."""
+
 
 def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Session, str]:
     """Find a cluster or start a node here; also return a description for people."""
@@ -33,6 +36,8 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
         from map_reduce.engines.opening import open_engine  # few scripts need it
 
         return open_engine(address)
+    if (os.environ.get(ADDRESS_VARIABLE) if address is None else address) == INLINE:
+        return _start_inline(), "inline: this process calls the functions itself, one at a time"
     found, ignored = _discover(address), ""
     if found is not None:
         from map_reduce.errors import ConfigError, NoNodeError
@@ -114,6 +119,12 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
             interpreter.end()
         raise
     return session, config.slots
+
+
+def _start_inline() -> Session:
+    from map_reduce.server.configs import ClusterConfig, NodeConfig
+
+    return embedded.embed_inline(ClusterConfig.from_environment(), NodeConfig.from_environment())
 
 
 def is_of_an_engine(address: str) -> bool:

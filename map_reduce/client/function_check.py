@@ -117,12 +117,13 @@ class FunctionCheck:
         This finds errors early, and the key ranges for sorting. The job does not depend on it: if
         no node has answered after ``CHECK_S_MAX``, the result is None, and the job is submitted.
         A job that needs GPUs is not checked: its code must run only in workers that have them.
+        Nor are functions that stay in this process.
 
         Raises:
             UserCodeError: the error that the node has found.
             WorkerDiedError: two worker processes died; a single one could have another reason.
         """
-        if self._options.gpus_per_worker:
+        if self._options.gpus_per_worker or self._session.inline is not None:
             return None
         deadline_s = time.monotonic() + CHECK_S_MAX
         pause, pause_s = threading.Event(), CHECK_RETRY_S
@@ -166,6 +167,8 @@ class FunctionCheck:
     def _stand_ins(self) -> Functions:
         """The functions for a count, which calls none. The job's own can be large, need GPUs, or
         fail to load, which is for the job to report. The digest keeps the processes apart."""
+        if self._session.inline is not None:
+            return self._functions
         pickled = pickle_functions(Job(max, max), private=self._session.is_private)
         return Functions(pickled, None, digest_of(pickled), secrets=self._functions.secrets)
 

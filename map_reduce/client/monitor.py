@@ -115,6 +115,8 @@ class JobMonitor:
         self.timer.record_reply(ended, self._poller.asked_s, time.monotonic())
         if ended and not first_part:
             self._final_status = status
+            if self._session.inline is not None:
+                self._session.inline.clean_up(self._job_id)
             self._unpin_inputs()
         return status
 

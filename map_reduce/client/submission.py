@@ -89,7 +89,7 @@ from map_reduce.pickling.buffers import without_buffers
 from map_reduce.records.record import Birth
 from map_reduce.ring.placement import CHOICES, BlockPlacement
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.functions import gather_functions, pickle_functions
 from map_reduce.shipping.modules import UsedModules
 from map_reduce.system.names import user_name
 from map_reduce.util.user_warnings import warnings_so_far
@@ -244,7 +244,8 @@ def submit(
             return submission.submit(functions, split_input, partitions, cache=use.plan())
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
-        if job.sort and converters:  # this process would have to call them, to take a sample
+        # For a sample, this process would call the converters, or map some records twice.
+        if job.sort and (converters or session.inline is not None):
             partitions = 1
         if job.sort and partitions > 1:
             from map_reduce.client.inputs.sampling import key_ranges
@@ -318,13 +319,17 @@ class _Submission:
         self._slots = slots
         self._used = UsedModules()
         self._avoided: frozenset[Member] = frozenset()
-        self.pickled = pickle_functions(
-            job,
-            private=session.is_private,
-            chained=chained,
-            used=self._used,
-            converters=converters,
-        )
+        if session.inline is None:
+            self.pickled = pickle_functions(
+                job,
+                private=session.is_private,
+                chained=chained,
+                used=self._used,
+                converters=converters,
+            )
+        else:
+            self._lent = session.inline.lend(gather_functions(job, converters))
+            self.pickled = self._lent.token
         self._secrets = find_held_secrets(self.pickled, session.is_private)
         self._imports = describe_imports(session, self.pickled)
         self._certificate = self._create_certificate(session.last_members or session.members())
@@ -441,6 +446,8 @@ class _Submission:
                 )
             self.pending.flush()
             self._has_stored, self._owner = True, None
+            if self._session.inline is not None:
+                self._session.inline.keep(self.job_id, self._lent)
             name = names.specification(self.job_id)
             self._session.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
             if await_acceptance(self._session, self._certificate, self._owner):

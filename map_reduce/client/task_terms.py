@@ -26,7 +26,7 @@ def check_placement(session: Session, options: Options) -> None:
 
 def describe_imports(session: Session, pickled: bytes) -> bytes:
     """Return ``Functions.imports`` for pickled functions."""
-    if session.is_private:
+    if session.is_private and session.inline is None:
         return slow_imports(without_buffers(pickled), ["pyarrow"] if session.reads_tables else [])
     return b"" if session.is_embedded else digest_of_imports()
 

@@ -50,6 +50,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
+from map_reduce.pickling.own_objects import link_error
 from map_reduce.util.user_warnings import warnings_so_far
 
 WHERE_CHARACTERS_MAX = 300
@@ -180,7 +181,7 @@ class UserCodeFailure(Exception):
             lines += format_frames(error.__traceback__)
             lines += format_group_members(error)
             lines += format_causes(error)
-        pickled_error = b"" if error is None else _pickle_error(error)
+        pickled_error = b"" if error is None else link_error(error, _pickle_error(error))
         call = b""
         if self.location is not None:
             call = pickle_call(self.location.phase, self.location.call, CALL_BYTES_MAX)

@@ -47,6 +47,7 @@ if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.records.service import Records
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.script_node import ScriptNode
+    from map_reduce.workers.inline import InlinePool
 
 log = logging.getLogger(__name__)
 
@@ -121,6 +122,8 @@ class Session:
         """The flags from :func:`flags_for` for this cluster."""
         self.is_tunnelled = False
         """Whether it has connected through ssh, so that a loopback address is another machine's."""
+        self.inline: InlinePool | None = None
+        """The pool whose attempts the waiting threads have to run, if no process does that."""
         self.reads_tables = False
         self.is_quiet = False
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
@@ -517,9 +520,12 @@ class Session:
         nodes that are asked."""
         if self._node is None:
             yield ChangeWaiter(threading.Event(), is_notified=False)
-        else:
+        elif (pool := self.inline) is None:
             with self.changes.hearing(name) as event:
                 yield ChangeWaiter(event, is_notified=True)
+        else:
+            with self.changes.hearing(name) as event, pool.hearing(name, event.set):
+                yield ChangeWaiter(event, is_notified=True, work=partial(pool.run_next, name))
 
     @property
     def is_open(self) -> bool:

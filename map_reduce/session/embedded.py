@@ -67,6 +67,22 @@ def embed(
         raise
 
 
+def embed_inline(cluster: ClusterConfig, config: NodeConfig) -> Session:
+    """Start a node in this process whose attempts run in the threads that wait for them."""
+    from dataclasses import replace
+
+    from map_reduce.server.worker_pool import NodeWorkers
+    from map_reduce.util.scratch import ScratchFolder
+    from map_reduce.workers.inline import InlinePool
+
+    scratch = ScratchFolder()
+    pool = InlinePool(f"{HOST}:{PORT}", scratch.path)
+    config = replace(config, slots=pool.slots, worker_user="")
+    session = embed_with(NodeWorkers(scratch, pool), cluster, config)
+    session.inline = pool
+    return session
+
+
 def embed_with(workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig) -> Session:
     """Start a node in this process whose workers are elsewhere; the node closes them."""
     from dataclasses import replace

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Callable
 
 
 class ChangeWaiter:
@@ -17,9 +18,13 @@ class ChangeWaiter:
     Args:
         event: set at each change.
         is_notified: whether anything in this process sets the event.
+        work: is done instead of a pause. It returns False if there was nothing to do.
     """
 
-    def __init__(self, event: threading.Event, *, is_notified: bool) -> None:
+    def __init__(
+        self, event: threading.Event, *, is_notified: bool, work: Callable[[], bool] = bool
+    ) -> None:
+        self._work = work
         self._event = event
         self._is_notified = is_notified
         self._held_by_s = math.inf  # a later answer was held for the whole time
@@ -38,8 +43,8 @@ class ChangeWaiter:
         at once."""
         return time.monotonic() >= self._held_by_s
 
-    def pause(self, pause_s: float, pause_s_max: float) -> None:
+    def pause(self, pause_s: float, pause_s_max: float, *, works: bool = True) -> None:
         """Wait until it makes sense to ask again: ``pause_s`` if nothing reports changes, otherwise
         until the next change or for ``pause_s_max``."""
-        if not self.was_held:
+        if not (self.was_held or (works and self._work())):
             self._event.wait(pause_s_max if self._is_notified else pause_s)

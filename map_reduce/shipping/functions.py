@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import functools
+import sys
 import types
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.job import Job
+from map_reduce.pickling import markers
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.shipping.bundle import pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
@@ -54,6 +56,12 @@ def pickle_functions(
             has_seed=job.options.seed is not None,
         ),
     )
+
+
+def gather_functions(job: Job, converters: Mapping[int, Any] | None = None) -> JobFunctions:
+    """Return the job's own functions, for attempts that run in this process."""
+    markers.register_members(sys.modules["__main__"])  # items can contain them
+    return mark_sums(functions_of(job)._replace(converters=converters))
 
 
 def pickle_functions_by_value(job: Job) -> bytes:

@@ -51,7 +51,8 @@ class BatchFeeder:
 
     def _choose_size(self, now_s: float) -> int:
         items, latest, pacer = self._input, self._run.latest, self._pacer
-        if items.must_go_singly:
+        # A failure loses the results of its batch, so earlier items would be called again.
+        if items.must_go_singly or self._run.is_inline:
             return 1
         size = pacer.size(max(choose_batch_s(now_s - self._start_s), latest.round_trip_s))
         if items.length is None:

@@ -10,7 +10,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.job import Job
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.functions import gather_functions, pickle_functions
 from map_reduce.shipping.modules import UsedModules
 
 
@@ -24,6 +24,11 @@ def pickle_code(session: Session, job: Job, function: object) -> tuple[CodeBytes
         FunctionError: the functions cannot be pickled.
         ConfigError: no node has a package that they need.
     """
+    if session.inline is not None:
+        lent = session.inline.lend(gather_functions(job))
+        code = CodeBytes(lent.token, b"", ())
+        code.lent = lent
+        return code, set()
     used, avoided = UsedModules(), set[Member]()
     data = pickle_functions(job, private=session.is_private, used=used)
     if used.installed and not session.is_embedded:

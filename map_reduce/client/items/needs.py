@@ -26,7 +26,13 @@ class SharedBytes:
 
 
 class CodeBytes(SharedBytes):
-    """Pickled functions. The other arguments are fields of :class:`Functions`."""
+    """Pickled functions. The other arguments are fields of :class:`Functions`.
+
+    Attributes:
+        lent: keeps the functions alive, if ``data`` is only a token for them.
+    """
+
+    lent: object = None
 
     def __init__(self, data: bytes, imports: bytes, secrets: tuple[tuple[str, bytes], ...]) -> None:
         super().__init__(data)

@@ -105,7 +105,7 @@ class LoopRun:
             attempts_max=session.cluster.attempts_max,
             lease_s=lease_s,
             length=length,
-            workers_max=workers_max,
+            workers_max=workers_max if session.inline is None else 1,
             label=job.name,
             untaken_bytes_max=untaken_bytes_max,
         )
@@ -120,6 +120,11 @@ class LoopRun:
         step = job.map.label.text.removeprefix("step 1, ")
         identity = LoopIdentity(self.id, job.name, title, owner, time.time(), length, step)
         self._driver = LoopDriver(session, identity, self._scheduler, self._data)
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether the thread that receives makes the calls."""
+        return self._session.inline is not None
 
     @property
     def batches_in_flight(self) -> int:
@@ -229,7 +234,7 @@ class LoopRun:
         outcomes: list[ItemOutcomes] = []
         news = self._driver.news
         with suppress(Empty):
-            latest = news.get(timeout=timeout_s)
+            latest = self._await_news(timeout_s)
             while not isinstance(latest, BaseException):
                 if latest is not None:
                     outcomes += latest.outcomes
@@ -238,6 +243,16 @@ class LoopRun:
             self._error = latest
         self._outcomes_received += len(outcomes)
         return outcomes
+
+    def _await_news(self, timeout_s: float | None) -> RunNews | BaseException | None:
+        """Without worker processes, make the next call meanwhile, unless an outcome waits. The
+        scheduler orders one attempt at a time, so no call is made before its result is wanted."""
+        news = self._driver.news
+        if (pool := self._session.inline) is None:
+            return news.get(timeout=timeout_s)
+        with pool.hearing(self.id, self.wake):
+            pool.run_next(self.id, unless=lambda: self.has_outcomes)
+            return news.get(timeout=timeout_s)
 
     def unpickle(self, outcomes: ItemOutcomes) -> list[Any]:
         """Return the results. Raises UserCodeError if they do not unpickle here."""
@@ -264,6 +279,8 @@ class LoopRun:
         of the cache and the script's exit wait until the answers are stored."""
         self.watch(lambda: None)  # the action's owner is freed at once, and with it the input
         self._driver.close()
+        if self._session.inline is not None:
+            self._session.inline.clean_up(self.id)
 
     def _end(self, phase: str, failure: Failure | None) -> PastJob | None:
         if self._driver.is_closing or not self._session.is_open:

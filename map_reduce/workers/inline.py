@@ -1,0 +1,254 @@
+"""Runs attempts in the script itself, for ``ServerInterface("inline")``.
+
+The pool has no process and no thread. It only queues attempts, and a thread that waits for a job
+runs those of that job (``docs/decisions/0063-inline-is-a-pool.md``).
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from map_reduce.errors import FunctionError, Refused
+from map_reduce.execution import inline
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
+from map_reduce.messages.work import (
+    AttemptId,
+    Failed,
+    MapOutput,
+    Outcome,
+    ReduceOutput,
+    Running,
+)
+from map_reduce.pickling.job_functions import JobFunctions
+from map_reduce.pickling.own_objects import TOKEN_BYTES, using_own_objects
+from map_reduce.system.files import remove_tree, replace_file
+from map_reduce.workers.crashes import describe_exception
+from map_reduce.workers.interface import Assignment, OutputData, entry_path, matches, output_path
+
+
+class LentFunctions:
+    """The script's own functions. Attempts find them by ``token`` while this object lives."""
+
+    def __init__(self, functions: JobFunctions) -> None:
+        self.token = os.urandom(TOKEN_BYTES)
+        self.loaded = assemble_functions(functions)
+
+
+class InlinePool:
+    """A ``NodePool`` whose attempts run in the threads that call :meth:`run_next`.
+
+    Args:
+        node: names the node in messages.
+        scratch: a folder for the files of attempts.
+    """
+
+    slots = 1
+
+    def __init__(self, node: str, scratch: Path) -> None:
+        self._node = node
+        self._scratch = scratch
+        self._numbers = itertools.count()
+        self._lent: weakref.WeakValueDictionary[bytes, LentFunctions]
+        self._lent = weakref.WeakValueDictionary()
+        self._lock = threading.RLock()  # the garbage collector can end a loop at any moment
+        self._kept: dict[str, LentFunctions] = {}
+        self._queued: list[Assignment] = []
+        self._running: dict[Assignment, ProgressTracker] = {}
+        self._listeners: list[tuple[str, Callable[[], None]]] = []
+        self._begun_jobs: set[str] = set()
+        self._is_closed = False
+
+    def lend(self, functions: JobFunctions) -> LentFunctions:
+        """Register functions, whose token then travels in place of their pickle."""
+        lent = LentFunctions(functions)
+        self._lent[lent.token] = lent
+        return lent
+
+    def keep(self, job_id: str, lent: LentFunctions) -> None:
+        """Keep functions until this job is stopped."""
+        with self._lock:
+            self._kept[job_id] = lent
+
+    @contextmanager
+    def hearing(self, job_id: str, wake: Callable[[], None]) -> Iterator[None]:
+        """Call ``wake`` whenever an attempt of this job is queued. It must not wait."""
+        listener = job_id, wake
+        with self._lock:
+            self._listeners.append(listener)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._listeners.remove(listener)
+
+    def run_next(self, job_id: str, unless: Callable[[], bool] = bool) -> bool:
+        """Run the first queued attempt of a job or a check in this thread, and return whether there
+        was one. None begins while another one of the job runs, or if ``unless()`` is true.
+
+        Raises:
+            KeyboardInterrupt, SystemExit, BdbQuit: user code has raised it. The attempt has failed.
+        """
+        with self._lock:
+            task = next(_of_job(self._queued, job_id), None)
+            if task is None or any(_of_job([*self._running], job_id)) or unless():
+                return False
+            self._queued.remove(task)
+            self._running[task] = tracker = ProgressTracker()
+            self._begun_jobs.add(task.job.job_id)
+        try:
+            with task.supervised(), using_own_objects() as raised:
+                outcome, output = self._run(task, tracker, raised)
+        finally:
+            with self._lock:
+                del self._running[task]
+        if not task.stopped:
+            task.ended(outcome, output)
+        for error in filter(_ends_program, raised):
+            raise error
+        return True
+
+    def clean_up(self, job_id: str) -> None:
+        """Do what the end of a job's worker processes would do. Its waiting thread calls this."""
+        with self._lock:
+            self._begun_jobs.discard(job_id)
+        inline.end_job(job_id)
+
+    def submit(self, task: Assignment) -> None:
+        with self._lock:
+            if self._is_closed:
+                raise Refused("the node is stopping and accepts no more tasks")
+            task.number = next(self._numbers)
+            self._queued.append(task)
+            for job_id, wake in [*self._listeners]:
+                if job_id == task.order.attempt.job_id:
+                    wake()
+
+    def stop(self, job_id: str, *further: str | int) -> None:
+        """Drop attempts. One that runs cannot be interrupted, but its outcome is not reported."""
+        with self._lock:
+            for task in (*self._queued, *self._running):
+                task.stopped |= matches(task.order.attempt, job_id, *further)
+            self._queued = [task for task in self._queued if not task.stopped]
+            for task, tracker in self._running.items():
+                tracker.is_stopped = task.stopped
+            if not further:
+                self._kept.pop(job_id, None)
+
+    def withdraw(self, attempt: AttemptId) -> bool:
+        with self._lock:
+            before = self._queued
+            self._queued = [task for task in before if task.order.attempt != attempt]
+            return len(self._queued) < len(before)
+
+    def forget_outputs(self, prefixes: Sequence[str]) -> None:
+        """Do nothing: the node keeps the outputs."""
+
+    def expect(self, tasks: int | None = None) -> None:
+        """Do nothing: there is no process to start."""
+
+    def running(self) -> tuple[Running, ...]:
+        with self._lock:
+            return tuple(
+                Running(task.order.attempt, tracker.records, tracker.bytes_in)
+                for task, tracker in self._running.items()
+                if not (task.stopped or task.is_check)
+            )
+
+    def busy(self) -> int:
+        with self._lock:
+            return len(self._queued) + len(self._running)
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            for task in (*self._queued, *self._running):
+                self.stop(task.order.attempt.job_id)
+            self._kept.clear()
+        for job_id in [*self._begun_jobs]:
+            self.clean_up(job_id)
+
+    def _run(
+        self, task: Assignment, tracker: ProgressTracker, raised: list[BaseException]
+    ) -> tuple[Outcome, OutputData]:
+        began_s, folder = time.monotonic(), task.folder(self._scratch)
+        outcome: Outcome
+        try:
+            folder.mkdir()
+            with inline.in_script(task.job.job_id):
+                outcome, output = self._run_in(folder, task, tracker)
+        except BaseException as error:  # noqa: BLE001  the attempt needs an outcome
+            raised.append(error)
+            outcome, output = describe_exception(error, task.order.shown_attempt, self._node), None
+        finally:
+            remove_tree(folder)
+        if isinstance(outcome, MapOutput | ReduceOutput):
+            counts = replace(outcome.counts, wall_s=max(0.0, time.monotonic() - began_s))
+            outcome = replace(outcome, counts=counts)
+        elif isinstance(outcome, Failed) and not (outcome.lost_sources or outcome.doubtful):
+            outcome = replace(outcome, retry=False, is_local=False)
+        return outcome, output
+
+    def _run_in(
+        self, folder: Path, task: Assignment, tracker: ProgressTracker
+    ) -> tuple[Outcome, OutputData]:
+        rules = replace(task.order.rules, timeout_s=math.inf, memory_mb_max=0)
+        order, functions = replace(task.order, rules=rules), self._find_functions(task)
+        tracker.on_entry = partial(self._hand_over_entry, task)
+        tracker.open_journal = entry_path(folder, task.number, OPEN_JOURNAL_FILE)
+        tracker.ask_for_answers = task.look_up
+        if task.calls is not None:
+            task.calls.connect(partial(_pass_on, task, tracker))
+            _pass_on(task, tracker)
+        arguments = order, task.local, output_path(folder, task.number), tracker, functions
+        small = bytearray()
+        outcome, path = run_attempt(*arguments, self._node, inline.create_gauge(), small)
+        if path is not None:
+            replace_file(path, delivery := task.delivery(self._scratch))
+            return outcome, delivery
+        is_shuffled = isinstance(outcome, MapOutput) and outcome.kept is None
+        return outcome, bytes(small) if is_shuffled else None
+
+    def _find_functions(self, task: Assignment) -> LoadedFunctions:
+        path = task.local.functions
+        token = task.order.functions.inline if path is None else path.read_bytes()
+        if (lent := self._lent.get(token)) is None:
+            raise FunctionError(
+                'the job belongs to another program, and ServerInterface("inline") runs only the '
+                "functions of its own script"
+            )
+        return lent.loaded
+
+    def _hand_over_entry(self, task: Assignment, name: str, path: Path) -> None:
+        replace_file(path, kept := entry_path(self._scratch, task.number, name))
+        task.made_entry(name, kept)
+
+
+def _of_job(tasks: Sequence[Assignment], job_id: str) -> Iterator[Assignment]:
+    return (task for task in tasks if task.order.attempt.job_id == job_id)
+
+
+def _pass_on(task: Assignment, tracker: ProgressTracker) -> None:
+    """Give a running attempt what its node has for it."""
+    assert task.calls is not None
+    if (latest := task.calls.take()) is not None:
+        tracker.allow(latest[0])
+    while task.calls.reply_parts:
+        tracker.reply_parts.put(task.calls.reply_parts.popleft())
+
+
+def _ends_program(error: BaseException) -> bool:
+    return isinstance(error, KeyboardInterrupt | SystemExit) or type(error).__name__ == "BdbQuit"
