@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import warnings
 from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
 from map_reduce.session import embedded
 from map_reduce.system import refuse_on_windows
+from map_reduce.system.executable import refuse_frozen_program
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, may_know_a_cluster
 
 if TYPE_CHECKING:
@@ -70,6 +72,26 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
     return session, f"{reason}this process runs its own node with {workers}{ignored}"
 
 
+def is_import_in_worker() -> bool:
+    """Whether this is a worker process that is importing a module."""
+    state = sys.modules.get("map_reduce.pickling.process_state")  # every worker has loaded it
+    if not getattr(getattr(state, "PROCESS", None), "is_worker", False):
+        return False
+    from map_reduce.pickling.import_sites import find_import_site
+
+    return find_import_site() is not None
+
+
+def can_open_later(address: Any) -> bool:
+    """Whether a worker can put off :func:`open_session`. It cannot if a cluster is named that may
+    be unreachable, because the module may catch that error and choose another address."""
+    from map_reduce.pickling.process_state import PROCESS
+
+    if address is None:  # a job that runs on a cluster shows that the script has reached it
+        return not (PROCESS.is_private and os.environ.get(ADDRESS_VARIABLE))
+    return isinstance(address, str) and address in (EMBEDDED, INLINE)
+
+
 def _describe_other_python(found: ClusterLocation, python: str) -> str:
     from map_reduce.server.discovery import find_origin
     from map_reduce.util.advice import upgrade_nodes
@@ -101,6 +123,7 @@ def _warn_of_unreached_cluster(found: ClusterLocation) -> None:
 
 def _start_embedded(slots: int | None) -> tuple[Session, int]:
     """Start a node in this process; also return its number of workers."""
+    refuse_frozen_program()
     interpreter = embedded.prestart_interpreter()
     try:
         from map_reduce.util.gc_pause import gc_paused

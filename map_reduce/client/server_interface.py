@@ -11,15 +11,15 @@ import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, TextIO, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, TextIO, TypeVar, cast, overload
 
 from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
+from map_reduce.client.bootstrap import can_open_later, is_import_in_worker, open_session
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
-from map_reduce.client.bootstrap import open_session
 from map_reduce.client.iteration import while_open
-from map_reduce.errors import ConfigError, JobError
+from map_reduce.errors import ClusterError, ConfigError, JobError
 from map_reduce.util.user_warnings import one_run
 
 if TYPE_CHECKING:
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         Key,
         Keyed,
         Map,
+        MapKeywords,
         Mixed,
         Paths,
         Reduce,
@@ -113,6 +114,16 @@ class ServerInterface:
         ConfigError: an address, a setting or a certificate is wrong; the message names it.
     """
 
+    _MAP_REDUCE_UNSENT = (
+        "_session",
+        "_open_later",
+        "_opening",
+        "_at_exit",
+        "_finalizer",
+        "_prints",
+    )
+    """Attributes that are not sent with a module's state: a worker's import makes its own."""
+
     def __init__(
         self,
         address: Any = None,
@@ -127,31 +138,49 @@ class ServerInterface:
         self._lock = threading.Lock()
         self._last: JobHandle | None = None
         self._has_executors = False
-        self._session, self.where = open_session(address, certs, slots)
-        self._session.is_quiet = quiet
-        if self._session.is_embedded:
-            from map_reduce.client import task_output
-
-            self._session.listen(task_output.LiveOutput(prints).show)
         self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()
         self._page: DashboardServer | None = None
         self._pipeline_inputs: weakref.WeakSet[StoredInput] = weakref.WeakSet()
-        self._at_exit = partial(_at_exit, self._session, self._started, self._pipeline_inputs)
-        atexit.register(self._at_exit)
-        # Any thread can run the garbage collector, even one of the node's own, so the session is
-        # closed in a new thread.
-        self._finalizer = weakref.finalize(self, _close_in_a_thread, self._session, self._at_exit)
-        self._finalizer.atexit = False
-        if not quiet and sys.stderr is not None:
+        self._quiet, self._prints = quiet, prints
+        self._opening = threading.Lock()
+        self._open_later: Callable[[], tuple[Session, str]] | None = None
+        # Workers import the user's modules, and seldom use a server that these make.
+        is_imported = is_import_in_worker()
+        if is_imported and can_open_later(address):
+            self._open_later = partial(open_session, address, certs, slots)
+            return
+        self._adopt(*open_session(address, certs, slots))
+        if not quiet and not is_imported and sys.stderr is not None:
             print(f"map-reduce: {self.where}", file=sys.stderr)
             if not self._session.is_embedded:
                 from map_reduce.client import health_notice
 
                 health_notice.tell_first_problems(self._session)
 
+    def _adopt(self, session: Session, where: str) -> None:
+        """Use this session, and see to it that it is closed in the end."""
+        session.is_quiet = self._quiet
+        if session.is_embedded:
+            from map_reduce.client import task_output
+
+            session.listen(task_output.LiveOutput(self._prints).show)
+        self._at_exit = partial(_at_exit, session, self._started, self._pipeline_inputs)
+        atexit.register(self._at_exit)
+        # Any thread can run the garbage collector, even one of the node's own, so the session is
+        # closed in a new thread.
+        self._finalizer = weakref.finalize(self, _close_in_a_thread, session, self._at_exit)
+        self._finalizer.atexit = False
+        self._session, self.where = session, where
+        self._open_later = None
+
     if not TYPE_CHECKING:  # type checkers would accept any name
 
         def __getattr__(self, name: str) -> Any:
+            if name in ("_session", "where") and "_open_later" in vars(self):
+                with self._opening:
+                    if self._open_later is not None:
+                        self._adopt(*self._open_later())
+                return vars(self)[name]
             from map_reduce.client.pipeline.foreign_names import SERVER_ADVICE
 
             advice = f"; write {SERVER_ADVICE[name]}" if name in SERVER_ADVICE else ""
@@ -315,10 +344,28 @@ class ServerInterface:
 
         return collection.read(self._pipelines(), data, options)
 
-    @_advising_on_keywords
+    @overload
+    def map(
+        self,
+        function: Callable[..., Coroutine[Any, Any, Result]],
+        /,
+        *iterables: Iterable[Any],
+        **keywords: Unpack[MapKeywords],
+    ) -> Generator[Result, None, None]: ...
+
+    @overload
     def map(
         self,
         function: Callable[..., Result],
+        /,
+        *iterables: Iterable[Any],
+        **keywords: Unpack[MapKeywords],
+    ) -> Generator[Result, None, None]: ...
+
+    @_advising_on_keywords
+    def map(
+        self,
+        function: Callable[..., Any],
         /,
         *iterables: Iterable[Any],
         ordered: bool = True,
@@ -330,7 +377,7 @@ class ServerInterface:
         dedupe: bool = False,
         calls_max: int | None = None,
         read_in_thread: bool = False,
-    ) -> Iterator[Result]:
+    ) -> Generator[Any, None, None]:
         """Call the function for each item on all workers, as the built-in ``map`` would.
 
         >>> list(server.map(len, ["one", "three"]))
@@ -602,6 +649,9 @@ class ServerInterface:
 
     def close(self) -> None:
         """End an embedded node, or close the connections to a cluster. You can call it again."""
+        if self._open_later is not None:
+            self._open_later = _refuse_closed
+            return
         self._finish_executors(aborts=True)
         _release_and_close(self._session, self._pipeline_inputs)
         self._finalizer.detach()
@@ -612,6 +662,8 @@ class ServerInterface:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
+            if self._open_later is not None:
+                return
             if isinstance(error, KeyboardInterrupt):
                 _on_interrupt(self._session, error, self._started)
             elif error is None:
@@ -675,6 +727,10 @@ class ServerInterface:
 
             interrupts.handle_interrupt(self._session, interrupt, [], f"interrupted; {undone}")
             raise
+
+
+def _refuse_closed() -> NoReturn:
+    raise ClusterError("this ServerInterface was closed; create a new one")
 
 
 def _choose_submit(job: job_api.Job) -> launch.Submit:

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeAlias, TypedDict
 
 from typing_extensions import TypeVar
 
+from map_reduce.calls import Retry
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.files import Files
@@ -70,3 +71,17 @@ class JobKeywords(TypedDict, total=False):
     sort: bool
     sort_values: bool | Callable[[Any], Any]
     save_as: str
+
+
+class MapKeywords(TypedDict, total=False):
+    """The keyword arguments of ``server.map``, which are the same for all kinds of function."""
+
+    ordered: bool
+    options: Options | None
+    concurrency: int | None
+    rate: str | None
+    retry: Retry | int | None
+    version: str | int | None
+    dedupe: bool
+    calls_max: int | None
+    read_in_thread: bool

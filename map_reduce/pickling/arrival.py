@@ -56,6 +56,8 @@ class CodeBundle(NamedTuple):
     """The state of the user's modules; see ``state.py``."""
     stand_ins: Mapping[str, str] = {}
     """Packages that are imported in the place of others; see ``stand_ins.py``."""
+    import_sites: tuple[tuple[str, int], ...] = ()
+    """The imports that have led to the job; see ``import_sites.py``."""
 
 
 def arrive(bundle: bytes) -> None:
@@ -94,6 +96,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
     sys.modules["__main__"] = main
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
+    PROCESS.import_sites = bundle.import_sites
     PROCESS.variables = {} if bundle.is_private else bundle.variables
     if (stamp := bundle.settings.get("folder")) is not None:  # earlier releases send none
         _enter_folder(stamp)

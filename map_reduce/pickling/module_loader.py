@@ -23,6 +23,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from map_reduce.errors import FunctionError
 from map_reduce.pickling import markers
 from map_reduce.pickling.process_state import PROCESS, ImportFailure
 
@@ -129,6 +130,8 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
                 self._record_failure(statement.lineno, another)
 
     def _record_failure(self, line: int, error: BaseException) -> None:
+        if PROCESS.endless_import:  # the remaining statements would lack the job's results
+            raise FunctionError(PROCESS.endless_import) from None
         file = os.path.basename(self._source.file or self._source.name)
         PROCESS.problems.append(ImportFailure(file, line, PROCESS.describe(error)))
 

@@ -39,6 +39,7 @@ from map_reduce.pickling import (
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DELETED, encode_change
 from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.import_sites import trace_import_sites
 from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
@@ -141,7 +142,7 @@ def pickle_with_bundle(
 def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: bool) -> bytes:
     markers.register_members(sys.modules["__main__"])  # items can contain them
     pickled = builder.pickle_functions(value)
-    bundle = builder.build(private)
+    bundle = builder.build(private)._replace(import_sites=trace_import_sites(builder.needs))
     if not has_seed and (notes := builder.describe_generators()):
         bundle = bundle._replace(settings={**bundle.settings, "generators": notes})
     arrive = arrival.arrive
@@ -306,6 +307,10 @@ class BundleBuilder:
     def pickler(self, file: Any) -> ArrayPickler:
         """Return a pickler that notes what it sends by name."""
         return _TrackingPickler(file, self, "")
+
+    def needs(self, module: str) -> bool:
+        """Whether workers get this module, or import its package. Call :meth:`build` first."""
+        return self._sources.has(module) or module.partition(".")[0] in self.packages
 
     def add_modules_to(self, used: UsedModules) -> None:
         used.installed.update(self.packages)

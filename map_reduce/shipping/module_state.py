@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import inspect
 import io
 import marshal
 import os
@@ -550,6 +551,9 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
             and name.endswith("_")
             and not (name == "_value_" and type(value) in (list, dict, set))
         )
+    if form == state.INSTANCE:  # a ServerInterface lists those of its session
+        own = inspect.getattr_static(type(owner), "_MAP_REDUCE_UNSENT", ())
+        return lambda name, value: name in own
     if form != state.CLASS:
         return lambda key, value: False
     packages = ownership.managing_packages(owner)

@@ -12,7 +12,7 @@ import inspect
 import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from types import GeneratorType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from map_reduce.client.inputs.items.lengths import count_items, has_exact_length
 
@@ -23,7 +23,7 @@ _NAME = "server.map (the calls run when you loop over it, as in list(server.map(
 
 def present_results(
     results: Iterator[T], iterables: Sequence[Iterable[Any]], *, can_skip: bool
-) -> Iterator[T]:
+) -> Generator[T, None, None]:
     """Return the results as a generator that says in a notebook what it is. It has a length if
     each item is sure to give a result, and the number of items is known."""
     unread = [*iterables]
@@ -31,7 +31,7 @@ def present_results(
     generator.__qualname__ = _NAME  # type: ignore[attr-defined]
     if can_skip or not all(map(has_exact_length, iterables)):
         return generator
-    return _GeneratorWithLength(generator, unread)
+    return cast("Generator[T, None, None]", _GeneratorWithLength(generator, unread))
 
 
 def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:

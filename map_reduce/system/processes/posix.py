@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.system import IS_LINUX
+from map_reduce.system.executable import find_python
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -71,7 +72,7 @@ def start_in_session(
     import subprocess  # late: a client of a cluster starts no interpreter
 
     return subprocess.Popen(
-        [sys.executable, *arguments, *map(str, descriptors)],
+        [find_python(), *arguments, *map(str, descriptors)],
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,

@@ -18,6 +18,8 @@ from contextlib import suppress
 from ctypes import wintypes
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.system.executable import find_python
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -133,9 +135,11 @@ class ChildProcess:
         import subprocess
 
         # In a virtual environment, sys.executable only launches the interpreter as another process.
-        program = getattr(sys, "_base_executable", sys.executable)
-        if os.path.normcase(program) != os.path.normcase(sys.executable):
-            environment = {**environment, "__PYVENV_LAUNCHER__": sys.executable}
+        program = python = find_python()
+        if python == sys.executable:
+            program = getattr(sys, "_base_executable", python)
+        if os.path.normcase(program) != os.path.normcase(python):
+            environment = {**environment, "__PYVENV_LAUNCHER__": python}
         window = 0 if _kernel.GetConsoleCP() else subprocess.CREATE_NO_WINDOW
         self._lifeline = lifeline
         self._popen = subprocess.Popen(

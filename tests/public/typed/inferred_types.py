@@ -154,3 +154,13 @@ def bare_annotations(format: str) -> JobHandle:
     table: Csv = Csv("a", header=False)
     server.startup([*kinds, table], maps.lines, reducers.count)
     return server.startup(lines, words, total, save_as=format)
+
+
+async def fetch_length(text: str) -> int:
+    return len(text)
+
+
+lengths = server.map(fetch_length, lines, concurrency=4)
+assert_type(next(lengths), int)
+lengths.close()
+assert_type(list(server.map(str.upper, lines, ordered=False)), list[str])

@@ -63,3 +63,4 @@ server.startup(job, words, total)  # wrong
 job.result()["a"].upper()  # wrong
 job.result()[0]  # wrong
 list(job)  # wrong
+server.map(len, lines, orderd=False)  # wrong

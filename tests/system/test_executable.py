@@ -1,0 +1,33 @@
+"""Which program runs worker processes, if ``sys.executable`` is not Python."""
+
+import sys
+from multiprocessing import spawn
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.errors import ConfigError
+from map_reduce.system.executable import find_python, refuse_frozen_program
+
+
+@pytest.mark.parametrize(
+    ("program", "expected"),
+    [("uwsgi", "chosen"), ("", "chosen"), ("python3.13t", "python3.13t"), ("Pythonw.exe",) * 2],
+)
+def test_set_executable_counts_only_outside_an_interpreter(program, expected, monkeypatch):
+    monkeypatch.setattr(sys, "executable", program)
+    monkeypatch.setattr(spawn, "_python_exe", b"chosen")
+    assert find_python() == expected
+
+
+def test_a_frozen_program_starts_no_node(monkeypatch, tmp_path):
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python-tool"))
+    with pytest.raises(ConfigError, match="python-tool is a frozen program"):
+        ServerInterface("embedded")
+
+
+def test_a_frozen_program_with_an_interpreter_is_not_refused(monkeypatch):
+    monkeypatch.setattr(sys, "frozen", "macosx_app", raising=False)  # as py2app sets it
+    monkeypatch.setattr(sys, "executable", "App.app/Contents/MacOS/python")
+    refuse_frozen_program()
