@@ -54,13 +54,13 @@ from map_reduce.execution.failures import (
     ItemsEscaped,
     UserCodeFailure,
     classify_library_error,
+    describe_set_up_failure,
     release_frames,
     to_failed_outcome,
     to_failure,
 )
-from map_reduce.execution.faults import Fault
+from map_reduce.execution.faults import Fault, SetUpAborted, interrupts_script
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.inline import is_in_script
 from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
 from map_reduce.execution.map.task import MappedSplit, MapPhase
@@ -96,6 +96,7 @@ from map_reduce.messages.work import (
     PartSpan,
     ReduceOutput,
     ReduceWork,
+    Sampled,
     SampleWork,
     StartAttempt,
     WholeWork,
@@ -103,6 +104,7 @@ from map_reduce.messages.work import (
 )
 from map_reduce.pickling import PROCESS
 from map_reduce.system.files import delete_file
+from map_reduce.util.job_local import is_in_script
 from map_reduce.util.record_clock import using_clock_pause
 from map_reduce.util.running_task import running
 from map_reduce.util.user_warnings import logged_warnings, warnings_so_far
@@ -180,6 +182,8 @@ def run_attempt(
             arguments = order, local, output, tracker, functions, counters, gauge, small
             return _Attempt(*arguments).run(attempt, node)
     except UserCodeFailure as failure:
+        if failure.original is not None and interrupts_script(failure.original):
+            raise failure.original from None
         failure.name_step(functions.step)
         is_out_of_memory = failure.is_out_of_memory
         if is_out_of_memory:
@@ -187,6 +191,8 @@ def run_attempt(
         failed = failure.failed(attempt, node, advice if is_out_of_memory else "")
         if isinstance(order.work, MapWork):
             failed = replace(failed, record=order.work.first + tracker.records - 1)
+    except SetUpAborted as aborted:
+        failed = describe_set_up_failure(attempt, node, aborted.text, is_local=False)
     except UnconfirmedRecords as doubts:
         failed = doubts.failed(attempt, node, tracker.window.rest)
     except UnusableSources as unusable:
@@ -429,6 +435,8 @@ class _Attempt:
         if isinstance(work, WholeWork):
             return self._map_and_reduce(work)
         if isinstance(work, SampleWork):
+            if is_in_script():  # one slot needs no ranges, and no record is to be mapped twice
+                return Sampled(b"", 0, False), None
             from map_reduce.execution.map.sort_sample import sample_bounds
 
             paths = [source.path for source in self._local.sources] or [Path()] * len(work.splits)

@@ -14,6 +14,7 @@ from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.execution.faults import Fault
 from map_reduce.messages.tally import DOUBTFUL_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest, Unconfirmed
+from map_reduce.util.job_local import is_in_script
 
 STREAK_MAX = 4
 """If more neighbouring records fail twice, their process can be at fault, as with a connection that
@@ -71,7 +72,7 @@ class DoubtfulRecords:
     def needs_second_try(self, record: tuple[str, int | str], fault: Fault) -> bool:
         """Whether a second try in this attempt can confirm the error of a record."""
         is_open = fault.is_temporary and hash(record) not in self._confirmed
-        return is_open and not self._has_other_nodes
+        return is_open and not (self._has_other_nodes or is_in_script())
 
     def confirms(self, number: int, fault: Fault) -> bool:
         """Whether it is proof enough that the record or key of this number has failed twice."""
@@ -100,6 +101,8 @@ class DoubtfulRecords:
         """
         if fault is Fault.NODE:
             raise error
+        if is_in_script():  # there is no other process to try
+            return True
         if fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes):
             return True
         identifier = hash(record)  # all worker processes have the same hash seed

@@ -45,12 +45,13 @@ from map_reduce.execution.error_text import (
     sanitize_text,
 )
 from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
-from map_reduce.execution.faults import Fault, classify
+from map_reduce.execution.faults import Fault, SetUpAborted, classify, interrupts_script
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
+from map_reduce.util.job_local import SCRIPT_JOB
 from map_reduce.util.user_warnings import warnings_so_far
 
 WHERE_CHARACTERS_MAX = 300
@@ -141,6 +142,8 @@ class UserCodeFailure(Exception):
         """Whether skipping a record or key would not help."""
         if isinstance(self.original, CounterError) or self.fault is Fault.NODE:
             return True
+        if isinstance(self.original, SetUpAborted) or interrupts_script(self.original):
+            return True
         if isinstance(self.original, FunctionError):  # it used a value that could not be sent
             return True
         return self.location is None and not self.unpicklable and self.kind is not CombineError
@@ -157,6 +160,8 @@ class UserCodeFailure(Exception):
 
     def failed(self, attempt: AttemptId, node: str, advice: str = "") -> Failed:
         """Return the outcome of the attempt, which says whether and where to try again."""
+        if isinstance(self.original, SetUpAborted):
+            return describe_set_up_failure(attempt, node, self.original.text, is_local=False)
         suspect, fault = None, self.fault
         if self.location is not None:
             cause = "" if fault.is_temporary else type(self.original).__qualname__
@@ -164,6 +169,9 @@ class UserCodeFailure(Exception):
             suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
         retry = not self.is_final and (fault is not Fault.RECORD or not self.is_certain)
+        if (job := SCRIPT_JOB.get()) is not None:
+            job.error = self.original
+            return Failed(failure, retry=False, suspect=suspect)
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:
@@ -232,6 +240,13 @@ def to_failure(error: MapReduceError, attempt: AttemptId, node: str) -> Failure:
     return Failure(
         type(error).__name__, sanitize_text(f"{error}\n  {format_attempt(node, attempt)}")
     )
+
+
+def describe_set_up_failure(attempt: AttemptId, node: str, text: str, is_local: bool) -> Failed:
+    """The outcome of an attempt in which a ``per_worker`` function failed. It blames no record."""
+    headline, newline, details = text.partition("\n")
+    message = f"{headline}\n  {format_attempt(node, attempt)}{newline}{details}"
+    return Failed(Failure(FunctionError.__name__, message), retry=is_local, is_local=is_local)
 
 
 def to_failed_outcome(error: MapReduceError, attempt: AttemptId, node: str) -> Failed:

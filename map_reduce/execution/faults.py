@@ -9,11 +9,13 @@ from __future__ import annotations
 import errno
 import os
 import re
+import sys
 from collections.abc import Iterator
 from enum import IntEnum
 from types import ModuleType, TracebackType
 
 from map_reduce.pickling import PROCESS
+from map_reduce.util.job_local import is_in_script
 
 CHAIN_LENGTH_MAX = 100
 
@@ -79,6 +81,26 @@ class Fault(IntEnum):
     def is_temporary(self) -> bool:
         """Whether another attempt on the same node can succeed."""
         return self in (Fault.TEMPORARY, Fault.ENVIRONMENT)
+
+
+class SetUpAborted(BaseException):
+    """A ``per_worker`` function has failed in an attempt in the script. A worker would be ended, so
+    user code must not catch this."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.text = text
+
+
+def interrupts_script(error: BaseException | None) -> bool:
+    """Whether an attempt in the script must let an exception pass, because it is not about a
+    record: Ctrl-C, the debugger's ``quit``, or the verdict of a test runner."""
+    if error is None or not is_in_script():
+        return False
+    if isinstance(error, Exception):
+        return "bdb" in sys.modules and isinstance(error, sys.modules["bdb"].BdbQuit)
+    is_cancelled = type(error).__name__ == "CancelledError"  # by name: few jobs load asyncio
+    return not (is_cancelled or isinstance(error, SystemExit | GeneratorExit | SetUpAborted))
 
 
 def classify(error: BaseException | None) -> Fault:

@@ -3,42 +3,68 @@
 An attempt usually has a process to itself, which serves one job and is then killed. The script
 outlives its jobs, and its settings belong to the user. So the pool enters :func:`in_script` around
 each attempt, passes :func:`create_gauge` to it, and calls :func:`end_job` where another pool would
-end the job's worker processes.
+end the job's worker processes. Code that has to know asks ``util/job_local.py``.
+
+In the script, an attempt differs from a worker's in these ways:
+
+- It leaves the garbage collector, the signals and the streams alone, and puts back the random
+  generators that it has seeded.
+- Calls with limits are made one at a time, by the attempt's thread (``calls/in_script.py``).
+- An error of user code is not tried again, and a job that sorts maps no sample.
+- Ctrl-C and the debugger's ``quit`` are raised by ``run_attempt``, and are no failure of a record.
+- The script has another hash seed, so cached pairs are partitioned again (``cache/attempt.py``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 
 from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe, spill_threshold
+from map_reduce.util.job_local import SCRIPT_JOB, ScriptJob
 
-_job: ContextVar[str | None] = ContextVar("the job that runs in the script", default=None)
-
-
-def is_in_script() -> bool:
-    """Whether this thread runs an attempt in the script's own process."""
-    return _job.get() is not None
+_jobs: dict[str, ScriptJob] = {}
 
 
 @contextmanager
-def in_script(job_id: str = "") -> Iterator[None]:
-    """Surround an attempt or a lane of this job, and the loading of its functions."""
-    token = _job.set(job_id)
-    try:
-        yield
-    finally:
-        _job.reset(token)
+def in_script(job_id: str = "") -> Iterator[ScriptJob]:
+    """Surround an attempt or a lane of this job, and the loading of its functions. After a failure,
+    the ``error`` of the yielded job is the user's own exception, with its frames."""
+    job = _jobs.setdefault(job_id, ScriptJob())
+    job.error = None
+    with _entered(job), job.after_attempt:
+        yield job
 
 
 def end_job(job_id: str = "") -> None:
     """Clean up the job's ``per_worker`` values, and forget the job. Call this in the thread that
     has run its attempts, if possible. It does nothing for an unknown job."""
+    if (job := _jobs.pop(job_id, None)) is not None:
+        with _entered(job), job.after_attempt:
+            job.after_job.close()
+
+
+@contextmanager
+def _entered(job: ScriptJob) -> Iterator[None]:
+    token = SCRIPT_JOB.set(job)
+    try:
+        yield
+    finally:
+        SCRIPT_JOB.reset(token)
+
+
+class _ScriptGauge(MemoryGauge):
+    """Measures how much the script has grown since the attempt began."""
+
+    def __init__(self) -> None:
+        measure = choose_memory_probe()
+        script_bytes = measure()
+        super().__init__(spill_threshold(0, slots=1), lambda: max(0, measure() - script_bytes))
+
+    def limit_growth(self, growth_bytes_max: int) -> None:
+        self._set_bound(min(self.bound_bytes, growth_bytes_max))
 
 
 def create_gauge() -> MemoryGauge:
     """Return the gauge for one attempt. It leaves out the memory that the script has already."""
-    measure = choose_memory_probe()
-    script_bytes = measure()
-    return MemoryGauge(spill_threshold(0, slots=1), lambda: max(0, measure() - script_bytes))
+    return _ScriptGauge()

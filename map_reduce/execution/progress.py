@@ -92,7 +92,7 @@ class ProgressTracker:
         allowance: the latest one that the master has sent after the attempt's order.
         call_status: returns the status of the attempt's calls; None until they have begun.
         ask_for_answers: sends the node a lookup of stored answers.
-        inbox: gets the items of a lane with their files.
+        inbox: gets the items of a lane with their files; in the script, also its calls.
         reply_parts: gets the parts of the reply to a lookup.
         is_stopped: whether the process only cleans up before its end, so no call may begin.
         is_preempted: whether another job needs the slot, so that records are to be given back.

@@ -28,6 +28,7 @@ from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.job_local import SCRIPT_JOB, JobLocal
 from map_reduce.util.running_task import running_task
 
 NamedGenerators = dict[str, Any]
@@ -36,8 +37,8 @@ CHECKED_CALLS = 100
 """So many first calls of a function without a seed are checked, and then one of each so many."""
 
 
-class _ProcessGenerators:
-    """The generators of this process, and the call for which they were seeded last."""
+class _JobGenerators:
+    """The generators of a job in this process, and the call for which they were seeded last."""
 
     def __init__(self) -> None:
         self.seed: int | None = None
@@ -47,6 +48,8 @@ class _ProcessGenerators:
         self.concurrent_watch: DrawWatch | None = None  # set while calls run side by side
         self._of_functions: dict[int, tuple[Any, NamedGenerators]] = {}
         self._called_once: set[int] = set()
+        self._script_job = SCRIPT_JOB.get()
+        self._borrowed: dict[Any, bytes] = {}  # the script's generators, with their own states
 
     def find_carried(self, function: Any) -> NamedGenerators:
         if id(function) not in self._of_functions:
@@ -73,7 +76,15 @@ class _ProcessGenerators:
         self.seed, self.call, self.carried = seed, call, carried
         self.set_seeds(carried | self.common)
         if is_first:  # a function can import NumPy in the middle of a call
+            if self._script_job is not None:
+                self._script_job.after_attempt.callback(self._give_back)
             when_imported(dict.fromkeys(("random", "numpy.random"), self._add_global))
+
+    def _give_back(self) -> None:
+        """Let the script go on with the numbers that it would have drawn without the attempt."""
+        self.seed = None
+        while self._borrowed:
+            generators.set_state(*self._borrowed.popitem())
 
     def _add_global(self, module: Any) -> None:
         self.add({module.__name__: generators.list_global_generators()[module.__name__]})
@@ -86,11 +97,13 @@ class _ProcessGenerators:
 
     def set_seeds(self, named: NamedGenerators) -> None:
         for name, generator in named.items():
+            if self._script_job is not None and generator not in self._borrowed:
+                self._borrowed[generator] = generators.get_state(generator)
             digest = digest_text(f"{self.seed} {name} {self.call}")
             generators.set_seed(generator, int.from_bytes(digest, "big"))
 
 
-_process = _ProcessGenerators()
+_job_generators = JobLocal(_JobGenerators)
 
 
 def _find_named(name: str, root: Any) -> NamedGenerators:
@@ -110,8 +123,8 @@ class Seeder(msgspec.Struct, frozen=True):
 
     def prepare(self, function: Any, place: str) -> None:
         """Seed all generators, for a call of the function with the item at this place."""
-        PROCESS.seeds_calls = True
-        _process.begin_call(self.seed, self.name_call(place), _process.find_carried(function))
+        own = _job_generators.get()
+        own.begin_call(self.seed, self.name_call(place), own.find_carried(function))
 
 
 class HarmlessSeeder(Seeder, frozen=True):
@@ -128,8 +141,9 @@ def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
     if "numpy" in sys.modules:
         importlib.import_module("numpy.random")  # NumPy would wait for the first draw
     seeder.prepare(function, os.urandom(16).hex())
-    _process.concurrent_watch = watch = DrawWatch(
-        (_process.carried | _process.common).values(),
+    own = _job_generators.get()
+    own.concurrent_watch = watch = DrawWatch(
+        (own.carried | own.common).values(),
         "a function whose calls run side by side draws random numbers. These calls share their "
         "generators, so Options(seed=) cannot make the numbers repeat. Draw them in a step before "
         "it, and pass them in the item; or write concurrency=1",
@@ -139,7 +153,7 @@ def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
         yield
     finally:
         PROCESS.draw_watches.remove(watch)
-        _process.concurrent_watch = None
+        own.concurrent_watch = None
 
 
 @contextmanager
@@ -147,25 +161,30 @@ def seeded_set_up(name: str) -> Iterator[list[Any]]:
     """Give the set-up of a worker numbers of its own, so that all workers make the same value, and
     the present item loses none. Generators in what is added to the list are seeded from then on."""
     values: list[Any] = []
-    is_alone = _process.concurrent_watch is None  # other calls must not lose their states
+    own = _job_generators.get()
+    if own.seed is None:
+        yield values
+        return
+    is_alone = own.concurrent_watch is None  # other calls must not lose their states
     with _own_numbers(f"the set-up {name}") if is_alone else nullcontext():
         yield values
-    used = (_process.carried | _process.common).values()
+    used = (own.carried | own.common).values()
     made = _find_named(name, values).items()
-    _process.add({key: generator for key, generator in made if generator not in used})
+    own.add({key: generator for key, generator in made if generator not in used})
 
 
 @contextmanager
 def _own_numbers(other_call: str) -> Iterator[None]:
-    call, used = _process.call, _process.carried | _process.common
+    own = _job_generators.get()
+    call, used = own.call, own.carried | own.common
     states = {key: generators.get_state(generator) for key, generator in used.items()}
-    _process.call = other_call
-    _process.set_seeds(used)
+    own.call = other_call
+    own.set_seeds(used)
     try:
         yield
     finally:
-        _process.call = call
-        _process.set_seeds(_process.common)
+        own.call = call
+        own.set_seeds(own.common)
         for key, state in states.items():
             generators.set_state(used[key], state)
 
@@ -211,7 +230,7 @@ class WatchedFunction:
         self._calls += 1
         if self._calls > CHECKED_CALLS and self._calls % CHECKED_CALLS:
             return self.function(*arguments)
-        carried = _process.find_carried(self.function)
+        carried = _job_generators.get().find_carried(self.function)
         watch = DrawWatch(
             [*generators.list_global_generators().values(), *carried.values()],
             f"{self.role} draws random numbers, and Options(seed=) cannot make these repeat. Draw "

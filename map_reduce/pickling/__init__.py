@@ -37,6 +37,7 @@ from __future__ import annotations
 from map_reduce.pickling import legacy
 from map_reduce.pickling.constants import PROTOCOL, STREAM_PATHS
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.job_local import is_in_script
 
 __all__ = ["PROCESS", "PROTOCOL", "STREAM_PATHS", "dumps"]
 
@@ -44,8 +45,7 @@ legacy.install_finder()
 
 
 def dumps(value: object) -> bytes:
-    """Return ``value`` as pickled bytes; in a worker process, for processes without the job's
-    modules.
+    """Return ``value`` as pickled bytes; in an attempt, for processes without the job's modules.
 
     Raises:
         Exception: objects that do not pickle raise many kinds, and a user's own ``__reduce__`` or
@@ -54,4 +54,5 @@ def dumps(value: object) -> bytes:
     # Late, because most worker processes only load pickles.
     from map_reduce.pickling.pickler import DataPickler, Pickler, dump_bytes
 
-    return dump_bytes(value, DataPickler if PROCESS.is_worker else Pickler, links_memmaps=False)
+    is_from_attempt = PROCESS.is_worker or is_in_script()
+    return dump_bytes(value, DataPickler if is_from_attempt else Pickler, links_memmaps=False)

@@ -20,6 +20,7 @@ from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_class, is_user_module
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.bytecode import global_names
+from map_reduce.util.job_local import is_in_script
 
 _CONTAINERS = frozenset((list, tuple, dict, set))
 
@@ -124,9 +125,15 @@ def _list_used_globals(function: types.FunctionType) -> list[Any]:
     used = [namespace[name] for name in global_names(code) if name in namespace]
     for name in code.co_names:
         for module in (name, f"{namespace.get('__package__')}.{name}"):
-            if module in PROCESS.files and name not in namespace:
+            if name not in namespace and _comes_with_job(module):
                 used.append(_import_if_possible(module))
     return used
+
+
+def _comes_with_job(module: str) -> bool:
+    if is_in_script() and module not in MAIN_NAMES:
+        return is_user_module(sys.modules.get(module))
+    return module in PROCESS.files
 
 
 @functools.cache

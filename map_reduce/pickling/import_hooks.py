@@ -12,14 +12,19 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from typing import Any
 
+from map_reduce.util.job_local import SCRIPT_JOB
+
 ImportHook = Callable[[types.ModuleType], object]
 
 
 def when_imported(hooks: Mapping[str, ImportHook]) -> None:
-    """Call each action with the module of its name, as soon as this module is imported."""
+    """Call each action with the module of its name, as soon as this module is imported. In the
+    script, that holds until the running attempt ends."""
     pending = {name: hook for name, hook in hooks.items() if name not in sys.modules}
     if pending:
-        sys.meta_path.insert(0, _PostImportFinder(pending))
+        sys.meta_path.insert(0, finder := _PostImportFinder(pending))
+        if (job := SCRIPT_JOB.get()) is not None:
+            job.after_attempt.callback(sys.meta_path.remove, finder)
     for name, hook in hooks.items():
         if name not in pending:
             hook(sys.modules[name])  # it can import others

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.pickling.working_folder import as_relative_path, current_folder
 from map_reduce.util import advice
+from map_reduce.util.job_local import JobLocal, is_in_script
 
 _DELETED = "a folder that was deleted"
 
@@ -63,16 +64,13 @@ class ProcessState:
         """The generators that were made here with new seeds, for global variables."""
         self.lost_seeds: list[Any] = []
         """Those of them that had a chosen seed in the script."""
-        self.draw_watches: list[Callable[[], None]] = []
-        """Each warns if a function has drawn from a generator that it should not use."""
+        self._draw_watches: JobLocal[list[Callable[[], None]]] = JobLocal(list)
         self.write_memmaps: Callable[[], None] = lambda: None
         """Writes the changes of memmaps to their files, if any have arrived (``memmaps.py``)."""
         self.with_current_memmaps: Callable[[float], contextlib.AbstractContextManager[None]] | None
         self.with_current_memmaps = None
         """Surrounds each call of an executor, so that it sees what these files hold. It takes the
         time at which the call was submitted."""
-        self.seeds_calls = False
-        """Whether a call was seeded here, because the job has a seed."""
         self.files: Mapping[str, str | None] = {}
         """Files of the modules that came with the job, by module name."""
         self.problems: list[ImportFailure] = []
@@ -111,6 +109,11 @@ class ProcessState:
         self.loading_earlier: set[type] = set()
         """Classes of which such a definition is being unpickled."""
 
+    @property
+    def draw_watches(self) -> list[Callable[[], None]]:
+        """Each warns if a function has drawn from a generator that it should not use."""
+        return self._draw_watches.get()
+
     def become_worker(self) -> None:
         """Note that this process only runs user code from now on."""
         self.is_worker = True
@@ -143,7 +146,8 @@ class ProcessState:
     def explain(self, error: BaseException | None) -> str:
         """Explain an error by what this process lacks, if that can be the reason; else return
         ""."""
-        if isinstance(error, KeyError) and not self.is_private and _is_from_environ(error):
+        has_variables = self.is_private or is_in_script()
+        if isinstance(error, KeyError) and not has_variables and _is_from_environ(error):
             return (
                 f"the workers of this node have no environment variable {error.args[0]}. They get "
                 "the node's environment, without variables whose names look secret: "

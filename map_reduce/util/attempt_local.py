@@ -49,9 +49,11 @@ class AttemptLocal(Generic[T]):
         with self.lock:
             outer = self._values.get(thread_id)
             self._values[thread_id] = value
+        outer_call = self.of_call.set(None)  # a call in the script can run a job of its own
         try:
             yield value
         finally:
+            self.of_call.reset(outer_call)
             with self.lock:
                 if outer is None:
                     del self._values[thread_id]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -21,14 +22,22 @@ class BlockingCaller:
         if not isinstance(result, Awaitable | AsyncIterator):
             return result
         self._loop = self._loop or asyncio.new_event_loop()
-        if not _has_running_loop():
-            return self._loop.run_until_complete(_finish(result))
-        with ThreadPoolExecutor(1) as other_thread:  # as in a notebook
-            return other_thread.submit(self._loop.run_until_complete, _finish(result)).result()
+        return self._wait(self._loop, _finish(result))
 
     def close(self) -> None:
+        """Cancel the tasks that calls have left behind, and close the event loop."""
         if self._loop is not None:
-            self._loop.close()
+            with closing(self._loop):
+                self._wait(self._loop, _cancel_other_tasks())
+
+    @staticmethod
+    def _wait(loop: asyncio.AbstractEventLoop, awaited: Awaitable[Any]) -> Any:
+        """Run an event loop that is not running, until the result is there."""
+        if not _has_running_loop():
+            return loop.run_until_complete(awaited)
+        with ThreadPoolExecutor(1) as other_thread:  # as in a notebook
+            run = contextvars.copy_context().run
+            return other_thread.submit(run, loop.run_until_complete, awaited).result()
 
 
 def call_and_wait(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -43,6 +52,13 @@ def _has_running_loop() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+async def _cancel_other_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _finish(result: Awaitable[Any] | AsyncIterator[Any]) -> Any:

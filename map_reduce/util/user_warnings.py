@@ -25,6 +25,7 @@ from types import FrameType
 
 from map_reduce.errors import MapReduceWarning, shortened
 from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.job_local import SCRIPT_JOB
 
 WARNINGS_MAX = 20
 """Most warnings that a message or a job's record holds."""
@@ -105,8 +106,9 @@ def one_run() -> AbstractContextManager[object]:
 
 
 def context_for_warnings() -> Context:
-    """Return a context that is empty but for the present log, for work in other threads."""
+    """Return a context that is empty but for the present log and job, for work in other threads."""
     context = Context()
+    context.run(SCRIPT_JOB.set, SCRIPT_JOB.get())
     context.run(_log.set, _log.get())
     return context
 

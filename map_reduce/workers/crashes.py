@@ -8,7 +8,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.errors import (
-    FunctionError,
     JobError,
     MapReduceError,
     TaskTimeoutError,
@@ -142,13 +141,6 @@ def _number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:
     if suspect is None or not isinstance(split, InlineItems | BlockItems | PartItems):
         return 0
     return suspect.position - (0 if is_keyed(split) else split.first_index or 0)
-
-
-def describe_set_up_failure(order: StartAttempt, node: str, text: str, is_local: bool) -> Failed:
-    """The outcome of an attempt in which a ``per_worker`` function failed. It blames no record."""
-    headline, newline, details = text.partition("\n")
-    message = f"{headline}\n  {format_attempt(node, order.shown_attempt)}{newline}{details}"
-    return Failed(Failure(FunctionError.__name__, message), retry=is_local, is_local=is_local)
 
 
 def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: str) -> Failed:

@@ -3,7 +3,7 @@
 A worker process tells its node when a set-up begins, ends or fails. The node stops the clock of the
 attempt meanwhile, and ends the attempt after a failure. So no record is blamed, and nothing that
 user code does with the exception can hide it. In a script, a failure is only an exception, and the
-next call tries again.
+next call tries again. A job that runs in the script has values of its own, like a worker.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ from map_reduce.execution.error_text import (
     format_frames,
     sanitize_text,
 )
-from map_reduce.execution.faults import classify
+from map_reduce.execution.faults import SetUpAborted, classify, interrupts_script
 from map_reduce.pickling import PROCESS
 from map_reduce.system import processes
 from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.record_clock import task_setup
 from map_reduce.workers.frames import (
     CLEAN_UP_S_MAX,
@@ -64,6 +65,7 @@ class _Value:
         self.loop = loop
         self.name = f"the per_worker function {maker.__qualname__}"
         self.number = next(_numbers)
+        self._store = _stores.get()
         self.failure: SetUpFailed | None = None
         self.task: asyncio.Task[None] | None = None
         self.future: Future[Any] = Future()  # its result is _NONE if there is no value
@@ -75,6 +77,8 @@ class _Value:
         result = self.future.result()
         if self.failure is not None:
             PROCESS.tell_node(self.failure)
+            if is_in_script():
+                raise SetUpAborted(self.failure.text) from self._cause
             raise FunctionError(self.failure.text) from self._cause
         return result
 
@@ -90,7 +94,9 @@ class _Value:
             if PROCESS.is_worker:
                 timer.start()
             yield
-        except (Exception, SystemExit) as error:  # noqa: BLE001  every caller gets it
+        except (Exception, SystemExit) as error:
+            if interrupts_script(error):
+                raise
             self._cause = error
             text = _describe(f"{self.name} failed", error)
             self.failure = SetUpFailed(text, classify(error).is_local)
@@ -100,18 +106,18 @@ class _Value:
             if not self.future.done():
                 if self.failure is None or not PROCESS.is_worker:
                     self.forget()
-                PROCESS.tell_node(SetUpEnded(self.number, bool(_clean_ups)))
+                PROCESS.tell_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
                 self.future.set_result(_NONE)
 
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
         if clean_up is not None:
-            _clean_ups[self] = clean_up
-        PROCESS.tell_node(SetUpEnded(self.number, bool(_clean_ups)))
+            self._store.clean_ups[self] = clean_up
+        PROCESS.tell_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
         self.future.set_result(result)
 
     def forget(self) -> None:
-        _values.pop((self.maker, self.loop), None)
-        _clean_ups.pop(self, None)
+        self._store.values.pop((self.maker, self.loop), None)
+        self._store.clean_ups.pop(self, None)
 
     @contextmanager
     def cleaning_up(self) -> Iterator[None]:
@@ -132,10 +138,21 @@ class _Value:
         PROCESS.tell_node(SetUpFailed(sanitize_text(text.rstrip())))
 
 
+class _Store:
+    """The values of a process, or of a job in the script."""
+
+    def __init__(self) -> None:
+        self.values: dict[tuple[Maker, asyncio.AbstractEventLoop | None], _Value] = {}
+        self.clean_ups: dict[_Value, Callable[[], None]] = {}  # as the set-ups have ended
+
+    def clean_up(self) -> None:
+        while self.clean_ups:
+            self.clean_ups.popitem()[1]()
+
+
 _NONE = object()
 _numbers = itertools.count()
-_values: dict[tuple[Maker, asyncio.AbstractEventLoop | None], _Value] = {}
-_clean_ups: dict[_Value, Callable[[], None]] = {}  # in the order in which the set-ups ended
+_stores = JobLocal(_Store, _Store.clean_up)
 _inherited: list[object] = []  # in a fork: kept, or the garbage collector would clean them up
 _being_made: ContextVar[tuple[_Value, ...]] = ContextVar("set-ups under way", default=())
 
@@ -146,7 +163,7 @@ def get(maker: Maker) -> Any:
     Raises:
         FunctionError: its set-up has failed.
     """
-    value = _values.get((maker, None))
+    value = _stores.get().values.get((maker, None))
     if value is None and _is_async(maker.__wrapped__):
         return _get_async(maker)
     result = value.result() if value is not None and value.future.done() else _NONE
@@ -161,8 +178,7 @@ def get(maker: Maker) -> Any:
 
 def clean_up() -> None:
     """Run what follows the ``yield`` of each generator, for the newest value first."""
-    while _clean_ups:
-        _clean_ups.popitem()[1]()
+    _stores.get().clean_up()
 
 
 def _is_async(function: Callable[[], Any]) -> bool:
@@ -174,9 +190,10 @@ def _is_async(function: Callable[[], Any]) -> bool:
 
 def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value, bool]:
     """Return the function's entry, and whether the caller has to set it up."""
-    if (value := _values.get((maker, loop))) is None:
+    values = _stores.get().values
+    if (value := values.get((maker, loop))) is None:
         new = _Value(maker, loop)
-        if (value := _values.setdefault((maker, loop), new)) is new:  # atomic
+        if (value := values.setdefault((maker, loop), new)) is new:  # atomic
             return value, True
     if value in _being_made.get() and not value.future.done():
         raise FunctionError(f"{value.name} needs its own value")
@@ -193,11 +210,8 @@ def _set_up(value: _Value) -> None:
 
 
 def _own_random_numbers(name: str) -> AbstractContextManager[list[Any]]:
-    if not PROCESS.seeds_calls:
-        return nullcontext([])
-    from map_reduce.execution.seeding import seeded_set_up  # late: few jobs have a seed
-
-    return seeded_set_up(name)
+    seeding = sys.modules.get("map_reduce.execution.seeding")  # only jobs with a seed load it
+    return nullcontext([]) if seeding is None else seeding.seeded_set_up(name)
 
 
 def _finish(value: _Value, generator: Iterator[Any]) -> None:
@@ -258,8 +272,9 @@ def _cancel(value: _Value, ended: threading.Event) -> None:
     loop, task = value.loop, value.task
     assert loop is not None
     assert task is not None
-    if loop.is_closed() or loop is asyncio._get_running_loop():  # it cannot go on
-        return
+    own_loop = asyncio._get_running_loop()
+    if loop.is_closed() or loop is own_loop or (own_loop and not loop.is_running()):
+        return  # this thread cannot let it go on
     loop.call_soon_threadsafe(task.cancel)
     if loop.is_running():
         ended.wait(CLEAN_UP_S_MAX)
@@ -298,9 +313,10 @@ def _describe(what: str, error: BaseException) -> str:
 
 def _leave_to_parent() -> None:
     """In a fork: make values anew, since two processes cannot share a connection."""
-    _inherited.append((dict(_values), dict(_clean_ups)))
-    _values.clear()
-    _clean_ups.clear()
+    store = _stores.get()
+    _inherited.append((dict(store.values), dict(store.clean_ups)))
+    store.values.clear()
+    store.clean_ups.clear()
     PROCESS.tell_node = lambda message: None
 
 

@@ -50,6 +50,7 @@ from map_reduce.messages.work import Counts, MapOutput, MapWork
 from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.readers.storage.stamps import is_unchanged
 from map_reduce.system.files import delete_file
+from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import join_warnings
 
 PIECE_S = 4.0
@@ -108,6 +109,8 @@ class CachedAttempt:
         self._map_piece = map_piece
         self._bad_file = bad_file
         self._last = work.last  # moves forward if records are given back
+        # The script has its own hash seed, so its partitions are not those of any other process.
+        self._usual_partitions = 0 if is_in_script() else work.partitions
         self._counts = Counts()
         self._tallies: list[Tally] = []
         self._joiner: OutputJoiner
@@ -180,7 +183,7 @@ class CachedAttempt:
             return
         tokens = self._cache.tokens
         adopt_tokens(summary.tokens, tokens)
-        is_current = summary.partitions == self._work.partitions and summary.tokens == tokens
+        is_current = 0 < summary.partitions == self._usual_partitions and summary.tokens == tokens
         as_ones = isinstance(self._functions.map, CountingMap) and not name.combiner
         bad = summary.size_bytes, summary.tally.records_skipped
         self._bad_file.restore(entry, *bad, has_other_tokens=summary.tokens != tokens)
@@ -251,7 +254,7 @@ class CachedAttempt:
         place = split.place if has_skipped or self._tracker.has_told_origin else None
         partitions = self._work.partitions
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
-        sizes = counts.bytes_out, partitions, records, counts.bytes_in
+        sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
         append_summary(path, OutputSummary(*sizes, tally, self._cache.tokens, bad_bytes))
         self._tracker.on_entry(f"{self._prefix}{name}", path)

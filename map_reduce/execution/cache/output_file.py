@@ -36,6 +36,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
     """What an attempt reports about an output. The order of these fields is a format.
 
     Attributes:
+        partitions: 0 if every reader has to partition the keys again.
         tokens: those by which the output's pickles refer to the script's classes and markers.
         bad_bytes: the size of the records that were skipped.
     """

@@ -31,6 +31,7 @@ from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import ManagedFunction, NotCalled
+from map_reduce.execution.calls.in_script import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.outages import looks_like_outage
@@ -43,12 +44,14 @@ from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.used_answers import UsedAnswers
 from map_reduce.execution.error_text import format_error
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.faults import interrupts_script
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
+from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings
 
 JOURNAL_S = 2.0
@@ -108,7 +111,7 @@ class AttemptCalls:
         self._journal_path = output.with_name("journal")
         self._tracker = tracker
         self._managed = managed
-        self._is_serial = not self._calls.limits.concurrency
+        self._is_serial = is_in_script() or not self._calls.limits.concurrency
         self._serial_calls = math.inf if self._is_serial else 0
         if order.careful and order.attempt.number >= TRACED_ATTEMPT and not self._is_serial:
             self._serial_calls = 4 * self._calls.limits.concurrency
@@ -154,7 +157,10 @@ class AttemptCalls:
                 self._calls.tokens,
                 has_cache=bool(self._calls.limits.cache_key),
             )
-            dispatcher, loop = self._create_dispatcher(), get_event_loop()
+            dispatcher = self._create_dispatcher()
+            loop = (
+                stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
+            )
             self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
             self._buffer.on_room = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
@@ -186,7 +192,8 @@ class AttemptCalls:
             self._tracker.on_entry,
             self._tracker.open_journal,
         )
-        parts = _state.invoker, _state.pacer, journal, self._buffer
+        invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
+        parts = invoker, _state.pacer, journal, self._buffer
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
     def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
@@ -269,6 +276,8 @@ class AttemptCalls:
         try:
             call = self._buffer.take(number)
         except Exception as error:
+            if interrupts_script(error):
+                raise
             if isinstance(error, MapReduceError | OSError):
                 raise FunctionError(f"the calls cannot go on: {error}") from None
             raise FunctionError(f"Retry(on=…) has raised {format_error(error)}") from error

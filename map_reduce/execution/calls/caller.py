@@ -12,17 +12,20 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import time
 
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.in_script import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
 from map_reduce.execution.calls.pacing import CHECK_S, Pacer
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.util.job_local import is_in_script
 
 RECORDS_PER_ROUND = 100
 """After so many admissions, the calls get their turn on the event loop."""
@@ -38,7 +41,7 @@ class CallRunner:
         allowance: Allowance,
         timeout_s: float,
         tracker: ProgressTracker,
-        invoker: Invoker,
+        invoker: Invoker | ScriptInvoker,
         pacer: Pacer,
     ) -> None:
         self.beats = 0
@@ -47,6 +50,7 @@ class CallRunner:
         self._tracker = tracker
         self._invoker = invoker
         self._pacer = pacer
+        self._calls_max = 1 if is_in_script() else math.inf
         self._allowance = allowance, time.monotonic()
         self._admitted: dict[RecordCall, asyncio.Task[None]] = {}
         self._in_flight = self._waiting = self._started = self._retried = 0
@@ -92,7 +96,7 @@ class CallRunner:
 
     @property
     def _has_share(self) -> bool:
-        return len(self._admitted) < self._allowance[0].calls
+        return len(self._admitted) < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
         """Let the calls run until :meth:`wake` is called, or for at most this time."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.in_script import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
@@ -53,7 +54,7 @@ class Dispatcher(CallRunner):
         managed: ManagedFunction,
         rules: DispatchRules,
         tracker: ProgressTracker,
-        invoker: Invoker,
+        invoker: Invoker | ScriptInvoker,
         pacer: Pacer,
         journal: JournalWriter,
         buffer: ReorderBuffer,

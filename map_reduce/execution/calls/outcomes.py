@@ -14,7 +14,7 @@ from map_reduce.errors import CounterError, FunctionError
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.execution.calls.printing import Printed
 from map_reduce.execution.error_text import exception_chain
-from map_reduce.execution.faults import Fault, classify
+from map_reduce.execution.faults import Fault, classify, interrupts_script
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling import dumps
 from map_reduce.pickling.exceptions import pickle_exception
@@ -133,7 +133,11 @@ def _pickle_result(result: Any) -> bytes:
 
 def is_about_the_job(error: BaseException) -> bool:
     """Whether no further call can help, and the record is not at fault."""
-    if not isinstance(error, Exception) or classify(error) is Fault.NODE:
+    if (
+        not isinstance(error, Exception)
+        or classify(error) is Fault.NODE
+        or interrupts_script(error)
+    ):
         return True
     kinds = FunctionError, CounterError, MemoryError
     return any(isinstance(cause, kinds) for cause in exception_chain(error))

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from contextvars import ContextVar
 from typing import Any
 
+from map_reduce.util.job_local import is_in_script
+
 Printed = list[tuple[str, str]]
 """Texts, each after the name of its stream: "stdout" or "stderr"."""
 
@@ -36,7 +38,10 @@ class _DivertingStream:
 
 
 def divert_streams() -> None:
-    """Let :func:`collect_printed` work in this process."""
+    """Let :func:`collect_printed` work in this process, unless it is the script. There, calls are
+    made in their order, and a debugger has to reach its user at once."""
+    if is_in_script():
+        return
     for name in ("stdout", "stderr"):
         if not isinstance(stream := getattr(sys, name), _DivertingStream):
             setattr(sys, name, _DivertingStream(name, stream))

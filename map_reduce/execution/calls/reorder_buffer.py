@@ -33,6 +33,7 @@ class ReorderBuffer:
         self._size_bytes = 0
         self._needed = -1  # the last record that the map loop has asked for
         self._error: BaseException | None = None
+        self._work: list[Callable[[], None]] = []
 
     @property
     def is_closed(self) -> bool:
@@ -50,6 +51,20 @@ class ReorderBuffer:
             self._size_bytes += call.size_bytes
             if call.number <= self._needed + 1:
                 self._changed.notify()
+
+    def hand_over(self, work: Callable[[], None]) -> None:
+        """Let the map loop's thread run a function while it waits in :meth:`take`."""
+        with self._changed:
+            self._work.append(work)
+            self._changed.notify()
+
+    def _do_work(self) -> None:
+        work = self._work.pop()
+        self._changed.release()
+        try:
+            work()
+        finally:
+            self._changed.acquire()
 
     def fail(self, error: BaseException) -> None:
         """Let :meth:`take` raise, since no further outcome will come."""
@@ -77,7 +92,10 @@ class ReorderBuffer:
                 if self._error is not None:
                     raise self._error
                 self.is_awaited = True
-                self._changed.wait()
+                if self._work:
+                    self._do_work()
+                else:
+                    self._changed.wait()
             self.is_awaited = False
             call = self._calls.pop(number)
             self._size_bytes -= call.size_bytes

@@ -29,6 +29,7 @@ from map_reduce.counters import Origin, counting, providing_origins
 from map_reduce.errors import ConfigError, FunctionError, MapReduceError, UserCodeError
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.in_script import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
@@ -48,6 +49,7 @@ from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.work import Counts, Failed, LaneWork, MapOutput, StartAttempt
+from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.running_task import running
 from map_reduce.util.secret_values import reveal
 from map_reduce.util.user_warnings import context_for_warnings, logged_warnings
@@ -57,6 +59,8 @@ IDLE_S_MAX = 1.0
 
 _ReadItem = tuple[FedItem, RecordCall | MapReduceError]
 """An item with its call, or with the reason why it cannot be read."""
+
+_pacer = JobLocal(Pacer)
 
 
 def run_lane(
@@ -94,7 +98,7 @@ def run_lane(
         stack.enter_context(providing_origins(_refuse_origin if concurrency else caller.origin))
         tracker.call_status = caller.status
         answer(LaneAnswers(order.attempt))
-        events = get_event_loop()
+        events = stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
         ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, caller.run(), events)
         ended.add_done_callback(lambda _: tracker.inbox.put(None))
         linker = CallLinker(loop, tracker, has_answers=order.work.has_answers)
@@ -112,9 +116,9 @@ def run_lane(
 
 
 @functools.cache
-def _get_lasting_parts(*, is_serial: bool) -> tuple[Invoker, Pacer]:
-    """Return what all lanes of this process share: their threads, and the pace of their calls."""
-    return Invoker(is_serial=is_serial), Pacer()
+def _get_invoker(*, is_serial: bool) -> Invoker:
+    """Return the threads that all lanes of this process share."""
+    return Invoker(is_serial=is_serial)
 
 
 def _refuse_origin() -> NoReturn:
@@ -132,7 +136,10 @@ def _await_feeds(tracker: ProgressTracker) -> Iterator[tuple[FeedLane, tuple[Pat
             continue
         if event is None:
             return
-        yield event
+        if callable(event):  # a call in the script
+            event()
+        else:
+            yield event
 
 
 def _read_feed(
@@ -182,8 +189,13 @@ class _LaneCaller(CallRunner):
     ) -> None:
         assert isinstance(order.work, LaneWork)
         calls, managed = order.work.calls, ManagedFunction(loop.function, loop.retry)
-        parts = _get_lasting_parts(is_serial=not calls.limits.concurrency)
-        super().__init__(managed, calls.allowance, order.rules.timeout_s, tracker, *parts)
+        invoker = (
+            ScriptInvoker(tracker.inbox.put)
+            if is_in_script()
+            else _get_invoker(is_serial=not calls.limits.concurrency)
+        )
+        timeout_s = order.rules.timeout_s
+        super().__init__(managed, calls.allowance, timeout_s, tracker, invoker, _pacer.get())
         self.feeds_begun = self._feeds_taken = 0
         self._answerer = answerer
         self._outbox = outbox

@@ -399,11 +399,11 @@ class Slot:
                 ), None
 
     def _fail_set_up(self, task: Assignment, failed: SetUpFailed) -> Failed:
-        from map_reduce.workers import crashes
+        from map_reduce.execution.failures import describe_set_up_failure
 
         self._interrupt(task)
-        node = self._launch.node
-        return crashes.describe_set_up_failure(task.order, node, failed.text, failed.is_local)
+        attempt, node = task.order.shown_attempt, self._launch.node
+        return describe_set_up_failure(attempt, node, failed.text, failed.is_local)
 
     def _interrupt(self, task: Assignment) -> None:
         """End the process in the middle of an attempt."""
