@@ -59,7 +59,7 @@ from map_reduce.execution.failures import (
     to_failed_outcome,
     to_failure,
 )
-from map_reduce.execution.faults import Fault, SetUpAborted, interrupts_script
+from map_reduce.execution.faults import Fault, SetUpAborted
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
@@ -96,7 +96,6 @@ from map_reduce.messages.work import (
     PartSpan,
     ReduceOutput,
     ReduceWork,
-    Sampled,
     SampleWork,
     StartAttempt,
     WholeWork,
@@ -182,8 +181,6 @@ def run_attempt(
             arguments = order, local, output, tracker, functions, counters, gauge, small
             return _Attempt(*arguments).run(attempt, node)
     except UserCodeFailure as failure:
-        if failure.original is not None and interrupts_script(failure.original):
-            raise failure.original from None
         failure.name_step(functions.step)
         is_out_of_memory = failure.is_out_of_memory
         if is_out_of_memory:
@@ -435,8 +432,6 @@ class _Attempt:
         if isinstance(work, WholeWork):
             return self._map_and_reduce(work)
         if isinstance(work, SampleWork):
-            if is_in_script():  # one slot needs no ranges, and no record is to be mapped twice
-                return Sampled(b"", 0, False), None
             from map_reduce.execution.map.sort_sample import sample_bounds
 
             paths = [source.path for source in self._local.sources] or [Path()] * len(work.splits)

@@ -51,7 +51,6 @@ from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
-from map_reduce.util.job_local import SCRIPT_JOB
 from map_reduce.util.user_warnings import warnings_so_far
 
 WHERE_CHARACTERS_MAX = 300
@@ -169,9 +168,6 @@ class UserCodeFailure(Exception):
             suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
         retry = not self.is_final and (fault is not Fault.RECORD or not self.is_certain)
-        if (job := SCRIPT_JOB.get()) is not None:
-            job.error = self.original
-            return Failed(failure, retry=False, suspect=suspect)
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:

@@ -93,10 +93,12 @@ class SetUpAborted(BaseException):
 
 
 def interrupts_script(error: BaseException | None) -> bool:
-    """Whether an attempt in the script must let an exception pass, because it is not about a
-    record: Ctrl-C, the debugger's ``quit``, or the verdict of a test runner."""
-    if error is None or not is_in_script():
-        return False
+    """Whether this attempt runs in the script, and has to end because of an interruption."""
+    return error is not None and is_in_script() and is_interruption(error)
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Whether an exception is Ctrl-C, the debugger's ``quit``, or the verdict of a test runner."""
     if isinstance(error, Exception):
         return "bdb" in sys.modules and isinstance(error, sys.modules["bdb"].BdbQuit)
     is_cancelled = type(error).__name__ == "CancelledError"  # by name: few jobs load asyncio

@@ -10,8 +10,8 @@ In the script, an attempt differs from a worker's in these ways:
 - It leaves the garbage collector, the signals and the streams alone, and puts back the random
   generators that it has seeded.
 - Calls with limits are made one at a time, by the attempt's thread (``calls/in_script.py``).
-- An error of user code is not tried again, and a job that sorts maps no sample.
-- Ctrl-C and the debugger's ``quit`` are raised by ``run_attempt``, and are no failure of a record.
+- A record whose function has failed counts as bad at once, without a second try.
+- Ctrl-C and the debugger's ``quit`` end the attempt, even if it skips bad records.
 - The script has another hash seed, so cached pairs are partitioned again (``cache/attempt.py``).
 """
 
@@ -27,13 +27,11 @@ _jobs: dict[str, ScriptJob] = {}
 
 
 @contextmanager
-def in_script(job_id: str = "") -> Iterator[ScriptJob]:
-    """Surround an attempt or a lane of this job, and the loading of its functions. After a failure,
-    the ``error`` of the yielded job is the user's own exception, with its frames."""
+def in_script(job_id: str = "") -> Iterator[None]:
+    """Surround an attempt or a lane of this job."""
     job = _jobs.setdefault(job_id, ScriptJob())
-    job.error = None
     with _entered(job), job.after_attempt:
-        yield job
+        yield
 
 
 def end_job(job_id: str = "") -> None:

@@ -11,12 +11,14 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from map_reduce.errors import FunctionError
 from map_reduce.mrjob.compat import jobconf_to_env
 from map_reduce.mrjob.conf import merge_variables
 from map_reduce.mrjob.instance import TaskIdentity, task_scope
 from map_reduce.mrjob.setup_commands import SetupCommands, adopt_environment
 from map_reduce.mrjob.stages import SteppedJob
 from map_reduce.mrjob.uploads import UploadedFiles
+from map_reduce.util.job_local import is_in_script
 
 WORKING_FOLDER = "beside-program"
 """The folder of a worker process in which the program runs, with its uploaded files."""
@@ -50,6 +52,11 @@ class Program:
     def prepare(self, folder: Path) -> None:
         """Write the files and set the variables, once for all tasks of a process. Modules among the
         files can be imported, also from zip files."""
+        if is_in_script():
+            raise FunctionError(
+                "a program for mrjob changes the variables and the folder of its process, so it "
+                'cannot run with the address "inline". Use "embedded", or pass -r local'
+            )
         working_folder = folder / WORKING_FOLDER
         self._placed = self._files.places(working_folder)
         if working_folder.exists():

@@ -13,8 +13,8 @@ from contextvars import ContextVar
 from typing import Any
 
 from map_reduce.pickling import cloudpickle_internals
-from map_reduce.pickling.own_objects import uses_own_objects
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.job_local import is_in_script
 
 _TEMPORARY: ContextVar[Mapping[str, str] | None] = ContextVar("aliases", default=None)
 
@@ -61,7 +61,7 @@ def track_class(token: str, make: Callable[[], Any]) -> Any:
     """Return this process's class for the token; the one that ``make`` returns if there is none."""
     current = resolve(token)
     if current == token:
-        known = cloudpickle_internals.find_tracked(token) if uses_own_objects() else None
+        known = cloudpickle_internals.find_tracked(token) if is_in_script() else None
         if known is not None and known not in PROCESS.provisional_classes:
             PROCESS.filled.add(known)
             return known

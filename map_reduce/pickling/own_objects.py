@@ -29,11 +29,6 @@ def using_own_objects() -> Iterator[list[BaseException]]:
         _raised.reset(token)
 
 
-def uses_own_objects() -> bool:
-    """Whether pickles that are loaded now must leave the classes of this process unchanged."""
-    return _raised.get() is not None
-
-
 def link_error(error: BaseException, pickled: bytes) -> bytes:
     """Return the pickle of an exception. In an attempt in the script, it is followed by a token for
     :func:`take_error`, which unpickling never reaches."""

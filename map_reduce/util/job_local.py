@@ -22,14 +22,12 @@ class ScriptJob:
         values: those of each :class:`JobLocal`.
         after_attempt: undoes what the running attempt has changed in the process.
         after_job: releases what the job holds.
-        error: the exception with which user code has failed the latest attempt.
     """
 
     def __init__(self) -> None:
         self.values: dict[JobLocal[Any], Any] = {}
         self.after_attempt = ExitStack()
         self.after_job = ExitStack()
-        self.error: BaseException | None = None
 
 
 SCRIPT_JOB: ContextVar[ScriptJob | None] = ContextVar("the job in the script", default=None)

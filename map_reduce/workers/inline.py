@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from map_reduce.errors import FunctionError, Refused
 from map_reduce.execution import inline
 from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.faults import is_interruption
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
@@ -251,4 +252,4 @@ def _pass_on(task: Assignment, tracker: ProgressTracker) -> None:
 
 
 def _ends_program(error: BaseException) -> bool:
-    return isinstance(error, KeyboardInterrupt | SystemExit) or type(error).__name__ == "BdbQuit"
+    return isinstance(error, SystemExit) or is_interruption(error)
