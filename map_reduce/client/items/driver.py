@@ -301,7 +301,8 @@ class LoopDriver:
     def _show(self, phase: str, failure: Failure | None) -> PastJob:
         """Tell the loop's state to the nodes that show it, or else to the first that answers."""
         links = [self._links[member] for member in self._members if member in self._links]
-        hosts = [link for link in self._links.values() if link.member in self._hosts]
+        addresses = {member.address for member in self._hosts}  # a history outlasts a restart
+        hosts = [link for link in self._links.values() if link.member.address in addresses]
         if all(link.is_silent for link in hosts):
             hosts += itertools.islice((link for link in links if not link.is_silent), 1)
             self._hosts += (link.member for link in hosts if link.member not in self._hosts)

@@ -1,0 +1,27 @@
+"""Which nodes are told the state of a loop."""
+
+from unittest.mock import Mock
+
+from map_reduce.client.items import driver
+from map_reduce.messages.identifiers import Address, Member
+
+
+def test_a_node_that_has_shown_a_loop_learns_of_its_end_also_after_a_restart(monkeypatch):
+    monkeypatch.setattr(driver, "describe_loop", Mock())
+    monkeypatch.setattr(driver, "without_secrets", Mock())
+    monkeypatch.setattr(driver, "replace", lambda state, job: state)
+    monkeypatch.setattr(driver, "threading", Mock())
+    loop = driver.LoopDriver(Mock(), Mock(), Mock(), {})
+    first, second = (Member(Address("127.0.0.1", port), 1) for port in (1, 2))
+    restarted = Member(first.address, 2)
+    links = {member: Mock(member=member, is_silent=False) for member in (first, second, restarted)}
+
+    for members, phase in [
+        ([first, second], "map"),
+        ([second], "map"),
+        ([second, restarted], "done"),
+    ]:
+        loop._members, loop._links = members, {member: links[member] for member in members}
+        loop._show(phase, None)
+
+    assert [link.show.call_count for link in links.values()] == [1, 2, 1]
