@@ -7,7 +7,7 @@ import pytest
 from waiting import eventually
 
 from map_reduce import Options
-from map_reduce.client.items import feeding, map_loop, run
+from map_reduce.client.items import call_feeder, equal_items, feeding, map_loop, run
 from map_reduce.client.items.feeding import LoopInput
 from map_reduce.execution.loops import batch
 from map_reduce.util.size_meter import STRIDE_MAX
@@ -74,6 +74,23 @@ def test_a_loop_ends_however_little_can_wait(server, monkeypatch, ordered, way):
     items = [number % 70 for number in range(100)]
     results = [*server.map(abs, items, ordered=ordered, **way)]
     assert results == items if ordered else sorted(results) == sorted(items)
+
+
+@pytest.mark.long
+def test_equal_items_get_their_large_results_a_few_at_a_time(server, monkeypatch):
+    monkeypatch.setattr(call_feeder, "READ_BYTES_MAX", MIB)
+    counts, feed = [], call_feeder.CallFeeder.feed
+
+    def note(self):
+        outcomes = feed(self)
+        counts.append(len(outcomes))
+        return outcomes
+
+    monkeypatch.setattr(call_feeder.CallFeeder, "feed", note)
+    monkeypatch.setattr(equal_items, "WAITING_ITEMS_MAX", 1)  # the others come after the call
+    sizes = [MIB // 4, MIB // 2] * 200
+    assert [*map(len, server.map(bytes, sizes, dedupe=True))] == sizes
+    assert 1 < max(counts) <= 4
 
 
 @pytest.mark.long

@@ -67,18 +67,23 @@ class CallFeeder:
         found: Sequence[FoundAnswer | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
-        self._group = group[len(found) :]
         calls, reused, copies = [], [], []
+        handled = copied_bytes = 0
         for (number, item, first, question), answer in zip(group, found, strict=False):
+            if copied_bytes > READ_BYTES_MAX:
+                break
+            handled += 1
             if self._equal_items is not None and self._equal_items.is_called(first):
-                copies += self._equal_items.copy(first, number)
+                for copy in self._equal_items.copy(first, number):
+                    copies.append(copy)
+                    copied_bytes += len(copy.results)
             elif answer is not None:
                 reused.append((number, first, answer))
             else:
                 calls.append(CallItem(number, item, self._digest_to_store(question)))
                 if self._equal_items is not None:
                     self._equal_items.note_call(first, number)
-        self._calls_saved = len(found) - len(calls)
+        self._group, self._calls_saved = group[handled:], handled - len(calls)
         self._send(calls)
         return *self._reuse(reused), *self._count_copies(copies)
 
