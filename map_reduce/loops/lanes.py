@@ -14,7 +14,7 @@ limits as the attempts of a job's stage do (``jobs/scheduling/call_shares.py``).
 6. With a cache, an answer that a dead worker has left in its journal goes to the next lane with its
    item, and takes the place of the call.
 7. An urgent item (``pending_errors.py``) is not queued behind later ones. If these fill all lanes,
-   one lane is stopped.
+   one lane is stopped, unless the loop has a cache or ``calls_max``: such calls can cost money.
 8. A lane is told when the loop has no item for it. Its node then ends it if another job waits.
 """
 
@@ -217,7 +217,9 @@ class LaneScheduler(LoopScheduler):
                 self._withdraw_behind_others(lanes)
 
     def _find_urgent(self) -> MapTask | None:
-        """Return the first urgent item, if it waits for a lane."""
+        """Return the first urgent item, if it waits for a lane and calls can be stopped for it."""
+        if self.has_cache or self._budget is not None:
+            return None
         task = self._errors.find_first()
         return task if task is self.ledger.peek() and not self._is_ending else None
 
@@ -229,8 +231,6 @@ class LaneScheduler(LoopScheduler):
                 self._stop(lane.attempt, if_waiting=True)
 
     def _on_withdrawal(self, lane: _OpenLane) -> None:
-        if self._budget is not None:
-            self._budget.settle(lane.attempt.id, 0)
         self._close(lane, "", may_run=False)
         if self._now_s() >= self._stop_at_s and self._find_urgent() is not None:
             lanes = (self._lanes[id_] for id_ in lane.attempt.node.attempts)

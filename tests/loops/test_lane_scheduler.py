@@ -254,6 +254,18 @@ def test_a_lane_with_later_calls_makes_room_for_a_second_try_unless_all_are_need
         assert successor.fed == [0, 1]
 
 
+@pytest.mark.parametrize("paid", [{"cache_key": "key"}, {"calls_max": 100}], ids=str)
+def test_no_paid_call_is_stopped_for_a_second_try(paid):
+    story = LoopStory({A: 1}, CallLimits(2, **paid))
+    story.add(1, 1)
+    [lane] = lanes_of(story)
+    lane.begin()
+    lane.answer(0, failed_at(0, "MemoryError"))
+    story.tick(0.1)
+    story.tick(2 * URGENT_WAIT_S)
+    assert (lane.fed, stopped(story)) == ([0, 1], [])
+
+
 def test_a_second_try_is_not_queued_behind_a_later_call():
     story, first, second = begin({A: 2}, 1)
     story.add(1)
