@@ -76,7 +76,10 @@ def test_a_job_that_its_workers_would_start_again_fails(job, tmp_path):
 def test_such_a_job_fails_on_a_cluster_that_the_environment_names(tmp_path, local_cluster):
     address = str(local_cluster.nodes[0].address)
     script = f"import os; os.environ['MAP_REDUCE_ADDRESS'] = {address!r}; import job"
-    assert_refused(run(tmp_path, "list(server.map(square, [3]))" + LATER, script), tmp_path)
+    # Nodes withhold this variable from their workers, which need it to reach the test's cluster.
+    token = f"os.environ['MAP_REDUCE_TOKEN_FILE'] = {os.environ['MAP_REDUCE_TOKEN_FILE']!r}"
+    module = f"{token}; list(server.map(square, [3]))"
+    assert_refused(run(tmp_path, module + LATER, script), tmp_path)
 
 
 def test_a_module_can_build_a_table_with_the_functions_of_another(tmp_path):
