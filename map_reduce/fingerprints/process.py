@@ -11,7 +11,7 @@ from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.fingerprints.walk import Walk
 from map_reduce.pickling.process_settings import capture_settings
-from map_reduce.shipping import monkeypatches
+from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.used_names import MISSING
 
 VARIABLE_PART = "the environment variable "
@@ -28,6 +28,8 @@ _SETTINGS = {
     "django": "a setting of Django",
 }
 
+_LOCALIZED_MODULES = ("django.utils", "django.template", "django.forms", "django.contrib.humanize")
+
 _VARIABLE_READERS = frozenset(("environ", "environb", "getenv", "getenvb", "expandvars"))
 
 _ARGUMENT_READERS = frozenset(("argv", "parse_args", "parse_known_args"))
@@ -37,9 +39,26 @@ def add_patches(walk: Walk) -> None:
     """Add what the script has changed in installed packages."""
     patches = dict(monkeypatches.changed_by_script())
     patches.update(monkeypatches.added_frame_methods(walk.words))
+    for command in script.running_commands():
+        patches.update(command.find_changes(walk.words | walk.installed_words))
+    patches.update(_find_django_changes(walk))
     patches.pop(("socket", "setdefaulttimeout"), None)  # it changes no output
     for path in sorted(patches):
         walk.add_patch(path, ("deleted",) if patches[path] is MISSING else patches[path])
+
+
+def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
+    """Return the assigned settings that the code names, and the active language and time zone if it
+    uses a part of Django that depends on them."""
+    if not getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False):
+        return {}
+    from map_reduce.pickling import django_settings
+
+    assigned = django_settings.find_assigned()
+    changes = {name: assigned[name] for name in assigned.keys() & walk.words}
+    if any(name.startswith(_LOCALIZED_MODULES) for name in walk.packages):
+        changes |= django_settings.find_active()
+    return {("django", name): value for name, value in changes.items()}
 
 
 def digest_settings() -> dict[str, bytes]:

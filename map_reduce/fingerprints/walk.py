@@ -38,6 +38,7 @@ from map_reduce.pickling.ownership import (
 )
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.process_objects import reseed_generator
+from map_reduce.shipping.used_names import names_and_strings_in
 from map_reduce.util.bytecode import ImportStatement, find_imports, inner_code, read_code
 from map_reduce.util.environment import Secrets
 
@@ -95,6 +96,8 @@ class Walk(ValueDigester):
         """The installed modules that are used."""
         self.words: set[str] = set()
         """The names and the strings in the user's code."""
+        self.installed_words: set[str] = set()
+        """Those in the code of installed packages that is sent by value, such as a lambda."""
         self.tokens = TokenList()
         self.unnamed_markers: list[Any] = []
         """Those in the items that no global variable has."""
@@ -280,6 +283,7 @@ class Walk(ValueDigester):
         if owner is not None:
             self._note_module(owner.__name__)
             if not is_user_module(owner):
+                self.installed_words |= names_and_strings_in(code)
                 return
         run_lazy_imports(code, namespace)
         yield from self._describe_annotations(function, namespace)

@@ -26,6 +26,7 @@ pickler                    of ``__main__``                      of the user's ot
 versions loadable. ``arrays.py`` and ``buffers.py`` let the workers of a node share large arrays.
 ``memmaps.py``, ``memmap_references.py``, ``managers.py`` and ``script_files.py`` serve what workers
 share with the script.
+``django_settings.py`` and ``numba_functions.py`` each know one other package.
 ``cloudpickle_internals.py`` has all uses of cloudpickle's private names.
 
 The rules for sending state, and the list of settings in ``process_settings.py``, are frozen. A new

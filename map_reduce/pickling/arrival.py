@@ -9,6 +9,7 @@ Before the functions are unpickled, their *code bundle* is loaded, which the cli
     imports        of the modules that the script had loaded, in its order
     settings       all of them: the script may have changed what its modules set
     changes        of installed packages, as soon as these are imported      (changes.py)
+    comparison     of the variables of an installed command                  (comparison.py)
     state          of the user's modules, as it was in the script            (restoring.py)
 """
 
@@ -123,7 +124,12 @@ def _load_bundle(bundle: CodeBundle) -> None:
                     importlib.import_module(source.name)
         PROCESS.is_importing = False
     process_settings.apply_remaining_settings(bundle.settings)
-    changes.change_installed(bundle.installed)
+    if (digests := bundle.settings.get("command")) is None:
+        changes.change_installed(bundle.installed)
+    else:
+        from map_reduce.pickling import comparison
+
+        comparison.change_and_compare(bundle.installed, digests)
     for name, changed in bundle.changes.items():
         changes.apply(sys.modules[name], changed)
     if bundle.state is not None:

@@ -26,6 +26,8 @@ _DISPATCHER = functools.singledispatch(lambda value: value).__code__  # type: ig
 def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] | None:
     """Return the module that has a function, class or other object under its name, and that name;
     None if there is none, or if it is ``__main__``."""
+    if is_mock(value):
+        return None  # under that name, another process finds the original
     module_name = getattr(value, "__module__", None)
     name = name or getattr(value, "__qualname__", None)
     if module_name is None or name is None:
@@ -35,6 +37,15 @@ def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] 
     for part in name.split("."):
         target = getattr(target, part, None)
     return (module, name) if module is not None and target is value else None
+
+
+def is_mock(value: Any) -> bool:
+    """Whether this is an object of ``unittest.mock``. With ``autospec=True``, the mock of a
+    function is a plain function that has the name and the module of the original."""
+    if type(value) is types.FunctionType:
+        value = vars(value).get("mock")
+    base = getattr(sys.modules.get("unittest.mock"), "NonCallableMock", None)
+    return base is not None and issubclass(type(value), base)
 
 
 def unwrap(function: Any) -> Any:

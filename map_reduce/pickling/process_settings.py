@@ -20,9 +20,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
-import os
 import sys
-import types
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -31,7 +29,6 @@ from typing import Any
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.log_settings import get_logging, set_logging
 from map_reduce.pickling.option_values import PLAIN, decode_options, encode_options
-from map_reduce.pickling.ownership import is_user_module
 from map_reduce.util import advice
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
@@ -104,8 +101,11 @@ def capture_settings(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str,
         "path": import_path(),
         "logging": get_logging(dumps),
     }
-    if (django := _get_django(dumps)) is not None:
-        settings["django"] = django
+    if "django.conf" in sys.modules:
+        from map_reduce.pickling import django_settings
+
+        if (django := django_settings.capture_setup(dumps)) is not None:
+            settings["django"] = django
     for name, (module, current, usual, _) in _SETTINGS.items():
         if (value := current(dumps) if module in _SLOW_MODULES else current()) != usual:
             settings[name] = value
@@ -142,8 +142,11 @@ def apply_early_settings(settings: Mapping[str, Any]) -> None:
 
 def prepare_django(settings: Mapping[str, Any]) -> None:
     """Set up Django as the script has done, as soon as it is imported: models need that."""
-    if (setting := settings.get("django")) is not None:
-        when_imported({"django": partial(_set_up_django, *setting)})
+    if (setup := settings.get("django")) is not None:
+        from map_reduce.pickling import django_settings
+
+        changes = settings.get("django_changes")
+        when_imported({"django": partial(django_settings.set_up, setup, changes)})
 
 
 def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
@@ -325,39 +328,6 @@ def _set_pandas(setting: dict[str, Any]) -> None:
     pandas: Any = sys.modules["pandas"]
     for name, value in decode_options(setting).items():
         pandas.set_option(name, value)
-
-
-def _get_django(dumps: Callable[[Any], bytes]) -> tuple[str, dict[str, Any], bool] | None:
-    """Return the name of the module with Django's settings, or else the settings, and whether the
-    applications are set up; None if it has no settings yet."""
-    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is None or not settings.configured:
-        return None
-    holder = settings._wrapped
-    values: dict[str, Any] = {}
-    while hasattr(holder, "default_settings"):
-        values = {name: value for name, value in vars(holder).items() if name.isupper()} | values
-        holder = holder.default_settings
-    apps = sys.modules["django.apps"].apps
-    if apps.ready:  # so that the user's own applications are sent
-        own = [app.models_module or app.module for app in apps.get_app_configs()]
-        dumps([module for module in own if is_user_module(module)])
-    module = getattr(holder, "SETTINGS_MODULE", None) or ""
-    return module, encode_options(values, dumps), apps.ready
-
-
-def _set_up_django(
-    module: str, values: Mapping[str, Any], is_set_up: bool, django: types.ModuleType
-) -> None:
-    settings = importlib.import_module("django.conf").settings
-    if module:
-        os.environ.setdefault("DJANGO_SETTINGS_MODULE", module)
-        for name, value in decode_options(values).items():
-            setattr(settings, name, value)
-    else:
-        settings.configure(**decode_options(values))
-    if is_set_up:
-        django.setup()
 
 
 def _get_warnings() -> tuple[tuple[Any, ...], ...]:

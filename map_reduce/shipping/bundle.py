@@ -87,6 +87,10 @@ _ANY_MODULE = frozenset(("import_module", "__import__", "resolve_name"))
 _CONTAINERS = frozenset((list, dict, set, bytearray, deque, defaultdict, Counter, OrderedDict))
 
 
+_DEFINITIONS = (type, types.FunctionType, functools._lru_cache_wrapper)
+"""The types of objects that pickles refer to by their names."""
+
+
 _INTERNING_MODULES = frozenset(("builtins", "re"))
 """Types whose objects several modules can share by chance."""
 
@@ -121,6 +125,7 @@ def pickle_with_bundle(
         FunctionError: it would take more than ``bytes_max``.
         Exception: as :func:`map_reduce.pickling.dumps`.
     """
+    monkeypatches.refuse_mocked_open()
     builder = BundleBuilder(bytes_max, chained=chained)
     shared: frozenset[str] | None
     try:
@@ -329,6 +334,12 @@ class BundleBuilder:
             self._add_change(module, path, value)
         settings = process_settings.capture_settings(self.pickle_value)
         settings["folder"] = stamp_folder()
+        if "django" in settings:
+            from map_reduce.pickling.django_settings import capture_changes
+
+            settings["django_changes"] = capture_changes(self.pickle_value, private=private)
+        if digests := self._add_commands():
+            settings["command"] = digests
         self._walk_all()
         for (module, *path), value in self._sources.added_attributes():
             self._add_change(module, path, value)
@@ -353,6 +364,25 @@ class BundleBuilder:
             modules_state,
             installed_stand_ins(),
         )
+
+    def _add_commands(self) -> dict[str, dict[tuple[str, ...], int]]:
+        """Send what installed commands have changed in their packages, and return the digests of
+        the other variables that the functions can reach there."""
+        digests: dict[str, dict[tuple[str, ...], int]] = {}
+        for command in script.running_commands():
+            names = (
+                self._names if self._snapshot is None else self._snapshot.reached(self._names)[0]
+            )
+            pickled = [value for _, value in self._memo.copy().values()] if self._memo else []
+            definitions = (value for value in pickled if issubclass(type(value), _DEFINITIONS))
+            names = names | {definition.__name__ for definition in definitions}
+            changes = command.find_changes(names)
+            for (module, *path), value in changes.items():
+                self._add_change(module, path, value)
+            for place, digest in command.digest_variables(names).items():
+                if place not in changes:
+                    digests.setdefault(place[0], {})[place[1:]] = digest
+        return digests
 
     def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
         """Add the modules whose classes can be in data that the cluster holds, and return pickles
@@ -726,6 +756,11 @@ class _TrackingPickler(ArrayPickler):
             self._builder.generator_notes.add("copied")
         if (reducer := self._process_reducers.get(kind)) is not None:
             return reducer(value)
+        if kind.__name__ == "CPUDispatcher" and kind.__module__ == "numba.core.registry":
+            from map_reduce.pickling.numba_functions import reduce_dispatcher
+
+            if (reduced := reduce_dispatcher(value)) is not NotImplemented:
+                return reduced
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
             owner = sys.modules.get(kind.__module__)
             if is_user_module(owner) or self._builder.shared is None:

@@ -561,6 +561,8 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
     def is_kept(name: str, value: Any) -> bool:
         kind = type(value)
         function = getattr(value, "__func__", None) if kind in state.COMPOSITIONS else value
+        if introspection.is_mock(function):
+            return False
         if type(function) is types.FunctionType:
             is_generated = function.__code__.co_filename.startswith("<")
             module = owning_module(function.__globals__)

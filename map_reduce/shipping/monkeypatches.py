@@ -40,9 +40,10 @@ import types
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from map_reduce.errors import FunctionError
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
-from map_reduce.pickling.introspection import dispatch_implementations, owning_module
+from map_reduce.pickling.introspection import dispatch_implementations, is_mock, owning_module
 from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.pickling.pickler import DeferredCall
 from map_reduce.shipping.script import imported_functions, notebook_cells, script_code
@@ -356,6 +357,25 @@ def replaced_attributes(
                     yield (module.__name__, name, inner), member
 
 
+def refuse_mocked_open() -> None:
+    """Raise a :class:`FunctionError` if the built-in ``open`` is a mock that opens no files."""
+    current: Any = builtins.open
+    if not is_mock(current):
+        return
+    current = vars(current).get("mock", current)
+    effect = current.side_effect
+    is_passed_on = current._mock_wraps is not None or (
+        callable(effect) and getattr(effect, "__module__", None) != "unittest.mock"
+    )
+    if not is_passed_on:
+        raise FunctionError(
+            "map cannot be sent to workers while builtins.open is a mock, because this library "
+            "needs to open its own files. Give the function a real file in a temporary folder. Or "
+            'patch only your module, as in patch("your_module.open", mock_open()), and use '
+            'ServerInterface("inline")'
+        )
+
+
 def _is_excluded(module: str) -> bool:
     root = module.partition(".")[0]
     return root in _PROCESS_MODULES or root == THIS_LIBRARY
@@ -367,6 +387,8 @@ def _is_user_object(value: Any) -> bool:
         return _is_user_object(value.__self__) or _is_user_object(value.__func__)
     if issubclass(type(value), classmethod | staticmethod):
         value = value.__func__
+    if is_mock(value):
+        return True
     if issubclass(type(value), types.FunctionType):
         return is_user_module(
             owning_module(value.__globals__)

@@ -10,15 +10,20 @@ import sys
 import threading
 import types
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.pickling.module_loader import FUTURE_FLAGS
-from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
+from map_reduce.pickling.ownership import MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.shipping.used_names import attribute_paths, iter_scopes, names_and_strings_in
 from map_reduce.util.bytecode import NameUse, find_imports, inner_code, is_function_body
 from map_reduce.util.gc_pause import get_thread_frame
 
+if TYPE_CHECKING:
+    from map_reduce.shipping.commands import Command
+
 CONSOLE_STATEMENTS_MAX = 500
+
+_NO_COMMANDS = sys.stdlib_module_names | {THIS_LIBRARY, ""}
 
 
 def script_code(main: types.ModuleType) -> Iterator[types.CodeType]:
@@ -30,6 +35,25 @@ def script_code(main: types.ModuleType) -> Iterator[types.CodeType]:
         if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
             yield frame.f_code
         frame = frame.f_back
+
+
+def running_commands() -> list[Command]:
+    """Return the installed programs that are running and use this library (``commands.py``)."""
+    running: dict[str, list[types.FrameType]] = {}
+    for thread in {threading.main_thread().ident or 0, threading.get_ident()}:
+        frame = get_thread_frame(thread)
+        while frame is not None:
+            name = getattr(frame.f_globals.get("__spec__"), "name", "")  # also of ``python -m``
+            package = str(name).partition(".")[0]
+            module = None if package in _NO_COMMANDS else sys.modules.get(package)
+            if module is not None and not is_user_module(module):
+                running.setdefault(package, []).append(frame)
+            frame = frame.f_back
+    if not running:
+        return []
+    from map_reduce.shipping import commands  # late: a plain script has none
+
+    return commands.find_commands(running)
 
 
 class ScriptStatement(NamedTuple):

@@ -1,0 +1,101 @@
+"""Compares variables of an installed command with what the import has made of them in a worker.
+
+``shipping/commands.py`` selects the variables. Only their digests are sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import importlib
+import inspect
+import itertools
+import types
+import zlib
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any
+
+from map_reduce.pickling import objects
+from map_reduce.pickling.changes import change_installed
+from map_reduce.pickling.import_hooks import when_imported
+from map_reduce.util.user_warnings import warn
+
+ENTRIES_MAX = 1000
+"""Of a larger value, only so many parts are compared, and the lengths of its containers."""
+
+_LEVELS_MAX = 5
+
+_VALUE_MODULES = frozenset(
+    ("datetime", "decimal", "fractions", "pathlib", "re", "uuid", "zoneinfo")
+)
+"""The objects of these modules show their values in their ``repr``."""
+
+_NAMESPACES = ("Namespace", "SimpleNamespace", "ConfigParser")
+
+Digests = Mapping[str, Mapping[tuple[str, ...], int]]
+"""By module, the digests of variables by the names that lead to them."""
+
+
+def digest_state(value: Any, package: str) -> int:
+    """Return a digest that is equal in all processes. It covers plain data and the objects of this
+    package; of other objects, only their type."""
+    parts = itertools.islice(_describe(value, package, _LEVELS_MAX), ENTRIES_MAX)
+    return zlib.crc32("\0".join(parts).encode("utf-8", "surrogatepass"))
+
+
+def _describe(value: Any, package: str, levels: int) -> Iterator[str]:
+    kind: Any = type(value)
+    root = str(kind.__module__).partition(".")[0]
+    yield kind.__name__
+    parts: Any = ()
+    if kind in (str, bytes):
+        yield repr((len(value), value[:ENTRIES_MAX]))
+    elif kind is int:
+        yield hex(value)
+    elif kind in (bool, float, complex) or root in _VALUE_MODULES:
+        yield "" if kind.__repr__ is object.__repr__ else repr(value)
+    elif issubclass(kind, enum.Enum):
+        yield str(value._name_)
+    elif issubclass(kind, type | types.FunctionType):
+        yield value.__qualname__
+    elif issubclass(kind, set | frozenset):  # their order differs between processes
+        members = value if levels and len(value) <= ENTRIES_MAX else ()
+        yield str(len(value))
+        yield from sorted("".join(_describe(member, package, 0)) for member in members)
+    elif issubclass(kind, dict | list | tuple):
+        yield str(len(value))
+        parts = itertools.chain.from_iterable(value.items()) if issubclass(kind, dict) else value
+    elif root == package or kind.__name__ in _NAMESPACES:
+        parts = objects.attributes_and_slots(value)
+    for part in parts if levels else ():
+        yield from _describe(part, package, levels - 1)
+
+
+def change_and_compare(changes: Mapping[str, Mapping[str, Any]], digests: Digests) -> None:
+    """Apply the changes of installed modules, and warn of each variable that still differs from the
+    script's once its module is imported."""
+    changed = {name.partition(".")[0] for name in changes}
+    for name in digests:
+        # As in the script, default arguments and copies get their values before the change.
+        if name.partition(".")[0] in changed:
+            with contextlib.suppress(ImportError):  # a function that needs the module reports it
+                importlib.import_module(name)
+    change_installed(changes)
+    when_imported({name: partial(_compare, variables) for name, variables in digests.items()})
+
+
+def _compare(variables: Mapping[tuple[str, ...], int], module: types.ModuleType) -> None:
+    package = module.__name__.partition(".")[0]
+    for path, digest in variables.items():
+        value: Any = module
+        for name in path:
+            value = inspect.getattr_static(value, name, NotImplemented)
+        if digest_state(value, package) != digest:
+            warn(
+                f"{'.'.join((module.__name__, *path))} has another value in the workers than in "
+                f"your program, because {package} is installed and workers import it afresh. If "
+                "your function needs the program's value, pass it as an argument, for example "
+                "with functools.partial",
+                of_process=True,
+            )

@@ -1,0 +1,80 @@
+"""Pickles functions with ``numba.njit(cache=True)``, whose own pickles lose the cache.
+
+numba compiles the values of global variables into the code, and its cache does not notice when they
+change. Workers must use the values that the script has now, so these become part of the key.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import types
+from collections.abc import Iterator
+from typing import Any
+
+from map_reduce.messages.identifiers import digest_of
+from map_reduce.pickling.constants import PROTOCOL
+from map_reduce.pickling.introspection import owning_module
+from map_reduce.pickling.ownership import is_user_module
+from map_reduce.util.bytecode import inner_code, read_code
+
+SourceStamp = tuple[int, int] | None
+
+
+def reduce_dispatcher(dispatcher: Any) -> Any:
+    """Return how to make the function again with its cache; NotImplemented if it has none."""
+    if not dispatcher.stats.cache_path:
+        return NotImplemented
+    function = dispatcher.py_func
+    try:
+        values = [pickle.dumps(value, PROTOCOL) for value in _iter_frozen_values(function, set())]
+    except (pickle.PicklingError, TypeError, AttributeError):
+        return NotImplemented
+    digest = digest_of(b"".join(values)) if values else b""
+    state = dispatcher._reduce_states()
+    return make_dispatcher, (type(dispatcher), state, _stamp_source(function), digest)
+
+
+def make_dispatcher(kind: Any, state: dict[str, Any], stamp: SourceStamp, digest: bytes) -> Any:
+    """Make the function as numba does, but turn on the cache before anything is compiled. The cache
+    belongs to the source file, so it stays off if this machine has another version of that file."""
+    dispatcher = kind._rebuild(**state | {"sigs": [], "can_compile": True})
+    if stamp is not None and stamp == _stamp_source(state["py_func"]):
+        with contextlib.suppress(RuntimeError):  # this user can write to none of numba's folders
+            dispatcher.enable_caching()
+            if digest:
+                get_key = dispatcher._cache._index_key
+                dispatcher._cache._index_key = lambda *parts: (*get_key(*parts), digest)
+    for signature in state["sigs"]:
+        if tuple(signature.args) not in dispatcher.overloads:
+            dispatcher.compile(signature)
+    if not state["can_compile"]:
+        dispatcher.disable_compile()
+    return dispatcher
+
+
+def _iter_frozen_values(function: types.FunctionType, seen: set[Any]) -> Iterator[Any]:
+    """Yield the data in the user's globals that this function reads, and those that it calls."""
+    seen.add(function)
+    for path in (path for code in inner_code(function.__code__) for path in read_code(code).paths):
+        value = function.__globals__.get(path[0], len)
+        for name in path[1:]:
+            if is_user_module(value):
+                value = getattr(value, name, None)
+        called = getattr(value, "py_func", None) or getattr(value, "__wrapped__", value)
+        if type(called) is types.FunctionType:
+            if called not in seen and is_user_module(owning_module(called.__globals__)):
+                yield from _iter_frozen_values(called, seen)
+                if called.__code__.co_filename != function.__code__.co_filename:
+                    yield _stamp_source(called)  # numba watches only the function's own file
+        elif not callable(value) and not isinstance(value, types.ModuleType):
+            yield value
+
+
+def _stamp_source(function: Any) -> SourceStamp:
+    try:
+        status = os.stat(function.__code__.co_filename)
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_size

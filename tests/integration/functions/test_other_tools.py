@@ -1,0 +1,253 @@
+"""Jobs run inside installed commands and Django's tests, and with mocks and numba."""
+
+import os
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import map_reduce
+from map_reduce.shipping.script import running_commands
+
+pytestmark = pytest.mark.long
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def run(folder, *arguments):
+    path = [folder / "lib", Path(map_reduce.__file__).parent.parent, *filter(None, sys.path)]
+    variables = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, path))}
+    variables["XDG_CACHE_HOME"] = str(folder / "cache")
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=folder,
+        env=variables,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+SHOP = {
+    "lib/shop-1.0.dist-info/METADATA": "Name: shop\nVersion: 1.0\n",
+    "lib/shop-1.0.dist-info/RECORD": "shop/__init__.py,,\n",
+    "bin/shop": "from shop.cli import main\nmain()\n",
+    "lib/shop/__init__.py": "",
+    "lib/shop/__main__.py": "from shop.cli import main\nmain()\n",
+    "lib/shop/config.py": """
+RATE = 1
+NAMES = {"a", "b", "c"}
+VERBOSE = False
+class Options:
+    def __init__(self): self.discount = 0
+options = Options()
+""",
+    "lib/shop/prices.py": """
+import functools
+from shop import config
+@functools.cache
+def price(n, first_rate=config.RATE):
+    open("calls", "a").write("x")
+    return n * config.RATE - config.options.discount, first_rate, len(config.NAMES)
+""",
+    "lib/shop/cli.py": """
+import sys
+from map_reduce import Options, ServerInterface
+from shop import config, prices
+def main():
+    config.RATE, config.options.discount, config.VERBOSE = map(int, sys.argv[1:])
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        print(*server.map(prices.price, [2], options=Options(cache=True)))
+""",
+}
+
+
+@pytest.mark.parametrize("command", [("bin/shop",), ("-m", "shop")])
+def test_workers_see_the_option_of_an_installed_command(command, tmp_path):
+    write(tmp_path, SHOP)
+    done = run(tmp_path, *command, "5", "0", "0")
+    assert done.stdout == "(10, 1, 3)\n"
+    assert "Warning" not in done.stderr
+
+
+def test_only_options_that_the_function_reaches_count_for_the_cache(tmp_path):
+    write(tmp_path, SHOP)
+    assert run(tmp_path, "bin/shop", "1", "0", "0").stdout == "(2, 1, 3)\n"
+    assert run(tmp_path, "bin/shop", "1", "0", "1").stdout == "(2, 1, 3)\n"
+    assert (tmp_path / "calls").read_text() == "x"
+    assert run(tmp_path, "bin/shop", "5", "0", "0").stdout == "(10, 1, 3)\n"
+
+
+def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
+    write(tmp_path, SHOP)
+    done = run(tmp_path, "bin/shop", "1", "7", "0")
+    assert "shop.config.options has another value in the workers" in done.stderr
+
+
+def test_a_tool_that_runs_the_users_code_is_no_command():
+    assert running_commands() == []
+
+
+MOCKS = {
+    "billing.py": """
+import textwrap
+def charge(): return "real"
+class Bank:
+    def pay(self): return "real"
+def use(_): return charge(), Bank().pay(), textwrap.indent("real", "")
+""",
+    "job.py": """
+from unittest.mock import mock_open, patch
+from map_reduce import ServerInterface
+from map_reduce.errors import FunctionError
+import billing
+
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    with (
+        patch("billing.charge", autospec=True, return_value=1),
+        patch("billing.Bank.pay", autospec=True, return_value=2),
+        patch("textwrap.indent", autospec=True, return_value=3),
+    ):
+        print(*server.map(billing.use, [0]))
+    with patch("builtins.open", wraps=open):
+        print(*server.map(billing.use, [0]))
+    try:
+        with patch("builtins.open", mock_open(read_data="text")):
+            print(*server.map(billing.use, [0]))
+    except FunctionError as error:
+        print(error)
+""",
+}
+
+
+def test_a_mock_is_used_or_refused(tmp_path):
+    write(tmp_path, MOCKS)
+    mocked, real, refusal = run(tmp_path, "job.py").stdout.splitlines()
+    assert (mocked, real) == ("(1, 2, 3)", "('real', 'real', 'real')")
+    assert "cannot be sent to workers while builtins.open is a mock" in refusal
+
+
+NUMBA = {
+    "kernels.py": """
+import numba
+SCALE = 1
+@numba.njit(cache=True)
+def double(n): return 2 * n
+@numba.njit(cache=True)
+def scale(n): return SCALE * n
+def use(n):
+    return double(n), scale(n), len(double.stats.cache_misses), len(scale.stats.cache_misses)
+""",
+    "job.py": """
+from map_reduce import ServerInterface
+import kernels
+
+kernels.use(3)
+kernels.SCALE = 10
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    print(*server.map(kernels.use, [3]), *server.map(kernels.use, [3]))
+""",
+}
+
+
+@pytest.mark.slow
+def test_numba_keeps_its_cache_but_not_the_old_values_of_globals(tmp_path):
+    pytest.importorskip("numba")
+    write(tmp_path, NUMBA)
+    assert run(tmp_path, "job.py").stdout == "(6, 30, 0, 1) (6, 30, 0, 0)\n"
+
+
+DJANGO = {
+    "manage.py": """
+import os, sys
+os.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
+from django.core.management import execute_from_command_line
+execute_from_command_line(sys.argv)
+""",
+    "site_settings.py": """
+SECRET_KEY, INSTALLED_APPS = "x", ["books"]
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+REAL = {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.db"}
+DATABASES = {"default": {**REAL, "TEST": {"NAME": "test.db"}}, "memory": {**REAL}}
+""",
+    "books/__init__.py": "",
+    "books/models.py": "from django.db import models\nclass Book(models.Model): pass\n",
+    "books/jobs.py": """
+from django.conf import settings
+from django.utils import timezone, translation
+from .models import Book
+def add(alias):
+    return Book.objects.using(alias).create().pk
+def describe(_):
+    with timezone.override(None):
+        default = timezone.get_current_timezone_name()
+    zone = timezone.get_current_timezone_name()
+    return settings.EMAIL_BACKEND, translation.gettext("Monday"), zone, default
+""",
+    "books/tests.py": """
+import pickle
+from django import test
+from django.conf import settings
+from django.utils import timezone, translation
+from map_reduce import ServerInterface
+from map_reduce.pickling.django_settings import capture_changes
+from .jobs import add, describe
+from .models import Book
+
+server = ServerInterface("embedded", slots=1, quiet=True)
+
+def assert_refused(case, alias, reason):
+    with case.assertRaisesRegex(Exception, f'{reason}.*"inline"'):
+        list(server.map(add, [alias]))
+
+class Committing(test.TransactionTestCase):
+    databases = "__all__"
+    def test_file(self):
+        assert list(server.map(add, ["default"])) == [Book.objects.get().pk]
+    def test_memory(self):
+        assert_refused(self, "memory", "in the memory")
+
+class RolledBack(test.TestCase):
+    def test_transaction(self):
+        assert_refused(self, "default", "in a transaction")
+
+class Simple(test.SimpleTestCase):
+    def test_forbidden(self):
+        assert_refused(self, "default", "does not allow")
+        with server.executor() as executor, self.assertRaisesRegex(Exception, "does not allow"):
+            executor.submit(add, "default").result()
+    def test_settings(self):
+        with translation.override("de"), timezone.override("Asia/Tokyo"):
+            expected = describe(0)
+            assert expected[1:3] == ("Montag", "Asia/Tokyo") and "locmem" in expected[0]
+            assert list(server.map(describe, [0], concurrency=2)) == [expected]
+            assert server.read([0]).map(describe).collect() == [expected]
+    def test_secrets(self):
+        settings.API_TOKEN, settings.MAIL = "hunter2", {"PASSWORD": "hunter2"}
+        settings.BROKER = "redis://ann:hunter2@host/"
+        settings.DATABASES["default"]["PASSWORD"] = "hunter2"
+        sent = pickle.dumps(capture_changes(pickle.dumps, private=False))
+        assert b"hunter2" not in sent and b"locmem" in sent and b"test.db" in sent
+        assert b"hunter2" in pickle.dumps(capture_changes(pickle.dumps, private=True))
+""",
+}
+
+
+@pytest.mark.slow
+def test_workers_of_a_django_test_never_use_the_real_database(tmp_path):
+    pytest.importorskip("django")
+    write(tmp_path, DJANGO)
+    real = sqlite3.connect(tmp_path / "real.db", isolation_level=None)
+    real.execute("create table books_book (id integer primary key autoincrement)")
+    assert "Ran 6 tests" in run(tmp_path, "manage.py", "test", "--noinput").stderr
+    assert real.execute("select * from books_book").fetchall() == []
+    real.close()
