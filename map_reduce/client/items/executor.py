@@ -13,7 +13,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
 from itertools import chain, count, islice, repeat
 from typing import Any, ParamSpec, TypeVar
 
@@ -24,6 +24,7 @@ from map_reduce.client.items import interrupts
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.context import LoopContext, without_time_limit
 from map_reduce.client.items.dispatch import CallDispatcher
+from map_reduce.client.items.inline_dispatch import InlineDispatcher
 from map_reduce.client.items.needs import CodeBytes
 from map_reduce.client.items.packing import CallPacker, Definitions, SharedFunction
 from map_reduce.client.items.pool_arguments import PoolArguments, check_map_arguments
@@ -74,13 +75,19 @@ class ClusterExecutor(concurrent.futures.Executor):
         shares_memmaps: bool = False,
     ) -> None:
         self._session = context.session
-        self._pool = pool
+        is_inline = context.session.inline is not None
+        self._pool = pool = _without_process_settings(pool) if is_inline else pool
         self._create_job = create_job = partial(_create_job, name, options, pool)
         self._packer = CallPacker(
             partial(_pickle_definitions, context.session, create_job, pool),
             shares_memmaps=shares_memmaps,
+            is_inline=is_inline,
         )
-        self._dispatcher = CallDispatcher(context, create_job({}), pool)
+        self._dispatcher = (
+            InlineDispatcher(context, create_job({}))
+            if is_inline
+            else CallDispatcher(context, create_job({}), pool)
+        )
         weakref.finalize(self, _close_in_a_thread, self._dispatcher).atexit = False
 
     @property
@@ -192,7 +199,7 @@ class ClusterExecutor(concurrent.futures.Executor):
     def _is_outdated(self) -> bool:
         """Whether anything has changed that its functions have taken along to the workers."""
         try:
-            return any(
+            return self._session.inline is None and any(
                 pickle_functions(self._create_job(definitions), private=self._session.is_private)
                 != code.data
                 for definitions, code in self._packer.list_bundles()
@@ -220,6 +227,15 @@ def _yield_buffered(
     finally:
         for future in ahead:
             future.cancel()
+
+
+def _without_process_settings(pool: PoolArguments) -> PoolArguments:
+    """Return the arguments for calls in the script, where the initializer runs only once."""
+    if pool.preparation is None or pool.preparation.initializer is None:
+        return pool._replace(preparation=None)
+    initializer = cache(pool.preparation.initializer)
+    preparation = pool.preparation._replace(initializer=initializer, calls_max=None, threads=None)
+    return pool._replace(preparation=preparation)
 
 
 def _create_job(name: str, options: Options, pool: PoolArguments, definitions: Definitions) -> Job:
@@ -264,7 +280,7 @@ def _kind_of(function: Any) -> str:
     return str(getattr(function, "__qualname__", type(function)))
 
 
-def _close_in_a_thread(dispatcher: CallDispatcher) -> None:
+def _close_in_a_thread(dispatcher: CallDispatcher | InlineDispatcher) -> None:
     """Any thread can run the garbage collector, even one that holds the dispatcher's lock."""
     if dispatcher.is_open:
         threading.Thread(target=dispatcher.close, name="map-reduce-close").start()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase
@@ -92,6 +94,7 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
                 why = ", which gives each call its own copy of an array" * (name in _HONOURED)
                 warn(f"{name}={value!r} has no effect with server.joblib_backend(){why}")
         self._executor = self._new_executor()
+        self._callbacks: deque[Callable[[], object]] = deque()
         return effective
 
     def start_call(self) -> None:
@@ -106,9 +109,23 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
         except Exception as error:  # noqa: BLE001  joblib submits in callbacks, which would lose it
             future = Future()
             future.set_exception(error)
-        if callback is not None:
+        if callback is not None and self._context.session.inline is not None:
+            self._call_back(partial(callback, future))
+        elif callback is not None:
             future.add_done_callback(callback)
         return future
+
+    def _call_back(self, callback: Callable[[], object]) -> None:
+        """Call back for a call that has ended already. Each callback submits the next call, so
+        they take turns here. Otherwise they would nest as deep as the input is long."""
+        self._callbacks.append(callback)
+        if len(self._callbacks) == 1:
+            try:
+                while self._callbacks:
+                    self._callbacks[0]()
+                    self._callbacks.popleft()
+            finally:
+                self._callbacks.clear()
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()

@@ -107,6 +107,7 @@ class CallPacker:
         pickle_code: returns the functions for workers that have these definitions. It also gets the
             function of the call that needs them.
         shares_memmaps: whether :meth:`pack` sends memmaps as references to their files.
+        is_inline: whether the calls are made in this process, and so can use its own functions.
     """
 
     def __init__(
@@ -114,8 +115,12 @@ class CallPacker:
         pickle_code: Callable[[Definitions, object], CodeBytes],
         *,
         shares_memmaps: bool = False,
+        is_inline: bool = False,
     ) -> None:
-        self._pickler_type = _MemmapSharingPickler if shares_memmaps else _CallPickler
+        self._map_pickler = _InlinePickler if is_inline else _CallPickler
+        self._call_pickler = self._map_pickler
+        if shares_memmaps and not is_inline:
+            self._call_pickler = _MemmapSharingPickler
         self._pickle_code = pickle_code
         self._lock = threading.Lock()
         self._bundles: dict[Hashable, _CallBundle] = {}  # by the first definition of their calls
@@ -126,7 +131,7 @@ class CallPacker:
     def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
         """Return a call as it is now. Raises InputTypeError, FunctionError or ConfigError."""
         values = call[0], *_split_arguments(*call[1:])
-        (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._pickler_type)
+        (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._call_pickler)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
             source = self._keep_function(head, FUNCTION_BYTES_MAX, shared)
@@ -137,7 +142,7 @@ class CallPacker:
 
     def pack_function(self, function: Any) -> SharedFunction:
         """Return a function for many calls. Raises InputTypeError."""
-        (data,), pickler = _dump_or_explain((function, (), {}), function)
+        (data,), pickler = _dump_or_explain((function, (), {}), function, kind=self._map_pickler)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
             source, buffers = (
@@ -159,7 +164,8 @@ class CallPacker:
             with self._lock:
                 needs = self._find_needs(function.definitions, call[0], shared)
             return with_submit_time((function.packed, arguments)), needs
-        pickles, pickler = _dump_or_explain(call, *_split_arguments(arguments, {}))
+        values = _split_arguments(arguments, {})
+        pickles, pickler = _dump_or_explain(call, *values, kind=self._map_pickler)
         if function.parts and not function.parts.keys().isdisjoint(pickler.memo.copy()):
             return self.pack(call)  # the function and its arguments must go on sharing an object
         with self._lock:
@@ -311,6 +317,17 @@ class _MemmapSharingPickler(_CallPickler):
 
             if (reduced := reduce_to_reference(value)) is not NotImplemented:
                 return reduced
+        return super().reducer_override(value)
+
+
+class _InlinePickler(_CallPickler):
+    """Copies data as for a worker, but refers to memmaps and to all that can be called."""
+
+    def reducer_override(self, value: Any) -> Any:
+        is_batch = type(value).__module__ == "joblib.parallel"  # it holds calls with their data
+        is_function = callable(value) and value is not find_definition and not is_batch
+        if is_function or isinstance(value, getattr(sys.modules.get("numpy"), "memmap", ())):
+            return self._refer(value)
         return super().reducer_override(value)
 
 

@@ -20,6 +20,7 @@ from map_reduce.errors import UserCodeError
 from map_reduce.execution.error_text import format_error
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.exceptions import pickle_exception
+from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
 from map_reduce.util.running_task import running_task
 
@@ -160,4 +161,5 @@ def _failed(error: BaseException, problem: str = "") -> CallOutcome:
         data = pickle.dumps(SystemExit(error.code if is_plain else str(error)))
     else:
         data = pickle_exception(error) or pickle.dumps(UserCodeError(format_error(error)))
+        data = link_error(error, data)
     return data, text
