@@ -307,7 +307,8 @@ class LaneScheduler(LoopScheduler):
         return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
 
     def _count_room(self, lane: _OpenLane) -> int:
-        return 1 if lane.is_careful else 2 * max(1, lane.calls) + self._count_ahead(lane)
+        is_single = lane.is_careful or self._terms.is_inline
+        return 1 if is_single else 2 * max(1, lane.calls) + self._count_ahead(lane)
 
     def _count_ahead(self, lane: _OpenLane) -> int:
         in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * self.round_trip_s)

@@ -48,6 +48,7 @@ class LoopTerms(NamedTuple):
         workers_max: how many batches can run at a time on all nodes together; None: no limit.
         label: names the stored answers for people.
         untaken_bytes_max: as in :class:`LoopLedger`.
+        is_inline: whether the loop's reader makes the calls. A lane then gets a single item.
     """
 
     job_id: str
@@ -58,6 +59,7 @@ class LoopTerms(NamedTuple):
     workers_max: int | None = None
     label: str = ""
     untaken_bytes_max: float = math.inf
+    is_inline: bool = False
 
 
 class LoopScheduler:

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from map_reduce.errors import FunctionError, Refused
 from map_reduce.execution import inline
-from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.faults import is_interruption
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.progress import ProgressTracker
@@ -30,6 +29,7 @@ from map_reduce.messages.work import (
     AttemptId,
     Failed,
     MapOutput,
+    MapWork,
     Outcome,
     ReduceOutput,
     Running,
@@ -37,7 +37,10 @@ from map_reduce.messages.work import (
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.pickling.own_objects import TOKEN_BYTES, using_own_objects
 from map_reduce.system.files import remove_tree, replace_file
+from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
+from map_reduce.workers.call_link import CallLink, LaneLink
 from map_reduce.workers.crashes import describe_exception
+from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import Assignment, OutputData, entry_path, matches, output_path
 
 
@@ -201,7 +204,7 @@ class InlinePool:
             outcome = replace(outcome, counts=counts)
         elif isinstance(outcome, Failed) and not (outcome.lost_sources or outcome.doubtful):
             outcome = replace(outcome, retry=False, is_local=False)
-        return outcome, output
+        return with_calls_started(outcome, task.order, tracker), output
 
     def _run_in(
         self, folder: Path, task: Assignment, tracker: ProgressTracker
@@ -211,17 +214,14 @@ class InlinePool:
         tracker.on_entry = partial(self._hand_over_entry, task)
         tracker.open_journal = entry_path(folder, task.number, OPEN_JOURNAL_FILE)
         tracker.ask_for_answers = task.look_up
-        if task.calls is not None:
-            task.calls.connect(partial(_pass_on, task, tracker))
-            _pass_on(task, tracker)
-        arguments = order, task.local, output_path(folder, task.number), tracker, functions
-        small = bytearray()
-        outcome, path = run_attempt(*arguments, self._node, inline.create_gauge(), small)
-        if path is not None:
-            replace_file(path, delivery := task.delivery(self._scratch))
-            return outcome, delivery
-        is_shuffled = isinstance(outcome, MapOutput) and outcome.kept is None
-        return outcome, bytes(small) if is_shuffled else None
+        output, link = output_path(folder, task.number), task.calls
+        answer = link.on_answers if isinstance(link, LaneLink) else lambda answers: None
+        arguments = order, task.local, output, tracker, functions, self._node
+        with _watching(task, tracker):
+            outcome, data = run_order(*arguments, inline.create_gauge(), answer)
+        if isinstance(data, Path):
+            replace_file(output, data := task.delivery(self._scratch))
+        return outcome, data
 
     def _find_functions(self, task: Assignment) -> LoadedFunctions:
         path = task.local.functions
@@ -242,13 +242,44 @@ def _of_job(tasks: Sequence[Assignment], job_id: str) -> Iterator[Assignment]:
     return (task for task in tasks if task.order.attempt.job_id == job_id)
 
 
-def _pass_on(task: Assignment, tracker: ProgressTracker) -> None:
-    """Give a running attempt what its node has for it."""
-    assert task.calls is not None
-    if (latest := task.calls.take()) is not None:
-        tracker.allow(latest[0])
-    while task.calls.reply_parts:
-        tracker.reply_parts.put(task.calls.reply_parts.popleft())
+@contextmanager
+def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
+    """Do the work of a worker's second thread, if the attempt has limits for calls or a cache."""
+    link, work = task.calls, task.order.work
+    if link is None and not (isinstance(work, MapWork) and work.cache is not None):
+        yield
+        return
+    has_ended = threading.Event()
+
+    def watch() -> None:
+        while not has_ended.wait(REPORT_INTERVAL_S):
+            tracker.window.end_piece_if_due(time.monotonic())
+            if link is not None and (status := find_call_status(tracker)) is not None:
+                link.note(status)
+
+    if link is not None:
+        link.connect(pass_on := partial(_pass_on, link, tracker, threading.Lock()))
+        pass_on()
+    thread = threading.Thread(target=watch, name="map-reduce-watcher", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
+
+
+def _pass_on(link: CallLink, tracker: ProgressTracker, lock: threading.Lock) -> None:
+    """Give a running attempt what its node has for it. Several threads of the node call this."""
+    with lock:
+        if (latest := link.take()) is not None:
+            tracker.allow(latest[0])
+        while link.reply_parts:
+            tracker.reply_parts.put(link.reply_parts.popleft())
+        if isinstance(link, LaneLink):
+            link.end_if_idle()
+            while link.feeds:
+                tracker.inbox.put(link.feeds.popleft())
 
 
 def _ends_program(error: BaseException) -> bool:

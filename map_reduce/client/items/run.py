@@ -105,9 +105,10 @@ class LoopRun:
             attempts_max=session.cluster.attempts_max,
             lease_s=lease_s,
             length=length,
-            workers_max=workers_max if session.inline is None else 1,
+            workers_max=1 if self.is_inline else workers_max,
             label=job.name,
             untaken_bytes_max=untaken_bytes_max,
+            is_inline=self.is_inline,
         )
         self._scheduler = _create_scheduler(terms, limits, has_answers)
         if session.is_embedded and self._scheduler.has_cache:

@@ -33,7 +33,6 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from map_reduce.errors import ProtocolError
-from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.error_text import sanitize_text
 from map_reduce.execution.functions import LoadedFunctions, open_functions, start_job
 from map_reduce.execution.profiler import (
@@ -46,7 +45,6 @@ from map_reduce.execution.profiler import (
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
-from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.lanes import LaneAnswers
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.tally import Skipping
@@ -69,6 +67,7 @@ from map_reduce.util.gc_pause import get_thread_frame
 from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import log_warnings_of_process
 from map_reduce.workers import stream_pipes
+from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
 from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
 from map_reduce.workers.child.leftovers import Leftovers
 from map_reduce.workers.confinement import Limits, confine
@@ -232,7 +231,6 @@ class WorkerProcess:
         tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None
         outcome: Outcome
-        small = bytearray()
         mb_max = lower_limit(run.order.rules.memory_mb_max, self._limits.memory_mb_max)
         try:
             if run.order.careful:
@@ -261,15 +259,9 @@ class WorkerProcess:
                 output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 watch.begin(time.monotonic())
-                if isinstance(order.work, LaneWork):
-                    from map_reduce.execution.loops.lane import run_lane
-
-                    answer = partial(self._answer, run)
-                    outcome, path = run_lane(*arguments[:-1], answer), None
-                else:
-                    outcome, path = run_attempt(*arguments, small)
+                outcome, data = run_order(*arguments, partial(self._answer, run))
         except BaseException as error:  # noqa: BLE001  user code can raise anything
-            outcome, path = (
+            outcome, data = (
                 describe_exception(error, run.order.shown_attempt, self._node, mb_max),
                 None,
             )
@@ -279,13 +271,8 @@ class WorkerProcess:
             trace.close()
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
         watch.end()
-        outcome = _with_times(outcome, cpu_s, wall_s, watch)
+        outcome = with_calls_started(_with_times(outcome, cpu_s, wall_s, watch), run.order, tracker)
         calls = run.order.work.calls if isinstance(run.order.work, MapWork | LaneWork) else None
-        if calls is not None and isinstance(outcome, Failed):
-            status = tracker.call_status()
-            outcome = msgspec.structs.replace(
-                outcome, calls_started=status.started if status else 0
-            )
         concurrency = 0 if calls is None else calls.limits.concurrency
         recycle = (
             _flush()
@@ -295,9 +282,8 @@ class WorkerProcess:
         self._output.warn_of_overwriting()
         written = self._output.position()
         try:
-            is_shuffled = isinstance(outcome, MapOutput) and outcome.kept is None
-            small_output = bytes(small) if is_shuffled and path is None else None
-            ended = Ended(run.number, outcome, path is not None, recycle, small_output, written)
+            small = data if isinstance(data, bytes) else None
+            ended = Ended(run.number, outcome, isinstance(data, Path), recycle, small, written)
             self._connection.send(ended)
         except ProtocolError as error:
             failed = describe_exception(error, run.order.shown_attempt, self._node)
@@ -438,9 +424,7 @@ def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
         current = sanitize_text(tracker.current)
     except Exception:  # noqa: BLE001  user code makes the text of a key
         current = ""
-    latest, calls = tracker.allowance, tracker.call_status()
-    if calls is None and latest is not None:  # its calls will begin with that allowance
-        calls = CallStatus(latest[0])
+    calls = find_call_status(tracker)
     if is_alive := tracker.is_alive:
         tracker.is_alive = False
     if tracker.steps is not None:

@@ -1,0 +1,55 @@
+"""The parts of running an attempt that a worker process and the inline pool share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from map_reduce.execution.attempt import run_attempt
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.shuffle.memory import MemoryGauge
+from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.lanes import LaneAnswers
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.work import Failed, LaneWork, MapOutput, MapWork, Outcome, StartAttempt
+from map_reduce.workers.interface import OutputData
+
+
+def run_order(
+    order: StartAttempt,
+    local: LocalInput,
+    output: Path,
+    tracker: ProgressTracker,
+    functions: LoadedFunctions,
+    node: str,
+    gauge: MemoryGauge,
+    answer: Callable[[LaneAnswers], None],
+) -> tuple[Outcome, OutputData]:
+    """Run a task or a lane, with the arguments of ``run_attempt`` and ``run_lane``."""
+    arguments = order, local, output, tracker, functions, node
+    if isinstance(order.work, LaneWork):
+        from map_reduce.execution.loops.lane import run_lane  # late: jobs do not need it
+
+        return run_lane(*arguments, answer), None
+    small = bytearray()
+    outcome, path = run_attempt(*arguments, gauge, small)
+    is_small = path is None and isinstance(outcome, MapOutput) and outcome.kept is None
+    return outcome, bytes(small) if is_small else path
+
+
+def find_call_status(tracker: ProgressTracker) -> CallStatus | None:
+    """Return the status of an attempt's calls, also before they have begun."""
+    latest, status = tracker.allowance, tracker.call_status()
+    return CallStatus(latest[0]) if status is None and latest is not None else status
+
+
+def with_calls_started(outcome: Outcome, order: StartAttempt, tracker: ProgressTracker) -> Outcome:
+    """Add to a failure how many calls with limits its attempt has begun."""
+    has_calls = isinstance(order.work, MapWork | LaneWork) and order.work.calls is not None
+    if not (has_calls and isinstance(outcome, Failed)):
+        return outcome
+    status = tracker.call_status()
+    return replace(outcome, calls_started=status.started if status else 0)
