@@ -16,7 +16,7 @@ from map_reduce._version import PYTHON
 from map_reduce.session import embedded
 from map_reduce.system import refuse_on_windows
 from map_reduce.system.executable import refuse_frozen_program
-from map_reduce.util.user_folders import ADDRESS_VARIABLE, may_know_a_cluster
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, INLINE, may_know_a_cluster
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,9 +26,6 @@ if TYPE_CHECKING:
 
 EMBEDDED = "embedded"
 """Used instead of an address: a node in this process, even if a cluster is known."""
-
-INLINE = "inline"
-"""Used instead of an address: the script calls the functions itself, and starts no process."""
 
 
 def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Session, str]:

@@ -149,6 +149,8 @@ class JobControl(StoredInput):
     @property
     def progress(self) -> JobProgress:
         """How much of the job is done. Raises as :attr:`state`."""
+        if self._session.inline is not None:  # or a loop that polls the job would never end
+            self._session.inline.run_next(self.id)
         return JobProgress.of(self._monitor.status().progress)
 
     @property

@@ -95,7 +95,9 @@ class ServerInterface:
 
     Args:
         address: ``HOST:PORT`` of any node of a cluster; or "embedded" for a node in this process,
-            even if a cluster is known. Or a cluster of Dask, Ray or Spark: ``dask://HOST:8786``,
+            even if a cluster is known; or "inline" to call the functions in the thread that waits
+            for their results, for tests and debuggers.
+            Or a cluster of Dask, Ray or Spark: ``dask://HOST:8786``,
             ``ray://HOST:10001``, ``spark://HOST:7077``, an open client or session, an executor, or
             a :class:`map_reduce.engines.Engine`.
         certs: folder with a client's certificates, as ``map-reduce certs issue`` makes it; by

@@ -65,8 +65,9 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     """
     if type(error).__name__ == "BdbQuit":
         yield (
-            "  functions run in processes without a terminal: job.replay() calls them in your "
-            "process. A pipeline gives its job with start()"
+            '  functions run in processes without a terminal: with ServerInterface("inline") or '
+            "MAP_REDUCE_ADDRESS=inline they run in your own, where breakpoint() works. "
+            "job.replay() repeats only the call that has failed"
         )
     codes = [frame.f_code for frame, _ in _walk_traceback(error.__traceback__)]
     files = [code.co_filename for code in codes]

@@ -24,6 +24,7 @@ from map_reduce.util.advice import ClusterOrigin
 from map_reduce.util.user_folders import (
     ADDRESS_VARIABLE,
     FILE_VARIABLE,
+    INLINE,
     cluster_file_path,
 )
 
@@ -165,6 +166,8 @@ def find_cluster(
         return _with_credentials(
             ClusterLocation((Address.parse(address),), "the address given", True), environ
         )
+    if environ.get(ADDRESS_VARIABLE) == INLINE:
+        return None
     if configured := environ.get(ADDRESS_VARIABLE):
         addresses = tuple(Address.parse(part.strip()) for part in configured.split(","))
         where = f"the environment variable {ADDRESS_VARIABLE}"

@@ -14,6 +14,10 @@ if TYPE_CHECKING:
 
 
 ADDRESS_VARIABLE = "MAP_REDUCE_ADDRESS"
+
+INLINE = "inline"
+"""Used instead of an address: the script calls the functions itself, and starts no process."""
+
 FILE_VARIABLE = "MAP_REDUCE_CLUSTER_FILE"
 CACHE_VARIABLE = "MR_CACHE_FOLDER"
 

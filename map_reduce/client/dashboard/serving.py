@@ -12,7 +12,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from map_reduce.client.cluster.connect import open_cluster
+from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
 from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.client.dashboard.server import DashboardServer
 from map_reduce.client.dashboard.sources import ClusterSource
@@ -22,7 +22,7 @@ from map_reduce.server.status_file import current_command
 from map_reduce.session.cluster import Session
 from map_reduce.system import IS_LINUX, signals
 from map_reduce.system.files import discard_file
-from map_reduce.util.user_folders import ADDRESS_VARIABLE, state_folder
+from map_reduce.util.user_folders import state_folder
 
 DRAIN_S_MAX = 2.5
 """How long an ending program waits for open pages to fetch the end of its jobs."""
@@ -63,7 +63,7 @@ def serve(
         try:
             session = open_cluster(address, certs)
         except NoNodeError as error:
-            if error.untrusted or address is not None or os.environ.get(ADDRESS_VARIABLE):
+            if error.untrusted or not no_cluster_is_named(address):
                 raise
             print("No cluster is known here: the page shows what runs inside your scripts.")
         else:

@@ -6,7 +6,8 @@
 
 A lane closes if an item fails, if another job needs its slot, or if its allowance has run out. It
 then gives back the items that it has not admitted, and ends after the others. A lane without items
-ends after a moment, or at once if its node needs the slot for another job.
+ends after a moment, or at once if its node needs the slot for another job. A lane in the
+script ends after its first answer, because its thread has to hand the result out.
 """
 
 from __future__ import annotations
@@ -197,6 +198,7 @@ class _LaneCaller(CallRunner):
         timeout_s = order.rules.timeout_s
         super().__init__(managed, calls.allowance, timeout_s, tracker, invoker, _pacer.get())
         self.feeds_begun = self._feeds_taken = 0
+        self._is_single = is_in_script()
         self._answerer = answerer
         self._outbox = outbox
         self._outside_calls = contextvars.copy_context()
@@ -315,6 +317,7 @@ class _LaneCaller(CallRunner):
         if self._tracker.note is not None:
             self._tracker.note("", -1, "", "")
         outbox.add(call.number, outcome, call.answer_id if call.is_cached else None)
+        outbox.is_closing |= self._is_single
         outbox.send_if_due()
         self._worked_s = time.monotonic()
 

@@ -18,6 +18,7 @@ from typing import Any
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError
 from map_reduce.execution.error_text import format_error
+from map_reduce.execution.faults import interrupts_script
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.own_objects import link_error
@@ -91,7 +92,9 @@ def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOut
             return _failed(error, f"in the worker, an argument of the call {problem}")
     try:
         result = function(*arguments, **keywords)
-    except BaseException as error:  # noqa: BLE001  it belongs to the call's future
+    except BaseException as error:  # it belongs to the call's future
+        if interrupts_script(error):
+            raise
         return _failed(error)
     if type(result) in PLAIN_TYPES:
         return result

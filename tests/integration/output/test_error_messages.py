@@ -108,7 +108,9 @@ def test_a_breakpoint_is_for_a_process_with_a_terminal(server):
 
         raise bdb.BdbQuit
 
-    assert "job.replay()" in fails(server, MapError, ["a"], stops, total)
+    text = fails(server, MapError, ["a"], stops, total)
+    assert 'ServerInterface("inline")' in text
+    assert "job.replay()" in text
 
 
 def test_keys_that_cannot_be_grouped(server):

@@ -1,0 +1,211 @@
+"""The pool of ``ServerInterface("inline")``: who makes the calls, when, and how often."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import itertools
+import subprocess
+import threading
+import weakref
+from collections.abc import Iterator
+from concurrent import futures
+from concurrent.futures.process import BrokenProcessPool
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from inline_ways import Way, by_joblib, by_lane, by_map, each_way
+
+from map_reduce import MapReduceError, MapReduceWarning, Options, Retry, ServerInterface
+from map_reduce.server.discovery import find_cluster
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[ServerInterface]:
+    with ServerInterface("inline", quiet=True) as server:
+        yield server
+
+
+def test_the_variable_chooses_it_and_no_process_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MAP_REDUCE_ADDRESS", "inline")
+    with mock.patch.object(subprocess, "Popen") as start, ServerInterface(quiet=True) as server:
+        assert by_map(server, lambda _: threading.get_ident(), [0]) == [threading.get_ident()]
+    start.assert_not_called()
+    assert find_cluster(None) is None
+
+
+@each_way
+def test_items_and_results_are_copies_of_the_own_class(server: ServerInterface, way: Way) -> None:
+    @dataclass
+    class Box:
+        content: list[int]
+
+        def fill(self) -> Box:
+            self.content.append(1)
+            return self
+
+    box, fill = Box([]), Box.fill
+    assert way(server, Box.fill, [box]) == [Box([1])]
+    assert box == Box([])
+    assert Box.fill is fill
+
+
+@each_way
+@pytest.mark.parametrize("kind", [ValueError, OSError])
+def test_a_failure_is_not_tried_again(server: ServerInterface, way: Way, kind: type) -> None:
+    function = mock.Mock(side_effect=[*range(30), kind("bad"), *range(9)])
+    with pytest.raises(kind, match="bad"):
+        way(server, function, [*range(40)])
+    called = [call.args[0] for call in function.call_args_list]
+    assert called == [*range(len(called) if way is by_joblib else 31)]
+
+
+@each_way
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
+def test_the_end_of_the_program_passes(server: ServerInterface, way: Way, kind: type) -> None:
+    function = mock.Mock(side_effect=kind)
+    with pytest.raises(kind) as caught:
+        way(server, function, [1])
+    assert caught.type is kind
+    assert function.call_count == 1
+    assert way(server, abs, [-1]) == [1]
+
+
+@each_way
+def test_a_function_can_start_a_run(server: ServerInterface, way: Way) -> None:
+    assert way(server, lambda n: way(server, abs, [n, -n]), [1, 2]) == [[1, 1], [2, 2]]
+
+
+@each_way
+def test_each_thread_makes_its_own_calls(server: ServerInterface, way: Way) -> None:
+    both = threading.Barrier(2, timeout=60)
+
+    def meet(_: int) -> int:
+        both.wait()
+        return threading.get_ident()
+
+    def run(_: int) -> bool:
+        return way(server, meet, [1, 2]) == [threading.get_ident()] * 2
+
+    with futures.ThreadPoolExecutor(2) as threads:
+        assert all(threads.map(run, range(2)))
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 8}, {"retry": 2}, {"rate": "1000/s"}])
+def test_a_call_is_made_when_its_result_is_wanted(server: ServerInterface, limits: Any) -> None:
+    function = mock.Mock(side_effect=abs)
+    results = server.map(function, itertools.count(), **limits)
+    for number in range(20):
+        assert (next(results), function.call_count) == (number, number + 1)
+    results.close()
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 8}])
+def test_a_skipped_item_is_called_once(server: ServerInterface, limits: Any) -> None:
+    function = mock.Mock(side_effect=[1, OSError("bad"), 3])
+    with pytest.warns(MapReduceWarning):
+        results = [*server.map(function, "abc", options=Options(on_bad_record="skip"), **limits)]
+    assert results == [1, 3]
+
+
+def test_retry_and_calls_max_hold(server: ServerInterface) -> None:
+    function = mock.Mock(side_effect=[OSError(), 1, 2, 3])
+    results = server.map(function, "abc", retry=Retry(2, backoff_s=0.001), calls_max=3)
+    assert [next(results), next(results)] == [1, 2]
+    with pytest.raises(MapReduceError, match="calls_max"):
+        next(results)
+    assert function.call_count == 3
+
+
+def test_no_call_has_a_time_limit(server: ServerInterface) -> None:
+    wait, options = threading.Event().wait, Options(timeout_s=0.01)
+    assert [*server.map(wait, [0.3], options=options, retry=1)] == [False]
+
+
+def test_an_async_function_runs_in_this_thread(server: ServerInterface) -> None:
+    async def identify(_: int) -> int:
+        await asyncio.sleep(0)
+        return threading.get_ident()
+
+    async def main() -> list[int]:
+        return by_lane(server, identify, [1])
+
+    assert by_map(server, identify, [1, 2]) == [threading.get_ident()] * 2
+    assert len(asyncio.run(main())) == 1  # that event loop is blocked, so another thread helps
+
+
+def test_a_future_is_done_when_submit_returns(server: ServerInterface) -> None:
+    initializer = mock.Mock()
+    with server.executor(initializer=initializer, max_tasks_per_child=1) as executor:
+        nested = executor.submit(lambda: executor.submit(abs, -1).result())
+        assert nested.done()
+        assert [nested.result(), *executor.map(pow, [2, 3], [2, 2])] == [1, 4, 9]
+    initializer.assert_called_once_with()
+
+
+def test_an_initializer_that_fails_breaks_the_executor(server: ServerInterface) -> None:
+    with server.executor(initializer=mock.Mock(side_effect=ValueError)) as executor:
+        assert isinstance(executor.submit(abs, 1).exception(), BrokenProcessPool)
+        with pytest.raises(BrokenProcessPool):
+            executor.submit(abs, 1)
+
+
+def test_the_calls_of_joblib_do_not_nest(server: ServerInterface) -> None:
+    joblib = pytest.importorskip("joblib")
+    parallel = joblib.Parallel(backend=server.joblib_backend(), batch_size=1)
+    depths = parallel(joblib.delayed(lambda: len(inspect.stack(0)))() for _ in range(20))
+    assert len(set(depths[1:])) <= 2
+
+
+def test_a_job_that_is_polled_ends(server: ServerInterface) -> None:
+    job = server.read([1, 2]).map(abs).start()
+    while job.state != "done":
+        threading.Event().wait(0.01)
+    assert job.result() == [1, 2]
+
+
+def test_the_function_of_a_loop_is_freed(server: ServerInterface) -> None:
+    def function(item: int) -> int:
+        return item
+
+    reference = weakref.ref(function)
+    by_map(server, function, [1])
+    server._session.settle()
+    del function
+    gc.collect()
+    assert reference() is None
+
+
+@dataclass(frozen=True)
+class Question:
+    number: int
+
+
+def answer(question: Question, *, calls: Path) -> Question:
+    with calls.open("a") as file:
+        file.write(".")
+    return Question(-question.number)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 2}])
+@pytest.mark.parametrize("addresses", [("inline", "embedded"), ("embedded", "inline")])
+def test_workers_share_the_cache(
+    addresses: Any, limits: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
+    calls, questions = str(tmp_path / "calls"), [*map(Question, range(3))]
+    for address in addresses:
+        with ServerInterface(address, slots=1, quiet=True) as server:
+            results = server.map(
+                lambda question: answer(question, calls=Path(calls)),
+                questions,
+                options=Options(cache=True),
+                **limits,
+            )
+            assert [*results] == [Question(0), Question(-1), Question(-2)]
+        assert Path(calls).read_text() == "..."
