@@ -375,6 +375,8 @@ class LaneScheduler(LoopScheduler):
             self._allow(self._lanes[id_], allowance)
         if self._budget is not None and (failure := self._budget.verdict()) is not None:
             self.ledger.fail(failure)
+            if self._terms.is_inline:  # the reader, who would end the lane, is inside it
+                self.end_calls()
 
     def _allow(self, lane: _OpenLane, allowance: Allowance) -> None:
         lane.calls = allowance.calls

@@ -18,9 +18,10 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from inline_ways import Way, by_joblib, by_lane, by_map, each_way
+from inline_ways import Way, by_lane, by_map, each_way
 
-from map_reduce import MapReduceError, MapReduceWarning, Options, Retry, ServerInterface
+from map_reduce import Options, Retry, ServerInterface
+from map_reduce.errors import MapReduceError, MapReduceWarning
 from map_reduce.server.discovery import find_cluster
 
 
@@ -61,7 +62,7 @@ def test_a_failure_is_not_tried_again(server: ServerInterface, way: Way, kind: t
     with pytest.raises(kind, match="bad"):
         way(server, function, [*range(40)])
     called = [call.args[0] for call in function.call_args_list]
-    assert called == [*range(len(called) if way is by_joblib else 31)]
+    assert called == [*range(31)]
 
 
 @each_way
@@ -121,8 +122,15 @@ def test_retry_and_calls_max_hold(server: ServerInterface) -> None:
     assert function.call_count == 3
 
 
+def test_calls_max_ends_a_pipeline(server: ServerInterface) -> None:
+    function = mock.Mock(side_effect=abs)
+    with pytest.raises(MapReduceError, match="calls_max"):
+        server.read([1, 2, 3]).map(function, calls_max=2).collect()
+    assert function.call_count == 2
+
+
 def test_no_call_has_a_time_limit(server: ServerInterface) -> None:
-    wait, options = threading.Event().wait, Options(timeout_s=0.01)
+    wait, options = threading.Event().wait, Options(timeout_s=0.1)
     assert [*server.map(wait, [0.3], options=options, retry=1)] == [False]
 
 

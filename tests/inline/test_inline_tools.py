@@ -22,7 +22,8 @@ from unittest import mock
 import pytest
 from inline_ways import WAYS, Way, each_way
 
-from map_reduce import ServerInterface, UserCodeError
+from map_reduce import ServerInterface
+from map_reduce.errors import UserCodeError
 
 
 @pytest.fixture(scope="module")

@@ -110,6 +110,7 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
             future = Future()
             future.set_exception(error)
         if callback is not None and self._context.session.inline is not None:
+            future.result()  # joblib would drop the frames of an error, and debuggers need them
             self._call_back(partial(callback, future))
         elif callback is not None:
             future.add_done_callback(callback)
