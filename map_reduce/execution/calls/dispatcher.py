@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import NamedTuple
 
+from map_reduce.errors import JobCancelledError
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.in_script import ScriptInvoker
@@ -92,6 +93,8 @@ class Dispatcher(CallRunner):
         records, flushed_s = ReadAhead(groups, thread, self.wake), time.monotonic()
         try:
             while not self._is_ending:
+                if self._tracker.is_stopped and isinstance(self._invoker, ScriptInvoker):
+                    raise JobCancelledError("the attempt was stopped")  # nobody kills the script
                 self._allowance = self._tracker.allowance or self._allowance
                 self._follow_preemption(records.peek())
                 for _ in range(RECORDS_PER_ROUND):

@@ -265,7 +265,7 @@ class _LaneCaller(CallRunner):
         """Send what is due, and return whether the lane goes on."""
         allowance, arrived_s = self._allowance = self._tracker.allowance or self._allowance
         now_s, outbox = time.monotonic(), self._outbox
-        self._is_ending |= self._tracker.is_stopped
+        self._is_ending |= self._is_single and self._tracker.is_stopped
         can_call = now_s - arrived_s <= allowance.lease_s and not self._is_ending
         outbox.is_closing |= self._tracker.is_preempted or self._is_ending
         if outbox.is_closing or not can_call:
