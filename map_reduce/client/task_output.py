@@ -4,6 +4,7 @@ Lines have labels for people, and are unchanged in pipes and files. A task can r
 once, and then writes the same lines again. So a line is left out if an earlier attempt has
 written the same one at the same position. In a labelled line, numbers can differ, such as times
 and process ids. Lines from a cluster are fetched on request (``client/history/logs.py``).
+Log records go to the script's handlers (``worker_logs.py``).
 """
 
 from __future__ import annotations
@@ -19,10 +20,13 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from itertools import groupby
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from map_reduce.client.progress_bar import get_notebook_display
 from map_reduce.messages import WrittenLine
+
+if TYPE_CHECKING:
+    from map_reduce.client.worker_logs import RecordEmitter
 
 log = logging.getLogger(__name__)
 
@@ -112,9 +116,27 @@ class LiveOutput:
         self._labelled = DuplicateLineFilter()
         self._unchanged = DuplicateLineFilter(exact=True)
         self._broken: list[TextIO] = []
+        self._emitter: RecordEmitter | None = None
 
     def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
         """Show some lines of one attempt, in order."""
+        for are_records, group in groupby(lines, lambda line: line.record is not None):
+            if are_records:
+                self._emit(job_id, [*group])
+            else:
+                self._print(job_id, [*group])
+
+    def _emit(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
+        from map_reduce.client.worker_logs import RecordEmitter  # late: few jobs log
+
+        with self._lock:
+            emitter = self._emitter = self._emitter or RecordEmitter(to_streams=self._to is None)
+        for line in lines:
+            emitter.emit(job_id, line)
+        if self._to is not None:
+            self._print(job_id, [line for line in lines if line.is_printed])
+
+    def _print(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
         with self._lock:
             for is_output, group in groupby(lines, lambda line: line.is_output):
                 stream = self._to or (sys.stdout if is_output else sys.stderr)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from operator import length_hint
 from pathlib import Path
 from queue import SimpleQueue
@@ -33,6 +34,9 @@ SPLIT_GAIN_MIN = 2
 
 RecordPlace = tuple[str, str, int]
 """Where a record comes from: its file or "", the unit there, such as "line", and its number."""
+
+CALL_ORIGIN: ContextVar[Origin | None] = ContextVar("the origin of a call", default=None)
+"""Set in the context of each call that can run beside others."""
 
 
 class BatchProgress(NamedTuple):
@@ -145,6 +149,15 @@ class ProgressTracker:
         """Return :attr:`origin` to the job's functions."""
         self.has_told_origin = True
         return self.origin()
+
+    def peek_origin(self) -> Origin | None:
+        """Return the origin of the record that the caller works on, if it is known. Unlike
+        :meth:`tell_origin`, this does not make the cache treat the result as depending on it."""
+        try:
+            origin = CALL_ORIGIN.get() or self.origin()
+        except LookupError:  # between two batches
+            return None
+        return None if origin is None or origin.number is None else origin
 
     def tell_place(self) -> RecordPlace:
         """Return :attr:`locate` to the job's functions."""

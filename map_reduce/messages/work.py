@@ -138,6 +138,14 @@ class SideInput(msgspec.Struct, frozen=True, array_like=True):
     is_sample: bool = False
 
 
+class CarriedRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A log record for the handlers of the script (``pickling/log_records.py``)."""
+
+    data: bytes
+    run: int  # differs between attempts, and whenever an attempt starts over
+    is_from_lane: bool
+
+
 class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     """A line that user code has written.
 
@@ -157,6 +165,12 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     raw: bytes = b""  # the exact bytes, if they are not ``text`` and a line feed; not in logs
     stage: int = 0
     stage_label: Count = 0  # as in ``StartAttempt``
+    record: CarriedRecord | None = None  # then ``text`` is "" unless it counts as printed
+
+    @property
+    def is_printed(self) -> bool:
+        """Whether it belongs to the printed output of its job."""
+        return self.record is None or bool(self.text)
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):

@@ -1,11 +1,24 @@
-"""Copies the script's configuration of ``logging`` to the worker processes."""
+"""Copies the script's configuration of ``logging`` to the worker processes.
+
+Levels, ``propagate`` and filters are always copied. What becomes of the handlers depends on where
+the workers run:
+
+- The script's own workers send their records to the script. Each logger with handlers gets a
+  stand-in for them (``log_records.py``). It replaces the handlers that modules have added on
+  import, because the script has imported the same modules. A handler with filters gets a stand-in
+  of its own, so that its filters see the context of the call.
+- Other workers get copies of the plain handlers for standard output and standard error, unless a
+  module has given the logger handlers on import.
+
+Handlers that a function adds later stay in the worker.
+"""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.option_values import decode_options, encode_options
@@ -15,6 +28,8 @@ from map_reduce.pickling.process_state import PROCESS
 if TYPE_CHECKING:
     import logging
 
+    from map_reduce.pickling.log_records import Receivers
+
 _STREAMS = ("stdout", "stderr")
 
 _USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
@@ -22,29 +37,61 @@ _USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
 _USUAL_LOGGING = {"disabled": 0, "loggers": {"root": (30, *_USUAL_LOGGER[1:], "")}}
 
 
-def get_logging(dumps: Callable[[Any], bytes]) -> dict[str, Any]:
-    """Return the logging settings that differ from a process that has not configured logging."""
+class _ScriptHandler(NamedTuple):
+    """A handler of the script. Stored pickles contain the fields in this order.
+
+    Attributes:
+        stream: see :func:`find_standard_stream`. Stored pickles can have the path of a file.
+        id: its ``id`` in the script, if it needs a stand-in of its own.
+    """
+
+    stream: str
+    level: int
+    filters: Mapping[str, bytes]
+    line_format: str | None
+    date_format: str | None
+    id: int | None = None
+
+
+def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dict[str, Any]:
+    """Return the logging settings that differ from a process that has not configured logging.
+
+    Args:
+        forwards: whether workers send their records to this process.
+    """
     if "logging" not in sys.modules:
         return {}
     import logging
 
     manager = logging.root.manager
-    loggers = {"root": (*_describe_logger(logging.root, dumps), "")}
+    loggers = {"root": (*_describe_logger(logging.root, dumps, forwards), "")}
     for name, logger in [*manager.loggerDict.items()]:
         if (
             isinstance(logger, logging.Logger)
-            and (description := _describe_logger(logger, dumps)) != _USUAL_LOGGER
+            and (description := _describe_logger(logger, dumps, forwards)) != _USUAL_LOGGER
         ):
             loggers[name] = (*description, _creating_package(logger))
     options = {"disabled": manager.disable, "loggers": loggers}
-    return {} if options == _USUAL_LOGGING else options
+    return {} if options == _USUAL_LOGGING else options | {"forwards": forwards}
 
 
-def _describe_logger(logger: logging.Logger, dumps: Callable[[Any], bytes]) -> tuple[Any, ...]:
+def find_standard_stream(handler: logging.Handler) -> str:
+    """Return "stdout" or "stderr" for a plain handler that writes there, and "" for any other."""
+    import logging
+
+    stream = handler.stream if type(handler) is logging.StreamHandler else None
+    return next(
+        (name for name in _STREAMS if stream is not None and stream is getattr(sys, name)), ""
+    )
+
+
+def _describe_logger(
+    logger: logging.Logger, dumps: Callable[[Any], bytes], forwards: bool
+) -> tuple[Any, ...]:
     handlers = [
-        description
+        tuple(_describe_handler(handler, dumps, forwards))
         for handler in logger.handlers
-        if (description := _describe_handler(handler, dumps))
+        if forwards or find_standard_stream(handler)
     ]
     filters = _describe_filters(logger, dumps)
     return logger.level, logger.propagate, logger.disabled, handlers, filters
@@ -68,23 +115,18 @@ def _installed_package_of(value: object) -> str:
 
 
 def _describe_handler(
-    handler: logging.Handler, dumps: Callable[[Any], bytes]
-) -> tuple[Any, ...] | None:
-    """Return a handler that writes to a standard stream or a file, with the format of its lines."""
+    handler: logging.Handler, dumps: Callable[[Any], bytes], forwards: bool
+) -> _ScriptHandler:
     import logging
 
-    stream = getattr(handler, "stream", None)
-    names = [name for name in _STREAMS if stream is not None and stream is getattr(sys, name)]
-    if type(handler) is not logging.StreamHandler or not names:
-        from map_reduce.pickling.script_files import find_log_file
-
-        if not (path := find_log_file(handler)):
-            return None
-        names = [path]
+    level = sys.maxsize if type(handler) is logging.NullHandler else handler.level
     formatter, filters = handler.formatter, _describe_filters(handler, dumps)
-    if type(formatter) is not logging.Formatter:
-        return names[0], handler.level, filters, None, None
-    return names[0], handler.level, filters, formatter._fmt, formatter.datefmt
+    described = _ScriptHandler(find_standard_stream(handler), level, filters, None, None)
+    if type(formatter) is logging.Formatter:
+        described = described._replace(line_format=formatter._fmt, date_format=formatter.datefmt)
+    if forwards and filters and len(filters) == len(handler.filters):
+        return described._replace(id=id(handler))
+    return described
 
 
 def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) -> dict[str, bytes]:
@@ -100,17 +142,20 @@ def set_logging(settings: Mapping[str, Any]) -> None:
     import logging
 
     logging.disable(settings["disabled"])
+    forwards = settings.get("forwards", False) and PROCESS.send_log_record is not None
+    set_logger = partial(_set_logger, forwards)
     for name, (*description, creator) in settings["loggers"].items():
         if creator:
-            when_imported({creator: partial(_set_logger, (), name, *description)})
+            when_imported({creator: partial(set_logger, (), name, *description)})
             continue
-        added = _set_logger((), name, *description)
+        added = set_logger((), name, *description)
         package = name.partition(".")[0]
         if added and name != "root" and package not in sys.modules:  # it can add the same handlers
-            when_imported({package: partial(_set_logger, added, name, *description)})
+            when_imported({package: partial(set_logger, added, name, *description)})
 
 
 def _set_logger(
+    forwards: bool,
     former: Sequence[logging.Handler],
     name: str,
     level: int,
@@ -123,45 +168,69 @@ def _set_logger(
     """Set up a logger, without these former handlers. Return those that were added."""
     import logging
 
-    logger = logging.getLogger(name) if name != "root" else logging.root
-    for handler in former:
+    logger = logging.getLogger(name)
+    for handler in [*logger.handlers] if forwards and handlers else former:
         logger.removeHandler(handler)
+        if isinstance(handler, logging.FileHandler):
+            handler.close()  # on Windows, the script could not rotate the file
     logger.setLevel(level)
     logger.propagate, logger.disabled = propagates, disabled
     if not logger.filters:  # else the user's modules have set up logging
-        _add_filters(logger, filters)
-    wanted = [] if logger.handlers else [entry for entry in handlers if _can_write_to(entry[0])]
-    added = [_make_handler(*description) for description in wanted]
+        logger.filters += decode_options(filters).values()
+    wanted = [] if logger.handlers else [_ScriptHandler(*entry) for entry in handlers]
+    if forwards and wanted:
+        added = _make_stand_ins(name, wanted)
+    else:
+        added = [_copy_handler(handler) for handler in wanted if handler.stream in _STREAMS]
     for handler in added:
         logger.addHandler(handler)
     return added
 
 
-def _can_write_to(stream: str) -> bool:
-    """Whether this is a standard stream, or a file on the script's machine."""
-    return stream in _STREAMS or PROCESS.is_private
+def _make_stand_ins(logger: str, handlers: Sequence[_ScriptHandler]) -> list[logging.Handler]:
+    from map_reduce.pickling.log_records import Receivers
+
+    stand_ins, others = [], []
+    separate: tuple[int, ...] = ()
+    for handler in handlers:
+        filters = {} if handler.id is None else decode_options(handler.filters)
+        if handler.id is not None and len(filters) == len(handler.filters):
+            stand_ins.append(_make_stand_in(Receivers(logger, only=handler.id), [handler]))
+            stand_ins[-1].filters += filters.values()
+            separate += (handler.id,)
+        else:
+            others.append(handler)
+    if others:
+        stand_ins.append(_make_stand_in(Receivers(logger, without=separate), others))
+    return stand_ins
 
 
-def _make_handler(
-    stream: str, level: int, filters: Mapping[str, bytes], line: str | None, date: str | None
-) -> logging.Handler:
+def _make_stand_in(receivers: Receivers, handlers: Sequence[_ScriptHandler]) -> logging.Handler:
+    from map_reduce.pickling.log_records import ForwardingHandler
+
+    assert PROCESS.send_log_record is not None
+    stand_in = ForwardingHandler(receivers, PROCESS.send_log_record)
+    stand_in.setLevel(min(handler.level for handler in handlers))
+    if shown := [handler for handler in handlers if handler.stream]:
+        lowest = min(shown, key=lambda handler: handler.level)
+        stand_in.shown_level, stand_in.formatter = lowest.level, _make_formatter(lowest)
+    return stand_in
+
+
+def _copy_handler(described: _ScriptHandler) -> logging.Handler:
     import logging
 
-    handler: logging.Handler
-    if stream in _STREAMS:
-        handler = logging.StreamHandler(getattr(sys, stream))
-    else:
-        from map_reduce.pickling.shared_log import SharedLogHandler
-
-        handler = SharedLogHandler(stream, encoding="utf-8", delay=True)
-    handler.setLevel(level)
-    _add_filters(handler, filters)
-    if line is not None:
-        style = "%" if "%(" in line else "{" if "{" in line else "$"
-        handler.setFormatter(logging.Formatter(line, date, style))  # type: ignore[arg-type]
+    handler = logging.StreamHandler(getattr(sys, described.stream))
+    handler.setLevel(described.level)
+    handler.setFormatter(_make_formatter(described))
+    handler.filters += decode_options(described.filters).values()
     return handler
 
 
-def _add_filters(owner: logging.Filterer, filters: Mapping[str, bytes]) -> None:
-    for entry in decode_options(filters).values():
-        owner.addFilter(entry)
+def _make_formatter(handler: _ScriptHandler) -> logging.Formatter | None:
+    import logging
+
+    if (line := handler.line_format) is None:
+        return None
+    style = "%" if "%(" in line else "{" if "{" in line else "$"
+    return logging.Formatter(line, handler.date_format, style, validate=False)  # type: ignore[arg-type]

@@ -3,10 +3,9 @@
 Copied: ``sys.argv``; folders of the import path that the node lacks, to be searched last; the
 recursion limit; the longest int that can become text; the decimal context;
 ``csv.field_size_limit`` and the dialects of ``csv``; the locale; warning filters; numpy's error
-handling and print options; the options of pandas and matplotlib; the settings of Django; logging
-levels; and log handlers that write to standard output or error or, on the script's machine, to a
-file: each line is appended at once, so lines of several processes do not mix. Only modules that
-the script has loaded are checked.
+handling and print options; the options of pandas and matplotlib; the settings of Django; and the
+configuration of logging (``log_settings.py``). Only modules that the script has loaded are
+checked.
 
 Not copied: the state of ``random`` and of numpy's generator, even if the script has seeded
 them. All workers would draw the same numbers, so a simulation in twelve tasks would be one
@@ -89,17 +88,20 @@ def _pickle_alone(value: Any) -> bytes:
     return pickler.dump_bytes(value, pickler.Pickler)
 
 
-def capture_settings(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
+def capture_settings(
+    dumps: Callable[[Any], bytes] = _pickle_alone, *, private: bool = False
+) -> dict[str, Any]:
     """Return the settings of this process as plain data, without those that have their usual
     value.
 
     Args:
         dumps: pickles functions and filters, and notes the modules that they need.
+        private: whether the workers are those of this process, and send their log records to it.
     """
     settings: dict[str, Any] = {
         "argv": [str(argument) for argument in sys.argv],
         "path": import_path(),
-        "logging": get_logging(dumps),
+        "logging": get_logging(dumps, forwards=private),
     }
     if "django.conf" in sys.modules:
         from map_reduce.pickling import django_settings

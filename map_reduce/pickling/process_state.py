@@ -50,6 +50,10 @@ class ProcessState:
         """The address of the node that has started this process, if one has."""
         self.tell_node: Callable[[Any], None] = lambda message: None
         """Sends a frame to the node, if this is a worker."""
+        self.send_log_record: Callable[[bytes, str], None] | None = None
+        """Sends a packed log record and its line to the node, if this is a worker."""
+        self.find_origin: Callable[[], Any] = lambda: None
+        """Returns the origin of the item for which a worker logs, or None."""
         self.holds_values = False
         """Whether a ``per_worker`` function was called here."""
         self.main = types.ModuleType("__main__")

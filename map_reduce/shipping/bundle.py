@@ -332,7 +332,7 @@ class BundleBuilder:
         self.packages = select_packages(named | self._sources.others, self._sources.has)
         for (module, *path), value in monkeypatches.changed_by_script():
             self._add_change(module, path, value)
-        settings = process_settings.capture_settings(self.pickle_value)
+        settings = process_settings.capture_settings(self.pickle_value, private=private)
         settings["folder"] = stamp_folder()
         if "django" in settings:
             from map_reduce.pickling.django_settings import capture_changes

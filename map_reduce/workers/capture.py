@@ -8,6 +8,7 @@ that moment. They give the order of the two streams, and show these events::
     LOADING … LOADED   the functions of the job are loaded
     RESTARTED          the attempt starts over, and can print the same again
     PIECE              the attempt begins a piece; the mark has its first record, not a length
+    RECORD             a log record for the script follows; the mark has the length of that
 
 When an attempt ends, the process reports the length of the file with the marks, so the node knows
 which lines are the attempt's. ``pool/output_reader.py`` reads the files.
@@ -15,6 +16,7 @@ which lines are the attempt's. ``pool/output_reader.py`` reads the files.
 
 from __future__ import annotations
 
+import binascii
 import codecs
 import contextlib
 import io
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from map_reduce.workers import stream_pipes
 
 
-ORDER, LOADING, LOADED, RESTARTED, PIECE = b"o", b"l", b"d", b"a", b"p"
+ORDER, LOADING, LOADED, RESTARTED, PIECE, RECORD = b"o", b"l", b"d", b"a", b"p", b"r"
 
 EVERYTHING = 1 << 62
 """A length that stands for all of a file."""
@@ -94,6 +96,14 @@ class OutputMarker:
         self.mark(ORDER)
         with contextlib.suppress(OSError):  # closed by user code
             os.write(self._stderr, _MARK_PREFIX + PIECE + first.to_bytes(_LENGTH_BYTES, "big"))
+
+    def write_record(self, record: bytes, line: str) -> None:
+        """Write a log record after the output so far, in a form that cannot contain a mark. It
+        takes a single write, so the output of other threads and processes does not divide it."""
+        self.write_mark()
+        data = binascii.b2a_base64(record) + line.encode("utf-8", "backslashreplace")
+        mark = _MARK_PREFIX + RECORD + len(data).to_bytes(_LENGTH_BYTES, "big")
+        os.write(self._stderr, mark + data)
 
     def write_mark(self, kind: bytes = ORDER) -> None:
         """Write a mark without flushing; one for the order only if standard output has grown."""

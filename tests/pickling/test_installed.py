@@ -181,6 +181,32 @@ def test_options_that_cannot_be_sent_are_left_out(monkeypatch):
     assert process_settings.capture_settings()["numpy"] == ({}, {"precision": 3})
 
 
+def test_a_stand_in_replaces_the_handlers_that_a_package_adds_on_import(tmp_path, monkeypatch):
+    (tmp_path / "late.py").write_text(
+        "import logging\nlogging.getLogger('late').addHandler(logging.StreamHandler())\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    lines = []
+    monkeypatch.setattr(log_settings.PROCESS, "send_log_record", lambda _, line: lines.append(line))
+    told = logging.INFO, False, False, [("stderr", 0, {}, "> %(message)s", None)], {}, ""
+    log_settings.set_logging({"disabled": 0, "loggers": {"late": told}, "forwards": True})
+    try:
+        importlib.import_module("late")
+        logging.getLogger("late").info("once")
+        assert (lines, len(logging.getLogger("late").handlers)) == (["> once"], 1)
+    finally:
+        sys.modules.pop("late", None)
+        logging.root.manager.loggerDict.pop("late", None)
+
+
+def test_a_log_file_in_a_stored_pickle_is_left_out():
+    told = logging.INFO, True, False, [("/var/log/old.log", 0, {}, None, None)], {}, ""
+    log_settings.set_logging({"disabled": 0, "loggers": {"stored": told}})
+    logger = logging.root.manager.loggerDict.pop("stored")
+    assert (logger.level, logger.handlers) == (logging.INFO, [])
+
+
 def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
     (tmp_path / "redact.py").write_text("import logging\nclass Redact(logging.Filter):\n    pass\n")
     monkeypatch.syspath_prepend(tmp_path)

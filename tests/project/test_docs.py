@@ -174,6 +174,9 @@ def bucket(folder):
 )
 def test_examples_of_the_pages_for_users_run(page, folder, request):
     text = page.read_text(encoding="utf-8")
+    if page.stem == "logging":
+        for package in ("loguru", "structlog"):
+            pytest.importorskip(package)
     if page.parent.name == "reference" and "s3://" in "".join(PYTHON.findall(text)):
         request.getfixturevalue("bucket")
     printed, expected = run_python_blocks(text, folder)

@@ -95,7 +95,8 @@ class PrintedLines:
             self._jobs.move_to_end(job_id)
             self._size_bytes -= job.size_bytes
             for line in lines:
-                job.add(_truncate(line))
+                if line.is_printed:
+                    job.add(_truncate(line))
             self._size_bytes += job.size_bytes
             while self._size_bytes > JOBS_BYTES_MAX:
                 self._size_bytes -= self._jobs.popitem(last=False)[1].size_bytes
@@ -124,8 +125,8 @@ def _size_of(line: WrittenLine) -> int:
 
 
 def _truncate(line: WrittenLine) -> WrittenLine:
-    if line.raw:
-        line = msgspec.structs.replace(line, raw=b"")
+    if line.raw or line.record is not None:
+        line = msgspec.structs.replace(line, raw=b"", record=None)
     more = len(line.text) - LINE_CHARACTERS_MAX
     if more <= 0:
         return line

@@ -190,6 +190,8 @@ class WorkerProcess:
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
         PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
+        PROCESS.send_log_record = self._output.write_record
+        PROCESS.find_origin = lambda: self._tracker.peek_origin()
         log_warnings_of_process()
         signal.signal(signals.INTERRUPT, self._handle_interrupt)
         # A third of the cost of threading.Thread, and user code does not see the thread.

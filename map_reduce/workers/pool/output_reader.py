@@ -3,12 +3,21 @@ describes."""
 
 from __future__ import annotations
 
+import binascii
+import itertools
 import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce.messages.work import AttemptId, StartAttempt, WholeWork, WrittenLine
+from map_reduce.messages.work import (
+    AttemptId,
+    CarriedRecord,
+    LaneWork,
+    StartAttempt,
+    WholeWork,
+    WrittenLine,
+)
 from map_reduce.system.processes import create_output, free_output, read_output
 from map_reduce.workers.capture import (
     EVERYTHING,
@@ -17,6 +26,7 @@ from map_reduce.workers.capture import (
     MARK_PATTERN,
     ORDER,
     PIECE,
+    RECORD,
     stdout_path,
 )
 
@@ -27,6 +37,8 @@ LINE_BYTES_MAX = 16 << 20
 
 FREED_BYTES = 64 << 20
 """After this much was read, its space on the disk is freed."""
+
+_RUNS = itertools.count()
 
 
 class _Stream:
@@ -64,6 +76,9 @@ class OutputReader:
         self._stdout: _Stream | None = None
         self._loading = False
         self._place = 0
+        self._run = next(_RUNS)
+        self._record = bytearray()  # what was read of a log record
+        self._record_bytes = 0  # its whole length; 0 outside of records
         self._piece: dict[AttemptId, int] = {}  # the first record of the latest piece
 
     def create_stdout(self, folder: Path) -> None:
@@ -94,6 +109,7 @@ class OutputReader:
         for line in self._read(order, upto, last):
             batch.append(line)
             size += len(line.raw or line.text) + MARK_BYTES
+            size += 0 if line.record is None else len(line.record.data)
             if size >= CHUNK_BYTES:
                 yield batch
                 batch, size = [], 0
@@ -108,19 +124,22 @@ class OutputReader:
         for chunk in self._stderr.chunks(upto):
             data, start = pending + chunk, 0
             for mark in MARK_PATTERN.finditer(data):
-                yield from self._split(self._stderr, data[start : mark.start()], order)
-                number = int.from_bytes(mark[2], "big")
+                yield from self._split_stderr(data[start : mark.start()], order)
+                start, number = mark.end(), int.from_bytes(mark[2], "big")
+                self._record.clear()  # a full disk can cut a record short
+                self._record_bytes = number if mark[1] == RECORD else 0
+                if mark[1] == RECORD:
+                    continue
                 yield from self._read_stdout(0 if mark[1] == PIECE else number, order)
                 if mark[1] != ORDER:
                     yield from self._flush_incomplete(order)
                     self._loading = mark[1] == LOADING
                 if mark[1] == PIECE:
                     self._piece = {order.attempt: number}
-                start = mark.end()
             end = max(start, len(data) - MARK_BYTES + 1)
-            yield from self._split(self._stderr, data[start:end], order)
+            yield from self._split_stderr(data[start:end], order)
             pending = data[end:]
-        yield from self._split(self._stderr, pending, order)
+        yield from self._split_stderr(pending, order)
         if upto == EVERYTHING:
             yield from self._read_stdout(EVERYTHING, order)
         if last:
@@ -130,6 +149,15 @@ class OutputReader:
         if self._stdout is not None:
             for chunk in self._stdout.chunks(end):
                 yield from self._split(self._stdout, chunk, order)
+
+    def _split_stderr(self, data: bytes, order: StartAttempt) -> Iterator[WrittenLine]:
+        if self._record_bytes:
+            missing = self._record_bytes - len(self._record)
+            self._record += data[:missing]
+            data = data[missing:]
+            if len(self._record) == self._record_bytes:
+                yield self._take_record(order)
+        yield from self._split(self._stderr, data, order)
 
     def _split(self, stream: _Stream, data: bytes, order: StartAttempt) -> Iterator[WrittenLine]:
         *lines, rest = data.split(b"\n")
@@ -145,13 +173,34 @@ class OutputReader:
         for stream in self._streams():
             if stream.incomplete:
                 yield self._take_line(stream, order)
-        self._place = 0
+        self._place, self._run = 0, next(_RUNS)
+
+    def _take_record(self, order: StartAttempt) -> WrittenLine:
+        encoded, _, line = self._record.partition(b"\n")
+        self._record, self._record_bytes = bytearray(), 0
+        data, is_lane = binascii.a2b_base64(encoded), isinstance(order.work, LaneWork)
+        record = CarriedRecord(data, self._run, is_lane)
+        return self._make_line(order, _decode(bytes(line)), is_output=False, record=record)
 
     def _take_line(self, stream: _Stream, order: StartAttempt) -> WrittenLine:
         raw = bytes(stream.incomplete)
         stream.incomplete.clear()
         text = _decode(_visible_part(raw))
-        place, self._place = self._place, self._place + 1
+        exact = b"" if raw == f"{text}\n".encode() else raw
+        return self._make_line(order, text, is_output=stream.is_output, raw=exact)
+
+    def _make_line(
+        self,
+        order: StartAttempt,
+        text: str,
+        *,
+        is_output: bool,
+        raw: bytes = b"",
+        record: CarriedRecord | None = None,
+    ) -> WrittenLine:
+        place = self._place
+        if text or record is None:
+            self._place += 1
         attempt = order.attempt
         phase = "whole" if isinstance(order.work, WholeWork) else attempt.phase
         return WrittenLine(
@@ -162,10 +211,11 @@ class OutputReader:
             place=place,
             at_s=time.time(),
             text=text,
-            is_output=stream.is_output,
-            raw=b"" if raw == f"{text}\n".encode() else raw,
+            is_output=is_output,
+            raw=raw,
             stage=0 if self._loading else attempt.stage,
             stage_label=0 if self._loading else order.stage_label,
+            record=record,
         )
 
 

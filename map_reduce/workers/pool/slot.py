@@ -439,7 +439,7 @@ class Slot:
         """Pass on what user code has printed in this attempt."""
         assert self._worker is not None
         for lines in self._worker.output.lines(task.order, upto, last=last):
-            task.last_lines.extend(line.text for line in lines)
+            task.last_lines.extend(line.text for line in lines if line.is_printed)
             self._wrote(task, lines)
 
     def _deliver(self, task: Assignment, ended: Ended, folder: Path) -> OutputData:

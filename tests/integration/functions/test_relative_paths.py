@@ -173,7 +173,9 @@ def test_a_script_whose_folder_was_deleted_runs_jobs(cluster, project):
 def test_a_setting_that_a_worker_cannot_apply_is_told_in_the_script(cluster, monkeypatch):
     capture = process_settings.capture_settings
     monkeypatch.setattr(
-        process_settings, "capture_settings", lambda dumps: capture(dumps) | {"locale": "xx_XX"}
+        process_settings,
+        "capture_settings",
+        lambda dumps, **options: capture(dumps, **options) | {"locale": "xx_XX"},
     )
     _, [text] = run(cluster, abs)
     assert "does not have the script's locale, xx_XX" in text

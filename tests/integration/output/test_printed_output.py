@@ -39,7 +39,9 @@ def total(word: str, numbers: list[int]) -> int:
 
 
 def test_a_terminal_shows_it_as_it_comes_labelled_and_once(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
@@ -47,7 +49,7 @@ def test_a_terminal_shows_it_as_it_comes_labelled_and_once(
         assert server.startup(["1"], talking, total).result(WAIT_S) == {"1": 1}
         shown = capsys.readouterr()
         assert shown.out == "[task 0] read 1\n[task 0] summed 1\n"
-        assert "[task 0] looked at 1\n" in shown.err
+        assert "looked at 1" in caplog.messages
         assert "UserWarning: seen 1\n" in shown.err
 
         job = server.startup(["a word"], talking, total)

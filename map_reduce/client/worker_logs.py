@@ -1,0 +1,96 @@
+"""Gives the log records of an embedded node's workers to the script's handlers.
+
+A worker has a stand-in for the handlers of each logger (``pickling/log_settings.py``). Its records
+come with the printed lines (``workers/capture.py``), so they are emitted before the result of their
+call is handed out. That happens in the thread that reads them: if the handlers are slow, records
+wait in the worker's file and not in memory.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import re
+import sys
+import threading
+from collections import OrderedDict
+from contextlib import ExitStack
+
+from map_reduce.client.items.queued_calls import WorkerTraceback
+from map_reduce.messages import WrittenLine
+from map_reduce.pickling.log_records import PackedRecord
+from map_reduce.pickling.log_settings import find_standard_stream
+
+COMPARED_RECORDS_MAX = 100_000
+"""How many of the latest records are recognised if they are logged again."""
+
+_DIGITS = re.compile(r"\d+")
+
+
+class RecordEmitter:
+    """Emits records, except those that a repetition of the same work has already logged. Safe to
+    use from many threads.
+
+    Args:
+        to_streams: whether plain handlers for standard output and standard error get records too.
+    """
+
+    def __init__(self, *, to_streams: bool) -> None:
+        self._to_streams = to_streams
+        self._lock = threading.Lock()
+        self._counts: OrderedDict[int, dict[int, int]] = OrderedDict()  # by record, then by run
+
+    def emit(self, job_id: str, line: WrittenLine) -> None:
+        """Emit the record that this line carries."""
+        assert line.record is not None
+        packed: PackedRecord = pickle.loads(line.record.data)
+        if not self._is_new(_identify(job_id, line, packed), line.record.run):
+            return
+        record = packed.unpack(WorkerTraceback)
+        for handler in packed.receivers.find():
+            if record.levelno >= handler.level:
+                try:
+                    self._handle(handler, record, is_filtered=packed.receivers.only is not None)
+                except BaseException:  # noqa: BLE001  it must not end the thread of a slot
+                    logging.Handler.handleError(handler, record)
+
+    def _is_new(self, identity: int, run: int) -> bool:
+        """Whether this run has now logged the record more often than any other run."""
+        with self._lock:
+            counts = self._counts.setdefault(identity, {})
+            emitted = max(counts.values(), default=0)
+            counts[run] = counts.get(run, 0) + 1
+            if len(self._counts) > COMPARED_RECORDS_MAX:
+                self._counts.popitem(last=False)
+            return counts[run] > emitted
+
+    def _handle(
+        self, handler: logging.Handler, record: logging.LogRecord, *, is_filtered: bool
+    ) -> None:
+        stream = find_standard_stream(handler)
+        if stream and not self._to_streams:
+            return
+        with ExitStack() as stack:
+            if handler.lock is not None and (stream or is_filtered):
+                stack.enter_context(handler.lock)
+            if stream and (bars := getattr(sys.modules.get("tqdm"), "tqdm", None)) is not None:
+                stack.enter_context(bars.external_write_mode(file=getattr(sys, stream)))
+            if is_filtered:
+                handler.emit(record)
+            else:
+                handler.handle(record)
+
+
+def _identify(job_id: str, line: WrittenLine, packed: PackedRecord) -> int:
+    """Return a number that is equal for a record and for its repetitions.
+
+    If the item is known, numbers in the message can differ, such as times. Otherwise they may be
+    all that tells the records of two items apart.
+    """
+    assert line.record is not None
+    work: tuple[object, ...] = (line.task, line.first, packed.message)
+    if packed.origin is not None:
+        task = None if line.record.is_from_lane else line.task  # any lane can repeat a call
+        work = task, packed.origin, _DIGITS.sub("0", packed.message)
+    source = [packed.fields[name] for name in ("name", "levelno", "pathname", "lineno")]
+    return hash((job_id, line.stage, line.phase, packed.receivers, *source, *work))

@@ -1,0 +1,174 @@
+"""Packs the log records of a worker, and unpacks them in the script.
+
+Values that are not plain are pickled one by one, each with its text. The text takes the place of a
+value that the worker cannot pickle, or that the script cannot unpickle.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import pickle
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from map_reduce.counters import Origin
+from map_reduce.pickling.process_state import PROCESS
+
+_PLAIN = (str, int, float, bool, bytes, type(None))
+
+
+class Receivers(NamedTuple):
+    """The handlers of one of the script's loggers that a record is meant for.
+
+    Attributes:
+        only: the ``id`` of a single handler, whose filters the record has passed in the worker.
+        without: otherwise the record is for all handlers but those with these ids.
+    """
+
+    logger: str
+    only: int | None = None
+    without: tuple[int, ...] = ()
+
+    def find(self) -> list[logging.Handler]:
+        """Return these handlers, in the script."""
+        handlers = [*logging.getLogger(self.logger).handlers]
+        if self.only is not None:
+            return [handler for handler in handlers if id(handler) == self.only]
+        return [handler for handler in handlers if id(handler) not in self.without]
+
+
+class _PackedValue(NamedTuple):
+    pickled: bytes
+    text: str
+
+
+class PackedRecord(NamedTuple):
+    """A log record on its way to the script.
+
+    Attributes:
+        origin: that of the item for which it was logged, if this is known.
+        error: the name of the type of its exception, and the exception.
+    """
+
+    receivers: Receivers
+    origin: Origin | None
+    message: str
+    fields: dict[str, Any]
+    error: tuple[str, _PackedValue] | None
+
+    def unpack(self, make_cause: Callable[[str], BaseException]) -> logging.LogRecord:
+        """Return the record. Frames cannot be sent, so its exception gets a cause that is made from
+        the text of the traceback."""
+        fields = _unpack_values(self.fields)
+        if type(fields["msg"]) is dict:
+            fields["msg"] = _unpack_values(fields["msg"])
+        names = "name", "levelno", "pathname", "lineno", "msg", "args"
+        record = logging.getLogRecordFactory()(*(fields[name] for name in names), None)
+        fields["relativeCreated"] = record.relativeCreated + 1000 * (
+            fields["created"] - record.created
+        )
+        vars(record).update(fields)
+        if self.error is not None:
+            error = _unpack(self.error[1])
+            if not isinstance(error, BaseException):
+                error = type(self.error[0], (Exception,), {})(error)
+            error.__cause__ = make_cause(f"\n{record.exc_text}")
+            record.exc_info = type(error), error, None
+        return record
+
+
+class ForwardingHandler(logging.Handler):
+    """Stands in for handlers of the script in a worker.
+
+    Args:
+        send: takes a packed record, and its line for the job's printed output or "".
+
+    Attributes:
+        shown_level: records from this level on count as printed output, because one of these
+            handlers writes them to a standard stream.
+    """
+
+    def __init__(self, receivers: Receivers, send: Callable[[bytes, str], None]) -> None:
+        super().__init__()
+        self.shown_level = sys.maxsize
+        self._receivers = receivers
+        self._send = send
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            packed = pickle.dumps(_pack_record(record, self._receivers))
+            self._send(packed, self._format_line(record))
+        except Exception:  # noqa: BLE001  as in the handlers of the standard library
+            self.handleError(record)
+
+    def _format_line(self, record: logging.LogRecord) -> str:
+        if record.levelno < self.shown_level:
+            return ""
+        try:
+            return self.format(record)
+        except (KeyError, ValueError):  # the format has a field that is only added in the script
+            return record.getMessage()
+
+
+def _pack_record(record: logging.LogRecord, receivers: Receivers) -> PackedRecord:
+    message, error = record.getMessage(), None
+    fields = {**vars(record), "exc_info": None}
+    if isinstance(record.exc_info, tuple) and (raised := record.exc_info[1]) is not None:
+        error = type(raised).__name__, _pack(raised)
+        fields["exc_text"] = record.exc_text or logging.Formatter().formatException(record.exc_info)
+    is_structured = type(record.msg) is dict and not record.args
+    is_plain = type(record.args) is tuple and all(type(one) in _PLAIN for one in record.args)
+    kept: dict[str, Any] = {"msg": message, "args": ()}
+    if is_structured:  # formatters for JSON read its entries
+        kept["msg"] = _pack_values(fields["msg"])
+    elif is_plain and type(record.msg) is str:
+        kept = {"msg": record.msg, "args": fields["args"]}
+    others = _pack_values({name: value for name, value in fields.items() if name not in kept})
+    return PackedRecord(receivers, PROCESS.find_origin(), message, others | kept, error)
+
+
+def _pack_values(values: Mapping[Any, Any]) -> dict[Any, Any]:
+    return {
+        name if type(name) in _PLAIN else str(name): (
+            value if type(value) in _PLAIN else _pack(value)
+        )
+        for name, value in values.items()
+    }
+
+
+def _unpack_values(values: Mapping[Any, Any]) -> dict[Any, Any]:
+    return {
+        name: _unpack(value) if type(value) is _PackedValue else value
+        for name, value in values.items()
+    }
+
+
+def _pack(value: object) -> _PackedValue:
+    try:
+        text = str(value)
+    except Exception:  # noqa: BLE001  a user's __str__ can raise anything
+        text = object.__repr__(value)
+    try:
+        return _PackedValue(pickle.dumps(value), text)
+    except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
+        return _PackedValue(b"", text)
+
+
+def _unpack(value: _PackedValue) -> Any:
+    try:
+        return _LoadedModulesUnpickler(io.BytesIO(value.pickled)).load()
+    except Exception:  # noqa: BLE001  a user's __setstate__ can raise anything
+        return value.text
+
+
+class _LoadedModulesUnpickler(pickle.Unpickler):
+    """Imports nothing. An import would wait forever for a module that runs a job while it is
+    imported."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = sys.modules[module]
+        for part in name.split("."):
+            found = getattr(found, part)
+        return found
