@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
 from map_reduce.session import embedded
-from map_reduce.system import refuse_on_windows
-from map_reduce.system.executable import refuse_frozen_program
+from map_reduce.system import refuse_frozen_program, refuse_on_windows
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, INLINE, may_know_a_cluster
 
 if TYPE_CHECKING:
@@ -74,7 +73,7 @@ def is_import_in_worker() -> bool:
     state = sys.modules.get("map_reduce.pickling.process_state")  # every worker has loaded it
     if not getattr(getattr(state, "PROCESS", None), "is_worker", False):
         return False
-    from map_reduce.pickling.import_sites import find_import_site
+    from map_reduce.pickling.ownership import find_import_site
 
     return find_import_site() is not None
 

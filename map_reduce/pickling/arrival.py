@@ -58,7 +58,7 @@ class CodeBundle(NamedTuple):
     stand_ins: Mapping[str, str] = {}
     """Packages that are imported in the place of others; see ``stand_ins.py``."""
     import_sites: tuple[tuple[str, int], ...] = ()
-    """The imports that have led to the job; see ``import_sites.py``."""
+    """The modules and lines whose import has started the job, or a job that has led to it."""
 
 
 def arrive(bundle: bytes) -> None:

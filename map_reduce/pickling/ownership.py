@@ -175,3 +175,17 @@ def is_user_class(value: type) -> bool:
     """Whether the user's own code defines the class."""
     module = sys.modules.get(value.__module__)
     return module is None or is_user_module(module)
+
+
+def find_import_site() -> tuple[str, int] | None:
+    """Return the innermost module that this thread is importing, and the line that it has reached;
+    None if there is none. The script does not count."""
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_name == "<module>":
+            name = frame.f_globals.get("__name__", "")
+            is_module = getattr(sys.modules.get(name), "__dict__", None) is frame.f_globals
+            if is_module and name not in MAIN_NAMES:
+                return name, frame.f_lineno
+        frame = frame.f_back
+    return None

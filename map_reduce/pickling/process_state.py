@@ -101,7 +101,7 @@ class ProcessState:
         self.is_importing = False
         """Whether the modules that the script had loaded are being imported."""
         self.import_sites: tuple[tuple[str, int], ...] = ()
-        """The imports that have led to this worker's job (``import_sites.py``)."""
+        """The imports that have led to this worker's job (``CodeBundle.import_sites``)."""
         self.endless_import = ""
         """The text of the error, if one of them has tried to start that job again here."""
         self.aliases: dict[str, str] = {}

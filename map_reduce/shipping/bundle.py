@@ -39,10 +39,10 @@ from map_reduce.pickling import (
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DELETED, encode_change
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.import_sites import trace_import_sites
 from map_reduce.pickling.introspection import owning_module
-from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
+from map_reduce.pickling.ownership import MAIN_NAMES, find_import_site, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
+from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.stand_ins import installed_stand_ins
 from map_reduce.pickling.working_folder import stamp_folder
 from map_reduce.shipping import monkeypatches, script
@@ -147,7 +147,7 @@ def pickle_with_bundle(
 def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: bool) -> bytes:
     markers.register_members(sys.modules["__main__"])  # items can contain them
     pickled = builder.pickle_functions(value)
-    bundle = builder.build(private)._replace(import_sites=trace_import_sites(builder.needs))
+    bundle = builder.build(private)._replace(import_sites=builder.trace_import_sites())
     if not has_seed and (notes := builder.describe_generators()):
         bundle = bundle._replace(settings={**bundle.settings, "generators": notes})
     arrive = arrival.arrive
@@ -313,9 +313,29 @@ class BundleBuilder:
         """Return a pickler that notes what it sends by name."""
         return _TrackingPickler(file, self, "")
 
-    def needs(self, module: str) -> bool:
-        """Whether workers get this module, or import its package. Call :meth:`build` first."""
-        return self._sources.has(module) or module.partition(".")[0] in self.packages
+    def trace_import_sites(self) -> tuple[tuple[str, int], ...]:
+        """Return the imports that lead to the job, and that its workers repeat. Call :meth:`build`
+        first.
+
+        Raises:
+            FunctionError: this process works for a job that the same line has started, so the
+                workers of this job would start it again too, without end.
+        """
+        site = find_import_site()
+        if site is None:
+            return PROCESS.import_sites
+        name, line = site
+        if not (self._sources.has(name) or name.partition(".")[0] in self.packages):
+            return PROCESS.import_sites
+        if site in PROCESS.import_sites:
+            PROCESS.endless_import = (
+                f"the module {name} starts a job when it is imported (line {line}). The workers of "
+                "that job import the module too, so each would start the job again, without end. "
+                'Put that code under `if __name__ == "__main__":`, or move the functions of the '
+                "job to another module"
+            )
+            raise FunctionError(PROCESS.endless_import)
+        return (*PROCESS.import_sites, site)
 
     def add_modules_to(self, used: UsedModules) -> None:
         used.installed.update(self.packages)

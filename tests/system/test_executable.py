@@ -7,7 +7,7 @@ import pytest
 
 from map_reduce import ServerInterface
 from map_reduce.errors import ConfigError
-from map_reduce.system.executable import find_python, refuse_frozen_program
+from map_reduce.system import find_python, refuse_frozen_program
 
 
 @pytest.mark.parametrize(

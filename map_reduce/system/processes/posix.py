@@ -13,8 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.system import IS_LINUX
-from map_reduce.system.executable import find_python
+from map_reduce.system import IS_LINUX, find_python
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -18,7 +18,7 @@ from contextlib import suppress
 from ctypes import wintypes
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.system.executable import find_python
+from map_reduce.system import find_python
 
 if TYPE_CHECKING:
     from pathlib import Path
