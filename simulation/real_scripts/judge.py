@@ -9,7 +9,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from simulation.real_scripts.plan import STORIES
-from simulation.real_scripts.script import ScriptPlan, answer, make_item
+from simulation.real_scripts.script import RealScriptPlan, answer, make_item
 
 BYTES_MAX = 600 << 20
 """Limit for a script's memory, and for the items and the results that are ahead of its loop."""
@@ -27,7 +27,7 @@ class LoggedEvent(NamedTuple):
     value: str
 
 
-def read_log(plan: ScriptPlan) -> list[LoggedEvent]:
+def read_log(plan: RealScriptPlan) -> list[LoggedEvent]:
     """Return the events so far, without a line that is still being written."""
     lines = map(str.split, plan.file("log").read_text().split("\n")[:-1])
     return [
@@ -37,7 +37,7 @@ def read_log(plan: ScriptPlan) -> list[LoggedEvent]:
 
 
 def find_violations(
-    plan: ScriptPlan, events: Sequence[LoggedEvent], slots: int, node_killed_s: float = math.inf
+    plan: RealScriptPlan, events: Sequence[LoggedEvent], slots: int, node_killed_s: float = math.inf
 ) -> Iterator[str]:
     """Yield what is wrong in the whole log of a script, which has run on so many slots.
 
@@ -67,7 +67,7 @@ def _check_concurrency(spans: Sequence[list[float]], at_once_max: int) -> Iterat
         yield f"limit: {at_once} calls ran at once, where {at_once_max} are allowed"
 
 
-def _check_bill(plan: ScriptPlan, calls: int, outcome: str | None) -> Iterator[str]:
+def _check_bill(plan: RealScriptPlan, calls: int, outcome: str | None) -> Iterator[str]:
     if plan.calls_max is None:
         return
     if calls > plan.calls_max:
@@ -89,7 +89,7 @@ def _list_calls(events: Iterable[LoggedEvent]) -> list[list[float]]:
     return spans
 
 
-def _check_bytes(plan: ScriptPlan, events: Sequence[LoggedEvent]) -> Iterator[str]:
+def _check_bytes(plan: RealScriptPlan, events: Sequence[LoggedEvent]) -> Iterator[str]:
     for what, side, source in (("items", 0, "read"), ("results", 1, "end")):
         signs = {source: 1, "got": -1}
         ahead = _peak(signs.get(each.name, 0) * plan.sizes_of(each.number)[side] for each in events)
@@ -102,7 +102,7 @@ def _peak(changes: Iterable[int]) -> int:
 
 
 def _check_results(
-    plan: ScriptPlan, results: Sequence[LoggedEvent], outcome: str | None
+    plan: RealScriptPlan, results: Sequence[LoggedEvent], outcome: str | None
 ) -> Iterator[str]:
     numbers = [event.number for event in results]
     if plan.story == "abandoned":  # its loop is not ordered

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
-from simulation.real_scripts.script import ScriptPlan
+from simulation.real_scripts.script import RealScriptPlan
 
 MAPS = ("batches", "lanes")
 ALL_KINDS = (*MAPS, "executor")
@@ -48,7 +48,7 @@ STORIES = {
 LARGE_BYTES = 200_000
 
 
-def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[ScriptPlan]:
+def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[RealScriptPlan]:
     """Return a script for each story. Three seeds in a row give each story all its kinds."""
     draw, plans = random.Random(seed), []
     for place, (name, story) in enumerate(STORIES.items()):
@@ -61,15 +61,15 @@ def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[ScriptPlan]:
     return plans
 
 
-def _expect_lost_node(plan: ScriptPlan) -> ScriptPlan:
+def _expect_lost_node(plan: RealScriptPlan) -> RealScriptPlan:
     """The calls that a dead node was allowed count as made, so no ``calls_max`` is sure to last."""
     calls_max = plan.calls_max if plan.story == "overspent" else None
     return replace(plan, loses_node=True, calls_max=calls_max)
 
 
-def _draw_plain(draw: random.Random, path: str, story: str, kind: str) -> ScriptPlan:
+def _draw_plain(draw: random.Random, path: str, story: str, kind: str) -> RealScriptPlan:
     items = draw.randint(20, 40)
-    return ScriptPlan(
+    return RealScriptPlan(
         path,
         story,
         kind,
@@ -83,7 +83,7 @@ def _draw_plain(draw: random.Random, path: str, story: str, kind: str) -> Script
     )
 
 
-def _fit_to_story(draw: random.Random, plan: ScriptPlan) -> ScriptPlan:
+def _fit_to_story(draw: random.Random, plan: RealScriptPlan) -> RealScriptPlan:
     # The results of a batch arrive together, and only the first item is sure to travel alone.
     waiting = replace(plan, opens_gate=True, held=plan.held if plan.kind == "lanes" else 1)
     free = replace(plan, held=None, calls_max=None)

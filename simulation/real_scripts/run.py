@@ -27,7 +27,7 @@ from map_reduce.testing.cluster import ChaosCluster
 from simulation.real_scripts import script
 from simulation.real_scripts.judge import find_violations, read_log
 from simulation.real_scripts.plan import STORIES
-from simulation.real_scripts.script import ScriptPlan
+from simulation.real_scripts.script import RealScriptPlan
 
 NODES, SLOTS = 3, 3
 """Slots are scarce, but the calls that wait for their gates cannot take all of them."""
@@ -82,7 +82,7 @@ class ScriptRing:
             if Path(folder).name != "history":
                 yield from (Path(folder, name) for name in names)
 
-    def play_round(self, plans: list[ScriptPlan]) -> list[str]:
+    def play_round(self, plans: list[RealScriptPlan]) -> list[str]:
         """Run these scripts, and return the violations."""
         own_names = {path.name for path in self.list_files()}
         with self.cluster.server() as server, ThreadPoolExecutor(len(plans)) as threads:
@@ -101,7 +101,7 @@ class ScriptRing:
             violations.append(f"when all scripts had ended: {error}")
         return violations
 
-    def _restart_node(self, plan: ScriptPlan) -> None:
+    def _restart_node(self, plan: RealScriptPlan) -> None:
         """Kill a node soon after this script's first call, but not the one that clients enter."""
         cluster = self.cluster
         _await_none(lambda: [] if read_log(plan) else ["no loop has begun"], "hang", STEP_S_MAX)
@@ -128,7 +128,7 @@ class ScriptRun:
         server: another client of the ring.
     """
 
-    def __init__(self, plan: ScriptPlan, ring: ScriptRing, server: ServerInterface) -> None:
+    def __init__(self, plan: RealScriptPlan, ring: ScriptRing, server: ServerInterface) -> None:
         self._plan = plan
         self._ring = ring
         self._server = server

@@ -44,7 +44,7 @@ Payload = tuple[int, bytes]
 
 
 @dataclass(frozen=True)
-class ScriptPlan:
+class RealScriptPlan:
     """What one script does, and what is done to it.
 
     Attributes:
@@ -95,24 +95,26 @@ class ScriptPlan:
         return self.sizes[(number - self.quick) // self.stretch % len(self.sizes)]
 
 
-def make_item(plan: ScriptPlan, number: int) -> Payload:
+def make_item(plan: RealScriptPlan, number: int) -> Payload:
     return number, bytes([number % 251]) * plan.sizes_of(number)[0]
 
 
-def answer(plan: ScriptPlan, loop: int, item: Payload) -> Payload:
+def answer(plan: RealScriptPlan, loop: int, item: Payload) -> Payload:
     """Return the result of an item, which depends on all of its data."""
     number, data = item
     digest = zlib.crc32(data, 1000 * number + loop).to_bytes(4, "big")
     return number, digest * (1 + plan.sizes_of(number)[1] // 4)
 
 
-def _note(plan: ScriptPlan, event: str, loop: int = 0, number: int = 0, value: object = 0) -> None:
+def _note(
+    plan: RealScriptPlan, event: str, loop: int = 0, number: int = 0, value: object = 0
+) -> None:
     line = f"{event} {loop} {number} {os.getpid()} {threading.get_ident()} {time.monotonic()}"
     with open(f"{plan.path}.log", "ab", buffering=0) as log:
         log.write(f"{line} {value}\n".encode())
 
 
-def _call(plan: ScriptPlan, loop: int, item: Payload) -> Payload:
+def _call(plan: RealScriptPlan, loop: int, item: Payload) -> Payload:
     number = item[0]
     if number >= plan.quick:
         _note(plan, "begin", loop, number)
@@ -126,7 +128,7 @@ def _call(plan: ScriptPlan, loop: int, item: Payload) -> Payload:
     return answer(plan, loop, item)
 
 
-def _read_items(plan: ScriptPlan, loop: int, taken: threading.Semaphore) -> Iterator[Payload]:
+def _read_items(plan: RealScriptPlan, loop: int, taken: threading.Semaphore) -> Iterator[Payload]:
     for number in range(plan.items):
         if plan.burst and number and number % plan.burst == 0:
             for _ in range(plan.burst):
@@ -137,7 +139,7 @@ def _read_items(plan: ScriptPlan, loop: int, taken: threading.Semaphore) -> Iter
 
 
 def _consume(
-    plan: ScriptPlan, loops: Iterable[Iterable[Payload]], taken: threading.Semaphore
+    plan: RealScriptPlan, loops: Iterable[Iterable[Payload]], taken: threading.Semaphore
 ) -> str:
     """Take the results of the loops side by side, and return the outcome."""
     for count, row in enumerate(zip(*loops, strict=True), 1):
@@ -153,7 +155,7 @@ def _consume(
     return "done"
 
 
-def _run_maps(server: ServerInterface, plan: ScriptPlan) -> str:
+def _run_maps(server: ServerInterface, plan: RealScriptPlan) -> str:
     taken = threading.Semaphore(0)
     loops = [
         server.map(
@@ -169,7 +171,7 @@ def _run_maps(server: ServerInterface, plan: ScriptPlan) -> str:
     return _consume(plan, loops, taken)
 
 
-def _run_executor(server: ServerInterface, plan: ScriptPlan) -> str:
+def _run_executor(server: ServerInterface, plan: RealScriptPlan) -> str:
     call, taken = partial(_call, plan, 0), threading.Semaphore(0)
     with server.executor(plan.concurrency) as pool:
         futures = [pool.submit(call, item) for item in _read_items(plan, 0, taken)]
@@ -189,7 +191,7 @@ def _fall_asleep(*_: object) -> None:
 
 def main() -> None:
     """Run the loops of the plan, log their outcome, and wait for the end of the standard input."""
-    plan = ScriptPlan(**json.loads(Path(__file__).with_suffix(".json").read_text()))
+    plan = RealScriptPlan(**json.loads(Path(__file__).with_suffix(".json").read_text()))
     signal.signal(signal.SIGUSR1, _fall_asleep)
     with ServerInterface(sys.argv[1], quiet=True) as server:
         try:

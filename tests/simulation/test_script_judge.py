@@ -8,9 +8,9 @@ import pytest
 
 from simulation.real_scripts.judge import BYTES_MAX, LoggedEvent, find_violations
 from simulation.real_scripts.plan import STORIES, draw_round
-from simulation.real_scripts.script import ScriptPlan, answer, make_item
+from simulation.real_scripts.script import RealScriptPlan, answer, make_item
 
-PLAN = ScriptPlan("unused", "stopped", "lanes", items=2, concurrency=1, calls_max=2)
+PLAN = RealScriptPlan("unused", "stopped", "lanes", items=2, concurrency=1, calls_max=2)
 CALLS = "begin 0, end 0, begin 1, end 1"
 RESULTS = "got 0, got 1, outcome 0 done"
 
