@@ -22,6 +22,9 @@ FileIdentity = tuple[str, int, str]
 
 _mappings: weakref.WeakKeyDictionary[Any, FileIdentity | None] = weakref.WeakKeyDictionary()
 
+_outer_logs: dict[str, str] = {}
+"""In a worker, the log files of its script. Workers that it starts must not empty them either."""
+
 
 def stamp_file(path: str) -> FileIdentity:
     """Describe a file. Raises OSError."""
@@ -62,7 +65,7 @@ def _find_log_file(handler: logging.Handler) -> str:
 def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
     """Make these handlers append, so that they do not write over the lines that workers write to
     the same files, as on import. Return the argument for :func:`keeping_contents`."""
-    files = {stamp[0]: "memmap" for stamp in [*_mappings.values()] if stamp}
+    files = {stamp[0]: "memmap" for stamp in [*_mappings.values()] if stamp} | _outer_logs
     for handler in handlers:
         if path := _find_log_file(handler):
             files[os.path.realpath(path)] = "log"
@@ -86,6 +89,7 @@ def _make_appending(handler: Any) -> None:
 def keeping_contents(files: Mapping[str, str]) -> Iterator[None]:
     """Keep the user's modules from emptying these files when a worker imports them again. A log is
     opened for appending. A memory map gets a temporary file, until the script's array arrives."""
+    _outer_logs.update({path: use for path, use in files.items() if use == "log"})
     plain_open = builtins.open
 
     def open_without_emptying(file: Any, mode: str = "r", *rest: Any, **options: Any) -> Any:

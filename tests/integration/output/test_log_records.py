@@ -288,3 +288,28 @@ def test_handlers_that_are_added_in_the_worker_emit_each_line_once(tmp_path: Pat
     )
     expected = ["begun", "of module", "of own", "root of plain", "forced at last"]
     assert sorted(done.stdout.splitlines()) == sorted(expected), done.stderr
+
+
+NESTED = """
+import logging, module
+from map_reduce import ServerInterface
+
+def nest(text):
+    with ServerInterface(quiet=True, slots=1) as inner:
+        return list(inner.map(module.say, [text]))
+
+module.say("begun")
+with ServerInterface(quiet=True, slots=1) as server:
+    list(server.map(nest, ["nested"]))
+"""
+
+
+def test_the_workers_of_a_worker_add_to_the_log_of_the_script(tmp_path: Path):
+    (tmp_path / "module.py").write_text(
+        "import logging\n"
+        "logging.basicConfig(filename='log', filemode='w', format='%(message)s')\n"
+        "def say(text): logging.warning(text)\n"
+    )
+    (tmp_path / "script.py").write_text(NESTED)
+    subprocess.run([sys.executable, "script.py"], cwd=tmp_path, check=True, timeout=WAIT_S)
+    assert (tmp_path / "log").read_text() == "begun\nnested\n"
