@@ -419,7 +419,7 @@ class _Submission:
             input_bytes=input_bytes,
             python=PYTHON,
             submitted_at_s=time.time(),
-            rules=make_task_rules(self._job.options, avoided),
+            rules=make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline)),
             bounds=bounds,
             plan=plan,
             cache=cache,

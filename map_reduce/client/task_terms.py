@@ -41,8 +41,10 @@ def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
     return find_secrets(without_buffers(pickled), secrets)
 
 
-def make_task_rules(options: Options, avoided: tuple[Member, ...] = ()) -> TaskRules:
-    """Return the options as nodes get them."""
+def make_task_rules(
+    options: Options, avoided: tuple[Member, ...] = (), *, is_inline: bool = False
+) -> TaskRules:
+    """Return the options as nodes get them. Inline tasks use whichever GPUs the script has."""
     skip = options.skip
     return TaskRules(
         skips=skip is not None,
@@ -55,6 +57,6 @@ def make_task_rules(options: Options, avoided: tuple[Member, ...] = ()) -> TaskR
         result_ttl_s=float(options.result_ttl_s or 0.0),
         profile=options.profile,
         workers_per_node=options.workers_per_node or 0,
-        gpus_per_worker=options.gpus_per_worker,
+        gpus_per_worker=0 if is_inline else options.gpus_per_worker,
         avoided_nodes=avoided,
     )

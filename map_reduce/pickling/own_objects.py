@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-ERRORS_MAX = 1000
-"""How many exceptions can wait for the script. Of any further ones, it gets copies."""
+ERRORS_MAX = 32
+"""How many exceptions can wait for the script. Of older ones, it gets copies."""
 
 TOKEN_BYTES = 16
 
@@ -35,9 +35,11 @@ def link_error(error: BaseException, pickled: bytes) -> bytes:
     if (raised := _raised.get()) is None:
         return pickled
     raised.append(error)
-    if len(_errors) >= ERRORS_MAX or not isinstance(error, Exception):
+    if not isinstance(error, Exception):
         return pickled
     _errors[token := os.urandom(TOKEN_BYTES)] = error
+    for old in [*_errors][:-ERRORS_MAX]:
+        _errors.pop(old, None)
     return pickled + token
 
 

@@ -129,6 +129,12 @@ def test_calls_max_ends_a_pipeline(server: ServerInterface) -> None:
     assert function.call_count == 2
 
 
+def test_it_needs_no_gpu(server: ServerInterface) -> None:
+    options = Options(gpus_per_worker=8)
+    assert [*server.map(abs, [-1], options=options)] == [1]
+    assert server.read([-1], options=options).map(abs).collect() == [1]
+
+
 def test_no_call_has_a_time_limit(server: ServerInterface) -> None:
     wait, options = threading.Event().wait, Options(timeout_s=0.1)
     assert [*server.map(wait, [0.3], options=options, retry=1)] == [False]

@@ -14,6 +14,7 @@ import pstats
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from unittest import mock
 import pytest
 from inline_ways import WAYS, Way, each_way
 
-from map_reduce import ServerInterface
+from map_reduce import Retry, ServerInterface
 from map_reduce.errors import UserCodeError
 
 
@@ -126,6 +127,29 @@ def test_freezegun_sets_the_time_of_the_calls(server: ServerInterface, way: Way)
 
         assert way(server, wait_a_year, [1, 2, 3]) == [2001, 2002, 2003]
     assert way(server, abs, [-1]) == [1]
+
+
+def test_retries_and_rates_go_on_while_time_is_frozen(server: ServerInterface) -> None:
+    function = mock.Mock(side_effect=[OSError(), 1, 2] * 2)
+    limits: Any = {"retry": Retry(2, backoff_s=0.01), "rate": "100/s"}
+    with pytest.importorskip("freezegun").freeze_time("2001-02-03"):
+        assert [*server.map(function, "ab", **limits)] == [1, 2]
+        assert server.read([0, 1]).map(function, **limits).collect() == [1, 2]
+
+
+@pytest.mark.long
+@each_way
+def test_an_hour_at_a_prompt_repeats_no_call(server: ServerInterface, way: Way) -> None:
+    """Some debuggers suspend all threads, so that these find the clock far ahead."""
+    monotonic, calls = time.monotonic, []
+
+    def pause(item: int) -> int:
+        calls.append(item)
+        with mock.patch("time.monotonic", lambda: monotonic() + 3600):
+            threading.Event().wait(1)  # the node's threads get their turns
+        return item
+
+    assert way(server, pause, [1]) == calls == [1]
 
 
 DJANGO_TEST = """

@@ -15,6 +15,7 @@ from map_reduce.client.items.run import LoopRun
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall
 from map_reduce.job import Job
+from map_reduce.pickling.own_objects import take_error
 from map_reduce.system import signals
 
 
@@ -45,6 +46,8 @@ class InlineDispatcher:
             outcome = self._broken or self._make_call(call, needs)
             if isinstance(outcome, BrokenExecutor):  # see workers/preparation.py
                 self._broken = outcome
+            elif type(outcome) is tuple and (own := take_error(outcome[0])) is not None:
+                outcome = own
             calls.recipient.take(number, [outcome])
 
     def close(self, *, cancels: bool = False) -> None:

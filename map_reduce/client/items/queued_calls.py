@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, Protocol
 
 from map_reduce.errors import UserCodeError
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
-from map_reduce.pickling.own_objects import take_error
 from map_reduce.shipping.items import unpickle
 from map_reduce.system import signals
 
@@ -139,8 +138,6 @@ def _open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
     if type(outcome) is not tuple:
         return outcome, isinstance(outcome, BaseException)
     data, traceback = outcome
-    if traceback and (own := take_error(data)) is not None:
-        return own, True
     try:
         value, is_error = unpickle(data), bool(traceback)
     except (Exception, SystemExit) as error:  # noqa: BLE001  a user's class can raise anything

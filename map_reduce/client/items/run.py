@@ -96,7 +96,7 @@ class LoopRun:
         self._concurrency = 0 if limits is None else limits.concurrency
         self._error: BaseException | None = None
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
-        rules = make_task_rules(job.options, tuple(sorted(avoided)))
+        rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
         terms = LoopTerms(

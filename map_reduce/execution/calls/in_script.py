@@ -19,6 +19,7 @@ from typing import Any
 from map_reduce.execution.calls.invocation import ResultOrError
 from map_reduce.execution.faults import interrupts_script
 from map_reduce.execution.shuffle.serialization import read_iterator
+from map_reduce.system.clocks import unpatched_monotonic
 from map_reduce.util.blocking import BlockingCaller
 from map_reduce.util.job_local import JobLocal
 
@@ -26,10 +27,17 @@ _caller = JobLocal(BlockingCaller, BlockingCaller.close)
 """All ``async def`` functions of a job share an event loop, as they do in a worker."""
 
 
+class _RealTimeLoop(asyncio.SelectorEventLoop):
+    """Its waits end even if a test has frozen ``time.monotonic``."""
+
+    def time(self) -> float:
+        return unpatched_monotonic()
+
+
 @contextmanager
 def temporary_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """Run an event loop in another thread, and leave nothing of it behind."""
-    with closing(asyncio.new_event_loop()) as loop:
+    with closing(_RealTimeLoop()) as loop:
         thread = threading.Thread(target=_run, args=(loop,), name="map-reduce-calls", daemon=True)
         thread.start()
         try:

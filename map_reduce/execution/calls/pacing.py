@@ -26,11 +26,12 @@ class Pacer:
     async def await_turn(self, get_allowance: Callable[[], tuple[Allowance, float]]) -> None:
         """Wait until a call can begin. ``get_allowance`` also gives the time of its arrival."""
         async with self._queue:
-            asked_s = time.monotonic()
+            clock = asyncio.get_running_loop().time
+            asked_s = clock()
             while True:
                 allowance, arrived_s = get_allowance()
-                now_s, due_s = time.monotonic(), self._due_s(allowance, asked_s)
-                has_lease = now_s - arrived_s <= allowance.lease_s
+                now_s, due_s = clock(), self._due_s(allowance, asked_s)
+                has_lease = time.monotonic() - arrived_s <= allowance.lease_s
                 if has_lease and now_s >= due_s:
                     self._last_s = max(due_s, now_s - CATCH_UP_S)
                     return
