@@ -145,7 +145,7 @@ def test_an_hour_at_a_prompt_repeats_no_call(server: ServerInterface, way: Way) 
 
     def pause(item: int) -> int:
         calls.append(item)
-        with mock.patch("time.monotonic", lambda: monotonic() + 3600):
+        with mock.patch("time.monotonic", side_effect=lambda: monotonic() + 3600):
             threading.Event().wait(1)  # the node's threads get their turns
         return item
 
