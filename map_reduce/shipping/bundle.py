@@ -409,7 +409,7 @@ class BundleBuilder:
         of such classes of the script. That data has only their earlier definitions."""
         tracked: list[type] = cloudpickle_internals.list_tracked()
         names = _SENT_MODULES | {kind.__module__ for kind in tracked}
-        for module in _own_modules():
+        for module in list_own_modules():
             if module.__name__ in names - MAIN_NAMES and any(
                 issubclass(type(value), type) and value.__module__ == module.__name__
                 for value in [*vars(module).values()]
@@ -626,7 +626,7 @@ class BundleBuilder:
         if self._owners is None:
             self._owners = {
                 id(member): (module, name)
-                for module in reversed(_own_modules())
+                for module in reversed(list_own_modules())
                 if module.__name__ not in MAIN_NAMES and sys.modules.get(module.__name__) is module
                 for name, member in [*vars(module).items()]
             }
@@ -710,7 +710,7 @@ class BundleBuilder:
         return True
 
 
-def _own_modules() -> list[types.ModuleType]:
+def list_own_modules() -> list[types.ModuleType]:
     """Return the user's own modules that are loaded."""
     own = []
     for name, module in sys.modules.copy().items():

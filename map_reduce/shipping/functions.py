@@ -14,7 +14,7 @@ from map_reduce.errors import FunctionError, MapReduceWarning
 from map_reduce.job import Job
 from map_reduce.pickling import markers
 from map_reduce.pickling.job_functions import JobFunctions
-from map_reduce.shipping.bundle import pickle_with_bundle
+from map_reduce.shipping.bundle import list_own_modules, pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
 from map_reduce.shipping.modules import UsedModules
 from map_reduce.util.bytecode import is_same_function
@@ -61,6 +61,11 @@ def pickle_functions(
 def gather_functions(job: Job, converters: Mapping[int, Any] | None = None) -> JobFunctions:
     """Return the job's own functions, for attempts that run in this process."""
     markers.register_members(sys.modules["__main__"])  # items can contain them
+    if not job.options.cache:  # its fingerprints register exactly those that workers would know
+        registrar = markers.MarkerRegistrar()
+        for module in list_own_modules():
+            for _, value in markers.iter_members(module):
+                registrar.consider(value)
     return mark_sums(functions_of(job)._replace(converters=converters))
 
 

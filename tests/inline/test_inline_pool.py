@@ -19,6 +19,7 @@ from unittest import mock
 
 import pytest
 from inline_ways import Way, by_lane, by_map, each_way
+from waiting import eventually, take_time
 
 from map_reduce import Options, Retry, ServerInterface
 from map_reduce.errors import MapReduceError, MapReduceWarning
@@ -53,6 +54,18 @@ def test_items_and_results_are_copies_of_the_own_class(server: ServerInterface, 
     assert way(server, Box.fill, [box]) == [Box([1])]
     assert box == Box([])
     assert Box.fill is fill
+
+
+class Marker:
+    pass
+
+
+MISSING = Marker()
+
+
+@each_way
+def test_a_marker_keeps_its_identity(server: ServerInterface, way: Way) -> None:
+    assert way(server, lambda item: item is MISSING, [MISSING, Marker()]) == [True, False]
 
 
 @each_way
@@ -136,8 +149,7 @@ def test_it_needs_no_gpu(server: ServerInterface) -> None:
 
 
 def test_no_call_has_a_time_limit(server: ServerInterface) -> None:
-    wait, options = threading.Event().wait, Options(timeout_s=0.1)
-    assert [*server.map(wait, [0.3], options=options, retry=1)] == [False]
+    assert [*server.map(take_time, [0.3], options=Options(timeout_s=0.1), retry=1)] == [None]
 
 
 def test_an_async_function_runs_in_this_thread(server: ServerInterface) -> None:
@@ -177,8 +189,7 @@ def test_the_calls_of_joblib_do_not_nest(server: ServerInterface) -> None:
 
 def test_a_job_that_is_polled_ends(server: ServerInterface) -> None:
     job = server.read([1, 2]).map(abs).start()
-    while job.state != "done":
-        threading.Event().wait(0.01)
+    eventually(lambda: job.state == "done")
     assert job.result() == [1, 2]
 
 

@@ -22,6 +22,7 @@ from unittest import mock
 
 import pytest
 from inline_ways import WAYS, Way, each_way
+from waiting import take_time
 
 from map_reduce import Retry, ServerInterface
 from map_reduce.errors import UserCodeError
@@ -143,13 +144,13 @@ def test_an_hour_at_a_prompt_repeats_no_call(server: ServerInterface, way: Way) 
     """Some debuggers suspend all threads, so that these find the clock far ahead."""
     monotonic, calls = time.monotonic, []
 
-    def pause(item: int) -> int:
+    def sit(item: int) -> int:
         calls.append(item)
         with mock.patch("time.monotonic", side_effect=lambda: monotonic() + 3600):
-            threading.Event().wait(1)  # the node's threads get their turns
+            take_time(1)  # the node's threads get their turns
         return item
 
-    assert way(server, pause, [1]) == calls == [1]
+    assert way(server, sit, [1]) == calls == [1]
 
 
 DJANGO_TEST = """
