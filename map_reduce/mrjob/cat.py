@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import bz2
 import gzip
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
+
+from map_reduce.system import require_module
 
 CHUNK_BYTES = 1 << 16
 
@@ -23,6 +24,9 @@ def gunzip_stream(fileobj: Any, bufsize: int = CHUNK_BYTES) -> Iterator[bytes]:
 
 def bunzip2_stream(fileobj: Any, bufsize: int = CHUNK_BYTES) -> Iterator[bytes]:
     """The unpacked bytes of an open file in bzip2's format."""
+    require_module("bz2", "reading a .bz2 file")
+    import bz2
+
     return to_chunks(bz2.BZ2File(fileobj), bufsize)
 
 

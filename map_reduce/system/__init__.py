@@ -35,6 +35,20 @@ def refuse_on_windows(feature: str) -> None:
         )
 
 
+def require_module(name: str, purpose: str) -> None:
+    """Import a module of the standard library that Python can be built without, or raise
+    ConfigError. ``purpose`` is what needs it, such as "a cluster"."""
+    try:
+        __import__(name)
+    except ImportError as error:
+        from map_reduce.errors import ConfigError
+
+        raise ConfigError(
+            f"{purpose} needs the module {name} of the standard library, but {sys.executable} was "
+            f"built without it ({error}). Use a Python that has this module"
+        ) from error
+
+
 def find_python() -> str:
     """Return the interpreter for workers. A program that embeds Python, such as uWSGI, can name it
     with ``multiprocessing.set_executable``."""

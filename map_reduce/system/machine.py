@@ -183,11 +183,11 @@ def _read_private_pages() -> int:
 
 @functools.cache
 def _load_malloc_trim() -> Callable[[int], int] | None:
-    import ctypes  # late: few processes need it
-
     try:
+        import ctypes  # late: few processes need it, and Python can be built without it
+
         return ctypes.CDLL(None).malloc_trim if IS_LINUX else None
-    except (OSError, AttributeError):
+    except (ImportError, OSError, AttributeError):
         return None
 
 

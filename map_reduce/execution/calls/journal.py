@@ -7,7 +7,6 @@ calls into the cache, where a later run finds them (``stored_answers.py``).
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import BinaryIO
@@ -19,6 +18,7 @@ from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.system import require_module
 from map_reduce.system.files import DELETABLE, discard_file, replace_file
 from map_reduce.util.secret_values import reveal
 
@@ -152,9 +152,13 @@ class JournalIndex:
 
     Raises:
         OSError: there is no room for the database.
+        ConfigError: Python was built without SQLite.
     """
 
     def __init__(self, paths: Iterable[Path]) -> None:
+        require_module("sqlite3", "repeating a task without repeating its finished calls")
+        import sqlite3
+
         self._database = database = sqlite3.connect("", check_same_thread=False)
         try:
             database.execute(

@@ -10,6 +10,7 @@ from typing import Any
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.readers.storage.streams import DeferredErrorStream, ReadIntoStream, SmallReadStream
+from map_reduce.system import require_module
 from map_reduce.util import advice
 from map_reduce.writers.compressors import import_zstd
 
@@ -62,12 +63,14 @@ class _FastGzip:
 
 
 def _open_bz2(source: Any, path: str) -> Any:
+    require_module("bz2", f"reading {path!r}")
     import bz2
 
     return bz2.BZ2File(source)
 
 
 def _open_xz(source: Any, path: str) -> Any:
+    require_module("lzma", f"reading {path!r}")
     import lzma
 
     return lzma.LZMAFile(source)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT
 
 _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01  # of Linux's fallocate
+_YEAR_S = (365 * 24 + 6) * 3600
 
 _SIGNALS: dict[int, str] = {
     signal.SIGKILL: "killed by SIGKILL, as the kernel does when memory runs out",
@@ -246,9 +247,9 @@ def open_output(path: Path) -> int:
 def free_output(file: int, upto: int) -> None:
     """Free the disk space of the file's beginning, if the system can. Its length and all positions
     stay the same."""
-    import ctypes  # late: worker processes do not need it
+    with suppress(ImportError, AttributeError, OSError):
+        import ctypes  # late: worker processes do not need it, and Python can be built without it
 
-    with suppress(AttributeError, OSError):
         fallocate = ctypes.CDLL(None).fallocate
         fallocate(file, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(upto))
 
@@ -308,7 +309,21 @@ def initial_environment() -> dict[str, str]:
 
 def apply_time_zone() -> None:
     """Follow the variable TZ from now on."""
-    time.tzset()
+    if hasattr(time, "tzset"):
+        time.tzset()
+        return
+    # A cross-compiled Python, such as conda's for arm64, lacks the function. POSIX demands that
+    # mktime reads TZ too. The module's constants then get the values that tzset would give them.
+    time.mktime(time.localtime())
+    january_s = time.time() // _YEAR_S * _YEAR_S
+    seasons = time.localtime(january_s), time.localtime(january_s + _YEAR_S // 2)
+    winter, summer = sorted(seasons, key=lambda season: season.tm_gmtoff)
+    vars(time).update(
+        timezone=-winter.tm_gmtoff,
+        altzone=-summer.tm_gmtoff,
+        daylight=int(winter.tm_gmtoff != summer.tm_gmtoff),
+        tzname=(winter.tm_zone, summer.tm_zone),
+    )
 
 
 def read_umask() -> int | None:
