@@ -14,6 +14,7 @@ from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import Storage
 from map_reduce.mrjob.cat import is_compressed
 from map_reduce.mrjob.filesystem import Filesystem
+from map_reduce.readers.detection.names import is_accidental_match
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.system.files import is_pipe_empty
@@ -50,10 +51,10 @@ def _local_sizes(path: str) -> dict[str, int | None]:
     files: list[str] = []
     for match in matches:
         try:
-            is_folder = os.path.isdir(match)
-            files += (
-                expand_pattern(os.path.join(glob.escape(match), "**")) if is_folder else [match]
-            )
+            if os.path.isdir(match):
+                files += expand_pattern(os.path.join(glob.escape(match), "**"))
+            elif not is_accidental_match(os.path.basename(match), os.path.basename(path)):
+                files.append(match)
         except InputMissingError:
             if len(matches) == 1:  # among others, a folder can be empty
                 raise

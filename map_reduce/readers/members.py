@@ -15,12 +15,18 @@ from typing import Any
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.detection.file_choice import NAMES_SHOWN, FileChoice
-from map_reduce.readers.detection.names import is_hidden_name, is_readme
+from map_reduce.readers.detection.names import (
+    is_accidental_match,
+    is_hidden_name,
+    is_readme,
+    is_system_file,
+)
 from map_reduce.readers.storage.streams import PushbackStream, Stream
 from map_reduce.readers.storage.unpacking import detect_packing, open_members
 from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
 
-_METADATA = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini")
+_MACOS_FOLDER = "__MACOSX"
+"""The Finder puts the ``._*`` files of a zip archive into this folder."""
 
 _TOOL_FOLDERS = (".git", ".hg", ".svn", ".ipynb_checkpoints")
 """They have copies and older versions of the files beside them."""
@@ -56,7 +62,7 @@ def _with_data(
     for name, stream in members:
         parts, own_name = _split(name), name.rpartition("/")[2]
         is_hidden = any(map(_is_hidden, parts))
-        if any(part in _METADATA for part in parts) or own_name.startswith("._"):
+        if _MACOS_FOLDER in parts or is_system_file(own_name):
             continue
         if stream is None:
             choice.leave_out(name, _LINK)
@@ -109,18 +115,23 @@ def _is_text(head: bytes | _Damaged, format: TextFormat, name: str) -> bool:
 def _matching(
     members: _Members, pattern: str, path: str, choice: FileChoice
 ) -> Iterator[tuple[str, Stream]]:
-    """As on a disk, wildcards do not match hidden names."""
+    """As on a disk, wildcards do not match hidden names. Here those include all system files."""
     wanted = pattern.removeprefix("./").split("/")
     hidden_wanted = [*filter(_is_hidden, wanted)]
     others: list[str] = []
     has_match = False
     for name, stream in members:
         parts = _split(name)
-        is_hidden = any(
-            _is_hidden(part) and not any(fnmatchcase(part, each) for each in hidden_wanted)
+        hidden = [
+            part
             for part in parts
-        )
-        if not is_hidden and _matches(parts, ["**", *wanted]):
+            if _is_hidden(part) and not any(fnmatchcase(part, each) for each in hidden_wanted)
+        ]
+        is_match = _matches(parts, ["**", *wanted])
+        is_match = is_match and not is_accidental_match(parts[-1], wanted[-1])
+        if is_match and hidden and all(map(_is_visible_system_file, hidden)):
+            choice.leave_out(name, "a system file, which is read only by its full name")
+        if is_match and not hidden:
             has_match = True
             if stream is None:
                 choice.leave_out(name, _LINK)
@@ -128,7 +139,7 @@ def _matching(
                 if pattern != "*" and not is_readme(pattern):
                     choice.note_read(name)
                 yield name, stream
-        elif len(others) < NAMES_SHOWN and not name.startswith("__MACOSX/"):
+        elif len(others) < NAMES_SHOWN and not name.startswith(f"{_MACOS_FOLDER}/"):
             others.append(name)
     if others and not has_match:
         raise InputUnreadableError(
@@ -143,7 +154,11 @@ def _split(name: str) -> list[str]:
 
 def _is_hidden(name: str) -> bool:
     """Whether a file or folder is hidden, or one that macOS or Windows adds to an archive."""
-    return is_hidden_name(name) or name in _METADATA
+    return is_hidden_name(name) or is_system_file(name) or name == _MACOS_FOLDER
+
+
+def _is_visible_system_file(name: str) -> bool:
+    return is_system_file(name) and not is_hidden_name(name)
 
 
 def _matches(parts: list[str], wanted: list[str]) -> bool:

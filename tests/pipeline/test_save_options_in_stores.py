@@ -67,6 +67,15 @@ def test_partitions_are_appended_and_overwritten(s3, server, monkeypatch):
         save(rows, "overwrite")
 
 
+def test_system_files_do_not_count(s3, server):
+    address, how = "s3://books/synced.parquet", {"storage_options": s3.options}
+    for name in (".DS_Store", "k=a/desktop.ini"):
+        s3.put(f"synced.parquet/{name}", b"x")
+    for mode, count in [("error", 1), ("append", 2), ("overwrite", 1)]:
+        server.read([{"k": "a", "n": 1}]).save(address, mode=mode, partition_by="k", **how)
+        assert server.read(Parquet(address, **how)).count() == count
+
+
 def test_only_a_saved_single_file_is_overwritten(s3, server):
     address = "s3://books/single/a.txt"
     how: Any = {"single_file": True, "mode": "overwrite", "storage_options": s3.options}

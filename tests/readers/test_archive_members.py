@@ -64,7 +64,7 @@ def read(tmp_path):
 
 VISIBLE = ["./a.csv", "s/2024/b.csv", "s/README.txt"]
 HIDDEN = [".profile", "s/.config/d.csv"]
-METADATA = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", "s/Thumbs.db"]
+METADATA = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", "s/Thumbs.db", "Desktop.ini"]
 
 
 @pytest.mark.parametrize(
@@ -75,12 +75,21 @@ METADATA = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", "s/Thumbs.db"]
         ("2024/*", VISIBLE[1:2]),
         ("s/**/*.*", VISIBLE[1:]),
         (".config/*", HIDDEN[1:]),
+        (".*", HIDDEN[:1]),
+        ("._*", ["s/._b.csv"]),
+        ("Thumbs.db", ["s/Thumbs.db"]),
     ],
 )
 @pytest.mark.parametrize("kind", [Files, WholeFiles])
 def test_members(archive, read, kind, members, expected):
     path = archive({name: name for name in VISIBLE + HIDDEN + METADATA})
     assert read(kind(path, members=members)) == expected
+
+
+def test_a_system_file_with_the_wanted_ending_is_named(archive, read):
+    path = archive({"a.ini": "a", "desktop.ini": "b", "._a.ini": "c"})
+    with pytest.warns(MapReduceWarning, match=r"1 file of .* 'desktop\.ini' \(a system file"):
+        assert read(Files(path, members="*.ini")) == ["a"]
 
 
 def test_a_pattern_that_matches_nothing(archive, read):

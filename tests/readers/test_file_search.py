@@ -304,6 +304,19 @@ def test_wildcards_leave_out_the_lock_files_of_office(anywhere: Place) -> None:
     assert anywhere.read(Files, "~$*") == anywhere.read(Files, "~$a.xlsx") == ["~$a.xlsx"]
 
 
+def test_system_files_are_read_only_if_they_are_asked_for(anywhere: Place) -> None:
+    for name in ("data.txt", ".env", ".DS_Store", "._data.txt", "desktop.ini", "sub/thumbs.db"):
+        anywhere.put(name, name.encode())
+    for pattern in ("*", "**", "**/*.*", "d*", "[a-z]*"):
+        assert anywhere.read(Files, pattern) == ["data.txt"]
+    assert anywhere.read(Files, ".*") == [".env"]
+    for pattern in ("desktop.ini", "*.ini", "*.[iI][nN][iI]", "desktop.*"):
+        assert anywhere.read(Files, pattern) == ["desktop.ini"]
+    assert anywhere.read(Files, "**/thumbs.db") == ["sub/thumbs.db"]
+    assert anywhere.read(Files, "**/.DS_Store") == [".DS_Store"]
+    assert anywhere.read(Files, "._*") == ["._data.txt"]
+
+
 def test_patterns_that_overlap_read_a_file_once(anywhere: Place) -> None:
     for name in ("a.log", "a.txt", "b.log"):
         anywhere.put(name, name.encode())

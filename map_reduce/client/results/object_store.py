@@ -25,6 +25,7 @@ from map_reduce.client.results.publishing import (
 )
 from map_reduce.errors import InputError, MapReduceError, OutputError
 from map_reduce.messages import Storage
+from map_reduce.readers.detection.names import is_system_file
 from map_reduce.system.files import delete_file
 from map_reduce.util.redaction import S3_SCHEMES, redact_address
 
@@ -256,7 +257,8 @@ class StoreDestination:
         return {name: stamp for name, stamp in self._list_all().items() if not _is_unfinished(name)}
 
     def _list_all(self, folder: str = "") -> dict[str, str]:
-        """Return the stamps by name, also in partition folders, and of unfinished files."""
+        """Return the stamps by name, also in partition folders, and of unfinished files. System
+        files are skipped."""
         from map_reduce.readers.storage.file_status import version_checksum
 
         path = f"{self._path}/{folder}".rstrip("/")
@@ -273,9 +275,10 @@ class StoreDestination:
             name = info["name"].removeprefix(f"{self._path}/").rstrip("/")
             if name == folder or STAGING.fullmatch(name):  # an object can mark the folder itself
                 continue
-            if info["type"] == "directory" and "=" in name.rpartition("/")[2]:
+            own_name, is_folder = name.rpartition("/")[2], info["type"] == "directory"
+            if is_folder and "=" in own_name:
                 stamps |= self._list_all(name)
-            else:
+            elif is_folder or _is_unfinished(name) or not is_system_file(own_name):
                 stamps[name] = f"{info['size']}:{version_checksum(info)}"
         return stamps
 

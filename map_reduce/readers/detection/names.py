@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from fnmatch import fnmatchcase
 
 _FORMATS = {
     **dict.fromkeys(("csv", "tsv", "tab", "psv"), "csv"),
@@ -20,6 +21,28 @@ _DOCUMENT_ENDINGS = (".md", ".rst", ".htm", ".html", ".xml", ".yml", ".yaml")
 _README = re.compile(
     r"(^|/)((?i:read_?me)([-_.][^/]*)?|((?i:licen[cs]e)|COPYING|NOTICE|CHANGELOG)(\.txt|\.md)?)$"
 )
+
+_SYSTEM_FILES = (".ds_store", "desktop.ini", "thumbs.db")
+
+
+def is_system_file(name: str) -> bool:
+    """Return whether macOS or Windows leaves files of this name in folders. They are not data.
+
+    On a disk without extended attributes, macOS keeps those of ``a.csv`` in ``._a.csv``.
+    """
+    return name.startswith("._") or name.lower() in _SYSTEM_FILES
+
+
+def is_accidental_match(name: str, pattern: str) -> bool:
+    """Return whether a name that matches a pattern is a system file that it does not ask for.
+
+    A pattern asks for one if it depends on more than the first character, as ``*.ini``,
+    ``Thumbs.*`` and ``._*`` do. Patterns such as ``*``, ``*.*``, ``.*`` and ``d*`` do not.
+    """
+    if not is_system_file(name):
+        return False
+    masked = f"\0{name[2:]}" if name.startswith("._") else re.sub(r"[^.]", "\0", name[1:])
+    return fnmatchcase(name[0] + masked, pattern)
 
 
 def is_hidden_name(name: str) -> bool:

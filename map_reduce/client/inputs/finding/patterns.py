@@ -1,7 +1,8 @@
 """Matches paths against a pattern, by the same rules on disk and in stores.
 
-Wildcards do not match hidden names, which begin with a dot or ``~$``. ``**`` stands for any number
-of folders, but not for links to folders, as in bash.
+Wildcards do not match hidden names, which begin with a dot or ``~$``. System files such as
+``desktop.ini`` match only a pattern that asks for them. ``**`` stands for any number of folders,
+but not for links to folders, as in bash.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import fnmatch
 import re
 from collections.abc import Callable, Iterable, Sequence
 
-from map_reduce.readers.detection.names import is_hidden_name
+from map_reduce.readers.detection.names import is_accidental_match, is_hidden_name
 
 TEMPORARY = "_temporary"
 """The folder in which Spark and Hadoop keep the output of unfinished and failed tasks."""
@@ -54,16 +55,15 @@ class PathPattern:
 
     def matches(self, path: Sequence[str]) -> bool:
         """Whether a file with this path matches."""
-        return len(self._parts) in self._positions(path)
+        return len(self._parts) in self._positions(path) and self._is_wanted(path[-1])
 
     def filter_names(self, names: Iterable[str]) -> list[str]:
         """Return the names in the folder itself that match. It is faster than asking for each."""
         if len(self._parts) - 1 not in self._start:
             return []
-        part = self.file_name
         fold = self._fold
-        matches = re.compile(fnmatch.translate(fold(part))).match
-        return [name for name in names if matches(fold(name)) and _is_visible(name, part)]
+        matches = re.compile(fnmatch.translate(fold(self.file_name))).match
+        return [name for name in names if matches(fold(name)) and self._is_wanted(name)]
 
     def enters(self, folder: Sequence[str]) -> bool:
         """Whether files below this folder can match."""
@@ -72,6 +72,11 @@ class PathPattern:
     def is_recursive(self, folder: Sequence[str]) -> bool:
         """Whether files at any depth below this folder can match."""
         return any(self._parts[at : at + 1] == ["**"] for at in self._positions(folder))
+
+    def _is_wanted(self, name: str) -> bool:
+        """Whether a file whose name matches the last part counts as a match."""
+        part, fold = self.file_name, self._fold
+        return _is_visible(name, part) and not is_accidental_match(fold(name), fold(part))
 
     def _positions(self, path: Sequence[str]) -> set[int]:
         """Return the numbers of parts that this path can have used up."""
