@@ -50,8 +50,10 @@ from map_reduce.mrjob.tasks import (
 )
 from map_reduce.mrjob.uploads import UploadedFiles
 from map_reduce.pickling.legacy import serve_former_names
+from map_reduce.readers.detection.names import is_system_file
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
+from map_reduce.system.files import open_for_writing
 from map_reduce.util.redaction import public_name, redact_address, redact_argument
 
 if TYPE_CHECKING:
@@ -175,7 +177,7 @@ class MRJobRunner:
         folder = Path(local_path(self._output))
         if self._given_server or self.alias not in EMBEDDED or not folder.is_dir():
             return []
-        paths = [*folder.iterdir()]
+        paths = [path for path in folder.iterdir() if not is_system_file(path.name)]
         are_parts = (re.fullmatch(r"part-\d{5}|_SUCCESS", p.name) and p.is_file() for p in paths)
         return paths if all(are_parts) else []
 
@@ -371,7 +373,7 @@ class MRJobRunner:
     def _write(self, handle: JobHandle, destination: Destination) -> None:
         """Write the lines of the last step to a file."""
         with destination:
-            with open(destination.new(PART), "wb") as file:
+            with open_for_writing(destination.new(PART)) as file:
                 for _, lines in handle.stream():
                     file.write(b"\n".join([*lines, b""]))
             destination.complete(PART)

@@ -20,6 +20,7 @@ from typing import BinaryIO
 from map_reduce.system.files import (
     DELETABLE,
     discard_file,
+    lasting_temporary_folder,
     lock_file,
     open_descriptor,
     remove_tree,
@@ -74,7 +75,7 @@ class ScratchFolder:
     def __init__(self) -> None:
         remove_abandoned()
         self._owner_pid = os.getpid()
-        self.path = Path(temporary_folder(), PREFIX + os.urandom(8).hex())
+        self.path = Path(_scratch_parent(), PREFIX + os.urandom(8).hex())
         self.path.mkdir(mode=0o700)
         unlocked = self.path / f"{LOCK_NAME}.new"
         self._lock = open(unlocked, "wb", opener=DELETABLE)  # noqa: SIM115  # held until close
@@ -98,6 +99,11 @@ class ScratchFolder:
         _remove_or_abandon(self.path)
 
 
+def _scratch_parent() -> str:
+    """Return where scratch folders are made. Those of long-lived scripts hold persisted data."""
+    return lasting_temporary_folder(temporary_folder())
+
+
 def _remove_or_abandon(folder: Path) -> None:
     """Delete a folder. If a program holds one of its files, leave it to a later process."""
     remove_tree(folder)
@@ -108,7 +114,7 @@ def _remove_or_abandon(folder: Path) -> None:
 def remove_abandoned() -> None:
     """Delete this user's temporary folders whose owner is gone."""
     try:
-        with os.scandir(temporary_folder()) as entries:
+        with os.scandir(_scratch_parent()) as entries:
             folders = [entry for entry in entries if entry.name.startswith(PREFIX)]
     except PermissionError:  # one can make files there, but not list them
         return

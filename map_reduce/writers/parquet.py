@@ -287,6 +287,7 @@ def _open_writer(path: Path, schema: Any, dictionaries: list[str] | bool) -> Any
     import pyarrow as pa
     from pyarrow import parquet
 
+    delete_file(path)  # on a Samba share, pyarrow cannot write over a hidden file
     try:
         return parquet.ParquetWriter(path, schema, use_dictionary=dictionaries)
     except pa.ArrowNotImplementedError as error:

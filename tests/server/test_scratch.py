@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
 import pytest
 
 from map_reduce.system.files import lock_file
+from map_reduce.util.fs import LOCK_NAME
 from map_reduce.util.scratch import PREFIX, ScratchFolder, remove_abandoned
 
 
@@ -57,6 +59,21 @@ def test_a_folder_is_not_taken_for_abandoned_before_it_is_locked(temporary, monk
     monkeypatch.setattr("map_reduce.util.scratch.lock_file", sweep_and_lock)
     scratch = ScratchFolder()
     assert list(temporary.iterdir()) == [scratch.path]
+    scratch.close()
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it imitates macOS")
+@pytest.mark.parametrize(("chosen", "used"), [("T", "C"), ("own", "own")])
+def test_macos_gets_no_chance_to_delete_unused_files(tmp_path, monkeypatch, chosen, used):
+    for name in ("T", "C", "own"):
+        (tmp_path / name).mkdir()
+    (abandoned := tmp_path / used / f"{PREFIX}abandoned").mkdir()
+    (abandoned / LOCK_NAME).touch()
+    monkeypatch.setattr("map_reduce.system.files.posix.IS_MACOS", True)
+    monkeypatch.setattr(os, "confstr", {65537: f"{tmp_path}/T/", 65538: f"{tmp_path}/C/"}.get)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / chosen))
+    scratch = ScratchFolder()
+    assert [*tmp_path.glob("*/*")] == [tmp_path / used / scratch.path.name]
     scratch.close()
 
 

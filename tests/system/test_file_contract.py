@@ -1,10 +1,12 @@
 """What ``system.files`` promises on every system."""
 
+import errno
 import os
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -35,6 +37,26 @@ def test_files_are_binary_and_offsets_leave_the_position(tmp_path):
     files.sync_path(tmp_path / "new")
     files.sync_path(tmp_path)
     assert (tmp_path / "new").read_bytes() == b"\n" + BINARY[1:] + b"!"
+
+
+def test_a_file_is_written_over(path):
+    files.write_file(path, b"\n")
+    assert path.read_bytes() == b"\n"
+
+
+@pytest.mark.parametrize(("code", "falls_back"), [(errno.ENOTSUP, True), (errno.EIO, False)])
+def test_a_disk_without_a_full_sync_gets_a_plain_one(monkeypatch, code, falls_back):
+    def refuse(*_):
+        raise OSError(code, os.strerror(code))
+
+    fcntl, synced = pytest.importorskip("fcntl"), []
+    with monkeypatch.context() as patch:
+        patch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+        patch.setattr(fcntl, "fcntl", refuse)
+        patch.setattr(os, "fsync", synced.append)
+        with nullcontext() if falls_back else pytest.raises(OSError, match=os.strerror(code)):
+            files.sync_data(7)
+    assert synced == [7] * falls_back
 
 
 def test_errors_have_their_usual_classes(path):

@@ -30,6 +30,7 @@ from map_reduce.messages import OutputPart, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
+from map_reduce.system.files import write_file
 from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_address
 from map_reduce.util.schema import UNKNOWN, Schema
@@ -181,6 +182,6 @@ def _add_staged(files: NewFiles, staged: Iterable[StagedFile], storage: Storage)
     outlines = files.outlines = files.outlines or Outlines()
     for file in staged:
         name = files.new_part(file.partition)
-        files.paths[name].write_bytes(file.outline)
+        write_file(files.paths[name], file.outline)
         outlines[files.paths[name]] = ReachableFile(file, storage)
         files.add(name, file.part)

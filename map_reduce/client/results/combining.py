@@ -17,7 +17,7 @@ from map_reduce.errors import OutputError, shortened
 from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewrite_csv, unpack
 from map_reduce.readers.csv.dialect import long_fields
 from map_reduce.readers.tables.partition_columns import TYPES_KEY
-from map_reduce.system.files import delete_file
+from map_reduce.system.files import delete_file, open_for_writing
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_of_names
 from map_reduce.writers.compressors import make_compressor
@@ -35,7 +35,7 @@ def join_files(paths: Sequence[Path], joined: Path, format: str, *, has_header: 
         return
     packing = split_format(format)[1]
     packer = make_compressor(packing) if packing else None
-    with open(joined, "wb") as target:
+    with open_for_writing(joined) as target:
         for path in paths:
             with open(path, "rb") as file:
                 source = unpack(file, packing)

@@ -24,7 +24,14 @@ from map_reduce.client.results.publishing import (
     unmarked_error,
 )
 from map_reduce.errors import OutputError
-from map_reduce.system.files import DELETABLE, delete_file, lock_file, replace_file, sync_path
+from map_reduce.system.files import (
+    DELETABLE,
+    delete_file,
+    lock_file,
+    read_access_list,
+    replace_file,
+    sync_path,
+)
 from map_reduce.system.paths import long_folder
 from map_reduce.util.fs import list_missing_folders
 
@@ -43,6 +50,7 @@ class FolderDestination:
         self._mode = mode
         self._scratch_files = 0
         self._names: list[str] = []
+        self._access: dict[str, object] = {}  # what a new file gets in the place of each name
         self._cleanup = contextlib.ExitStack()
 
     def __str__(self) -> str:
@@ -114,15 +122,20 @@ class FolderDestination:
                     f"two files in {self} would be {name!r}, because its disk treats some letters "
                     "as equal, such as a and A; choose other names for by= or partition_by="
                 ) from None
+            self._access[name] = _describe_access(path)
         self._names.append(name)
         return path
 
     def complete(
         self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
     ) -> None:
-        """Fetch the file if it is staged. A local file needs no upload."""
+        """Fetch the file if it is staged. If it was made in a folder that gives other permissions,
+        replace it with a copy."""
+        path = self._unfinished(name)
         if staged is not None:
-            staged.fetch(self._unfinished(name))
+            staged.fetch(path)
+        if _describe_access(path) != self._access.pop(name):
+            replace_with_copy(path)
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
         """Give all files their names, delete the replaced ones, and return the paths."""
@@ -201,6 +214,21 @@ class FolderDestination:
             yield
         except OSError as error:
             raise OutputError(f"cannot save results in {self}: {error.strerror}") from error
+
+
+def replace_with_copy(path: Path) -> None:
+    """Replace a file with a copy, which has the owner and the permissions of any new file there."""
+    copy = path.with_name(f".{path.name}.copy.unfinished")
+    try:
+        shutil.copyfile(path, copy)
+        replace_file(copy, path)
+    finally:
+        delete_file(copy)
+
+
+def _describe_access(path: Path) -> object:
+    status = path.stat()
+    return status.st_uid, status.st_gid, status.st_mode, read_access_list(path)
 
 
 def _is_unfinished_part(name: str) -> bool:

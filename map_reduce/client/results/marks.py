@@ -15,7 +15,7 @@ import logging
 from collections.abc import Iterable
 from pathlib import Path
 
-from map_reduce.system.files import read_attribute, replace_file, write_attribute
+from map_reduce.system.files import read_attribute, replace_file, write_attribute, write_file
 from map_reduce.system.paths import long_folder, real_path
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
         stamps |= _read_note(target) & {_stamp(path) for path in earlier if path.exists()}
         note = _note(target)
         try:
-            (new := Path(f"{note}.new")).write_bytes(b" ".join(stamps))
+            write_file(new := Path(f"{note}.new"), b" ".join(stamps))
             replace_file(new, note)
         except OSError as error:  # the results are good without it
             log.info("no later save can overwrite %s: %s", target, error)

@@ -10,7 +10,6 @@ tasks. Either way the files go through :class:`NewFiles`, as those of pipelines 
 from __future__ import annotations
 
 import re
-import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from map_reduce.client.results.fetch import ResultPairs, fetch_result
+from map_reduce.client.results.folder import replace_with_copy
 from map_reduce.client.results.publishing import Destination
 from map_reduce.errors import OutputError
 from map_reduce.execution.failures import UserCodeFailure
@@ -29,7 +29,7 @@ from map_reduce.messages.identifiers import blake2b
 from map_reduce.pickling import dumps
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
-from map_reduce.system.files import delete_file, replace_file
+from map_reduce.system.files import delete_file, write_file
 from map_reduce.system.paths import is_reserved_name
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB, ColumnRule
@@ -212,7 +212,7 @@ def finish_file(writer: ResultWriter, path: Path) -> OutputPart:
             raise failure.original from failure.original.__cause__
         raise
     if part.ref is None:
-        path.write_bytes(part.inline)
+        write_file(path, part.inline)
     return part
 
 
@@ -271,25 +271,10 @@ def _read_and_delete(path: Path) -> Iterator[ResultPairs]:
 
 def fetch_part(part: OutputPart, path: Path, session: Session) -> None:
     """Put the contents of a part at this path. Raises as :func:`save_task_files`, and OSError."""
-    path.write_bytes(part.inline)
-    if part.ref is not None:
-        own = path.stat()
-        fetch_result(part.ref, path, session)
-        fetched = path.stat()  # it can be a hard link to a file of the node
-        if fetched.st_nlink > 1 or (fetched.st_uid, fetched.st_gid) != (own.st_uid, own.st_gid):
-            _take_ownership(path)
-        path.chmod(own.st_mode)
-
-
-def _take_ownership(path: Path) -> None:
-    """Replace the file with a copy that belongs to this process's user. The node keeps its file for
-    later reads, and its workers can run as another user."""
-    copy = path.with_name(f".{path.name}.copy.unfinished")
-    try:
-        shutil.copyfile(path, copy)
-        replace_file(copy, path)
-    finally:
-        delete_file(copy)
+    if part.ref is None:
+        write_file(path, part.inline)
+    elif fetch_result(part.ref, path, session).stat().st_nlink > 1:
+        replace_with_copy(path)  # it is a hard link to a file that the node keeps for later reads
 
 
 def file_name(text: str) -> str:

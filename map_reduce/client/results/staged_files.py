@@ -21,7 +21,14 @@ from map_reduce.errors import InputError, OutputError
 from map_reduce.execution.pipeline.staging import TOKEN, StagedFile
 from map_reduce.messages import Storage
 from map_reduce.readers.storage.local import is_address
-from map_reduce.system.files import DELETABLE, delete_file, lock_file, remove_tree, replace_file
+from map_reduce.system.files import (
+    DELETABLE,
+    INHERITING_FOLDER_MODE,
+    delete_file,
+    lock_file,
+    remove_tree,
+    replace_file,
+)
 from map_reduce.system.paths import long_folder, with_slashes
 from map_reduce.util.fs import list_missing_folders
 
@@ -47,6 +54,7 @@ class ReachableFile(NamedTuple):
     def fetch(self, path: Path) -> None:
         """Put the file at this path, without a copy if possible. Raises OutputError, OSError."""
         file = self.file
+        delete_file(path)
         try:
             if is_address(file.folder):
                 _open_store(f"{file.folder}/{file.name}", self.storage).download(str(path))
@@ -74,7 +82,6 @@ class Outlines(dict[Path, ReachableFile]):
 
 
 def _take(source: Path, target: Path) -> None:
-    delete_file(target)
     try:
         os.link(source, target)  # if the save fails, it can be repeated
     except OSError as error:
@@ -123,7 +130,7 @@ def _make_on_disk(path: str, mode: str, locks: contextlib.ExitStack) -> None:
     for other in folder.parent.iterdir():
         if STAGING.fullmatch(other.name) and _is_abandoned_on_disk(other, mode):
             remove_staging(with_slashes(str(other)), Storage())
-    folder.mkdir(0o700)
+    folder.mkdir(INHERITING_FOLDER_MODE)
     token = _tokens[path] = open(folder / TOKEN, "xb")  # noqa: SIM115
     locks.callback(_close_token, path)
     with contextlib.suppress(OSError):  # some network file systems have no locks

@@ -35,7 +35,7 @@ from map_reduce.readers.tables.partition_columns import (
     TYPES_KEY,
     name_partition_folder,
 )
-from map_reduce.system.files import delete_file
+from map_reduce.system.files import delete_file, open_for_writing
 from map_reduce.util.running_task import running_task
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import PIPELINE, split_item
@@ -243,6 +243,6 @@ def list_files(output: BinaryIO) -> list[PartitionFile]:
 
 def copy_file(file: PartitionFile, output: BinaryIO, path: Path) -> None:
     """Copy the next file of a task's output."""
-    with open(path, "wb") as copy:
+    with open_for_writing(path) as copy:
         for start in range(0, file.size_bytes, PIECE_BYTES):
             copy.write(output.read(min(PIECE_BYTES, file.size_bytes - start)))

@@ -33,7 +33,7 @@ from map_reduce.execution.stages import StageTask
 from map_reduce.messages.splits import Storage
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.storage.local import is_address
-from map_reduce.system.files import copy_owner, delete_file
+from map_reduce.system.files import copy_owner, delete_file, read_access_list
 from map_reduce.system.names import host_name
 from map_reduce.system.paths import long_folder
 from map_reduce.util.running_task import running_task
@@ -223,12 +223,13 @@ def _make_outline(path: Path, part: OutputPart) -> bytes:
 
 
 class _FolderPlace:
-    """A staging folder on a disk. Its files get the owner and the permissions of the token, so they
-    are like those that the script writes. It raises OSError."""
+    """A staging folder on a disk. Its files get the owner, the mode and the access list of the
+    token, so they are like those that the script writes. It raises OSError."""
 
     def __init__(self, staging: Staging) -> None:
         self._folder = Path(long_folder(staging.folder))
         self._token = (self._folder / TOKEN).stat()
+        self._access_list = read_access_list(self._folder / TOKEN)
         self._is_remote = staging.host != host_name()
 
     def put(self, path: Path, name: str) -> None:
@@ -247,7 +248,10 @@ class _FolderPlace:
         return (status.st_uid, status.st_gid) == (self._token.st_uid, self._token.st_gid)
 
     def _link(self, path: Path, target: Path) -> bool:
+        """A link keeps the access list of the worker's folder, whereas a copy inherits one."""
         if self._is_remote or not self._has_right_owner(path):
+            return False
+        if self._access_list is None or read_access_list(path) != self._access_list:
             return False
         try:
             os.link(path, target)

@@ -18,7 +18,7 @@ from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages.work import OutputPart
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, long_fields
 from map_reduce.readers.csv.separator import SEPARATORS
-from map_reduce.system.files import delete_file, replace_file
+from map_reduce.system.files import delete_file, replace_file, write_file
 from map_reduce.writers.columns import ColumnUnion, ResultColumn
 from map_reduce.writers.compressors import import_zstd
 from map_reduce.writers.csv_cells import (
@@ -87,7 +87,7 @@ def rewrite_csv(
                 writer.flush()
         rewritten = writer.finish()
         if rewritten.ref is None:
-            temporary.write_bytes(rewritten.inline)
+            write_file(temporary, rewritten.inline)
         replace_file(temporary, path)
     finally:
         writer.close()

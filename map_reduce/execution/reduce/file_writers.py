@@ -27,7 +27,7 @@ from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
-from map_reduce.system.files import delete_file, replace_file
+from map_reduce.system.files import delete_file, replace_file, write_file
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import (
     EMPTY_COLUMN,
@@ -132,7 +132,7 @@ class CsvWriter(TextWriter):
 
         path, digests = self._path, self._digest is not None
         if part.ref is None:
-            path.write_bytes(part.inline)
+            write_file(path, part.inline)
         written = FileColumns([self._union.columns], [0, part.records])
         part = rewrite_csv(
             path, self._format, written, names, [*names.values()], has_header=True, digests=digests

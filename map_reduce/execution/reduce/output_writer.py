@@ -32,6 +32,7 @@ from map_reduce.execution.shuffle.serialization import (
 from map_reduce.messages.identifiers import UNCHECKED, new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
+from map_reduce.system.files import open_for_writing
 from map_reduce.util.native import compiled
 from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import split_format
@@ -134,7 +135,7 @@ class ResultWriter:
             if self.bytes <= INLINE_BYTES_MAX:
                 self._inline += data
                 return
-            self._file = open(self._path, "wb")  # noqa: SIM115  closed by close()
+            self._file = open_for_writing(self._path)  # closed by close()
             data, self._inline = self._inline + data, b""
         self._file.write(data)
         if self._digest is not None:

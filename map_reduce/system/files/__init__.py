@@ -16,6 +16,9 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import BinaryIO
+
+from map_reduce.system.paths import AnyPath
 
 if sys.platform == "win32":
     from map_reduce.system.files import windows as _system
@@ -40,12 +43,15 @@ remove_tree = _system.remove_tree
 changed_at_ns = _system.changed_at_ns
 allocated_bytes = _system.allocated_bytes
 disk_bytes = _system.disk_bytes
+lasting_temporary_folder = _system.lasting_temporary_folder
 open_files_max = _system.open_files_max
 read_attribute = _system.read_attribute
 write_attribute = _system.write_attribute
 
 user_id = _system.user_id
 copy_owner = _system.copy_owner
+read_access_list = _system.read_access_list
+INHERITING_FOLDER_MODE = _system.INHERITING_FOLDER_MODE
 is_open_to_others = _system.is_open_to_others
 advise_closing = _system.advise_closing
 
@@ -53,6 +59,27 @@ CAN_SEE_WRITERS = _system.CAN_SEE_WRITERS
 has_other_writer = _system.has_other_writer
 await_write = _system.await_write
 is_pipe_empty = _system.is_pipe_empty
+
+
+def open_for_writing(path: AnyPath) -> BinaryIO:
+    """Open a file as ``open(path, "wb")`` does, even if it exists and is hidden.
+
+    Windows refuses that mode for a hidden file, and Samba hides all names that begin with a dot.
+    """
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o666)
+    try:
+        if os.fstat(descriptor).st_size:
+            os.ftruncate(descriptor, 0)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return open(descriptor, "wb")
+
+
+def write_file(path: AnyPath, data: bytes) -> None:
+    """Replace the contents of a file, which can be missing or hidden."""
+    with open_for_writing(path) as file:
+        file.write(data)
 
 
 def file_identity(status: os.stat_result) -> tuple[int, int]:

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from map_reduce.system import IS_LINUX
+from map_reduce.system import IS_LINUX, IS_MACOS
 from map_reduce.system.paths import AnyPath
 
 DELETABLE: Callable[[str, int], int] | None = None
@@ -16,6 +16,16 @@ DELETABLE: Callable[[str, int], int] | None = None
 
 CAN_SEE_WRITERS = IS_LINUX
 """Whether :func:`has_other_writer` can know its answer."""
+
+INHERITING_FOLDER_MODE = 0o700
+"""The most private mode for a new folder whose files get the access list of the folder above it."""
+
+_ACCESS_ATTRIBUTES = ("system.posix_acl_access", "system.nfs4_acl", "security.selinux")
+
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
+
+_CS_DARWIN_USER_TEMP_DIR, _CS_DARWIN_USER_CACHE_DIR = 65537, 65538
+"""Names for ``confstr`` on macOS, which Python knows only by their numbers."""
 
 read_at = os.pread
 """Takes a descriptor, a size and an offset. Threads can call it at the same time. The position does
@@ -51,7 +61,12 @@ def lock_file(descriptor: int, *, wait: bool = False) -> None:
 def sync_data(descriptor: int) -> None:
     """Return when all that was written to a file is on disk."""
     if hasattr(fcntl, "F_FULLFSYNC"):  # macOS: fsync leaves it in the disk's own cache
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+            os.fsync(descriptor)  # SMB and some other file systems offer nothing stronger
     else:
         getattr(os, "fdatasync", os.fsync)(descriptor)
 
@@ -113,6 +128,22 @@ def disk_bytes(folder: AnyPath) -> tuple[int, int]:
     return status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
 
 
+def lasting_temporary_folder(folder: str) -> str:
+    """Return the folder to use instead of this one for files that can lie unused for days.
+
+    macOS deletes files from the user's temporary folder after three days without access, but not
+    from the cache folder beside it. Any other folder is returned as it is. Raises nothing.
+    """
+    if IS_MACOS:
+        with suppress(OSError):  # the user has no such folders
+            temporary = os.confstr(_CS_DARWIN_USER_TEMP_DIR)
+            if temporary and os.path.samefile(folder, temporary):
+                cache = os.confstr(_CS_DARWIN_USER_CACHE_DIR)
+                if cache and os.access(cache, os.W_OK | os.X_OK):
+                    return os.path.normpath(cache)
+    return folder
+
+
 def open_files_max() -> int | None:
     """Return how many files and sockets this process can have open; None if there is no limit."""
     import resource  # late: the first imports of a script delay its workers
@@ -146,6 +177,14 @@ def user_id() -> int:
 def copy_owner(status: os.stat_result, descriptor: int) -> None:
     """Give an open file the owner and the group of another one."""
     os.fchown(descriptor, status.st_uid, status.st_gid)
+
+
+def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
+    """Return what controls access to a file besides its owner and mode, in a form that can be
+    compared; None if this system does not tell. Raises nothing."""
+    if not hasattr(os, "getxattr"):
+        return None
+    return tuple(read_attribute(path, name) for name in _ACCESS_ATTRIBUTES)
 
 
 def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:

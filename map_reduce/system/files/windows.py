@@ -26,6 +26,9 @@ from map_reduce.system.paths import AnyPath, long_folder, long_form
 
 CAN_SEE_WRITERS = False
 
+INHERITING_FOLDER_MODE = 0o777
+"""With 0o700, Python gives a folder an access list of its own. It ignores all other modes."""
+
 HELD_S_MAX = 3.0
 """How long to wait for a program that has opened a file, such as a virus scanner."""
 
@@ -226,6 +229,10 @@ def disk_bytes(folder: AnyPath) -> tuple[int, int]:
     return usage.total, usage.free
 
 
+def lasting_temporary_folder(folder: str) -> str:
+    return folder
+
+
 def open_files_max() -> int | None:
     return None
 
@@ -244,6 +251,10 @@ def user_id() -> int:
 
 def copy_owner(status: os.stat_result, descriptor: int) -> None:
     """A new file has the access list of its folder already."""
+
+
+def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
+    return None
 
 
 def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:
