@@ -67,13 +67,12 @@ def test_partitions_are_appended_and_overwritten(s3, server, monkeypatch):
         save(rows, "overwrite")
 
 
-def test_system_files_do_not_count(s3, server):
-    address, how = "s3://books/synced.parquet", {"storage_options": s3.options}
-    for name in (".DS_Store", "k=a/desktop.ini"):
-        s3.put(f"synced.parquet/{name}", b"x")
-    for mode, count in [("error", 1), ("append", 2), ("overwrite", 1)]:
-        server.read([{"k": "a", "n": 1}]).save(address, mode=mode, partition_by="k", **how)
-        assert server.read(Parquet(address, **how)).count() == count
+def test_system_files_do_not_count(s3):
+    for name in (".DS_Store", "k=a/desktop.ini", "k=a/part-00000.csv"):
+        s3.put(f"synced/{name}", b"x")
+    destination = StoreDestination("s3://books/synced", json.dumps(s3.options), "append")
+    destination.check()
+    assert destination.earlier == ["k=a/part-00000.csv"]
 
 
 def test_only_a_saved_single_file_is_overwritten(s3, server):
