@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from map_reduce.errors import did_you_mean
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import refuse_on_windows, require_module
 from map_reduce.util.arguments import StoreOnce
 from map_reduce.util.redaction import redact_links
 from map_reduce.writers.formats import FORMATS
@@ -172,6 +172,7 @@ def command_in(
     def run(options: argparse.Namespace) -> int:
         if needs_posix:
             refuse_on_windows(f"map-reduce {needs_posix}")
+            require_module("ssl", f"map-reduce {needs_posix}")
         status: int = getattr(import_module(f"map_reduce.cli.{module}"), function)(options)
         return status
 

@@ -25,7 +25,7 @@ from map_reduce.cli.flags import (
 from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.cli.run_flags import add_run_command
 from map_reduce.cli.up_parser import add_up_and_down
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import refuse_on_windows, require_module
 from map_reduce.util.arguments import StoreOnce
 
 NODE_DAYS = 365
@@ -251,6 +251,7 @@ def _add_node(commands: Any) -> None:
 
 def _run_node(options: argparse.Namespace) -> int:
     refuse_on_windows("map-reduce node")
+    require_module("ssl", "map-reduce node")
     fork_if_init_process()  # before the node's imports, whose memory both processes would use
     from map_reduce.cli.node import run_node
 

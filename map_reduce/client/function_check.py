@@ -143,9 +143,10 @@ class FunctionCheck:
                     log.info("%s did not check the functions: %s", member, error)
             pause.wait(max(0.0, min(pause_s, deadline_s - time.monotonic())))
             pause_s *= 2
-        log.warning(
-            "job %s: no node has checked its functions within %g s", self._job_id, CHECK_S_MAX
-        )
+        # Without a cluster, a worker is only slow to start, and the user has nothing to repair.
+        level = logging.INFO if self._session.is_embedded else logging.WARNING
+        text = "job %s: no node has checked its functions within %g s"
+        log.log(level, text, self._job_id, CHECK_S_MAX)
         return None
 
     def list_lanes(self, readers: Sequence[Member]) -> list[Member]:

@@ -34,6 +34,14 @@ _VARIABLE_READERS = frozenset(("environ", "environb", "getenv", "getenvb", "expa
 
 _ARGUMENT_READERS = frozenset(("argv", "parse_args", "parse_known_args"))
 
+_ENCODING_USERS = frozenset(
+    (
+        *("open", "fdopen", "read_text", "write_text", "TextIOWrapper", "fileinput", "tempfile"),
+        *("subprocess", "check_output", "Popen", "popen", "getpreferredencoding"),
+        *("configparser", "ConfigParser", "loadtxt", "genfromtxt"),
+    )
+)
+
 
 def add_patches(walk: Walk) -> None:
     """Add what the script has changed in installed packages."""
@@ -77,7 +85,7 @@ def digest_settings() -> dict[str, bytes]:
 
 def digest_variables(walk: Walk) -> dict[str, bytes]:
     """Return a part for each environment variable that the code names, if it reads any; and for the
-    command line, if it reads that."""
+    command line and the default encoding, if it uses these."""
     parts = {}
     if not _VARIABLE_READERS.isdisjoint(walk.words):
         texts = " ".join(word for word in walk.words if "$" in word)
@@ -87,7 +95,30 @@ def digest_variables(walk: Walk) -> dict[str, bytes]:
                 parts[f"{VARIABLE_PART}{name}"] = digest_literal(variable)
     if not _ARGUMENT_READERS.isdisjoint(walk.words):
         parts["the command line"] = digest_literal(sys.argv[1:])
+    if not _ENCODING_USERS.isdisjoint(walk.words) and _flags_change_encoding():
+        parts["the UTF-8 mode of Python"] = digest_literal(sys.flags.utf8_mode)
     return parts
+
+
+def _flags_change_encoding() -> bool:
+    """Whether ``open`` has another default encoding than without the interpreter's flags."""
+    if "utf8" not in sys._xoptions and not sys.flags.ignore_environment:
+        return False
+    import codecs
+    import locale
+
+    if variable := os.environ.get("PYTHONUTF8"):
+        is_on_by_default = variable == "1"
+    else:
+        is_plain = locale.setlocale(locale.LC_CTYPE) in ("C", "POSIX")
+        is_on_by_default = is_plain or sys.version_info >= (3, 15)
+    if bool(sys.flags.utf8_mode) == is_on_by_default:
+        return False
+    if sys.version_info >= (3, 11):
+        encoding = locale.getencoding()
+    else:
+        encoding = locale.getdefaultlocale()[1] or "ascii"
+    return codecs.lookup(encoding).name != "utf-8"
 
 
 def _digest_option(value: Any) -> bytes:

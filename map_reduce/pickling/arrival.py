@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 from map_reduce.pickling import buffers, changes, process_settings, rebuild, working_folder
 from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
-from map_reduce.pickling.process_state import PROCESS
+from map_reduce.pickling.process_state import PROCESS, PreparationError
 from map_reduce.pickling.stand_ins import install_stand_in, installed_stand_ins
 from map_reduce.pickling.subprocesses import make_main_spec
 from map_reduce.util import environment
@@ -90,7 +90,8 @@ def get_shared_object(reference: Any) -> Any:
     return PROCESS.restorer.shared(reference)
 
 
-def _load_bundle(bundle: CodeBundle) -> None:
+def _prepare_process(bundle: CodeBundle) -> None:
+    """Do the steps that neither run the user's code nor unpickle the user's objects."""
     main = types.ModuleType("__main__")
     vars(main).update(bundle.main)
     main.__spec__ = make_main_spec(bundle.sources)
@@ -108,6 +109,15 @@ def _load_bundle(bundle: CodeBundle) -> None:
         cache_source_lines(file, _place_lines(pieces))
     if bundle.sources:
         sys.meta_path.insert(0, BundleFinder(bundle.sources))
+
+
+def _load_bundle(bundle: CodeBundle) -> None:
+    try:
+        _prepare_process(bundle)
+    except MemoryError:
+        raise
+    except Exception as error:
+        raise PreparationError(f"a worker could not be prepared for the job: {error!r}") from error
     for name, package in bundle.stand_ins.items():
         install_stand_in(name, package)
     process_settings.prepare_django(bundle.settings)
@@ -145,7 +155,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
         except Exception:  # noqa: BLE001, S112  code that uses these names gets a NameError
             continue
         for name, value in rest.items():
-            vars(main).setdefault(name, value)
+            vars(PROCESS.main).setdefault(name, value)
 
 
 def _enter_folder(stamp: working_folder.FolderStamp) -> None:

@@ -162,6 +162,8 @@ def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
         elif name in settings:
             adopt()
     set_logging(settings["logging"])
+    if sys.flags.bytes_warning:  # this library has to compare keys of any types
+        warnings.filterwarnings("ignore", category=BytesWarning, module=r"map_reduce\.")
 
 
 def _apply_setting(name: str, wanted: Any, _: object = None) -> None:

@@ -21,6 +21,11 @@ _DELETED = "a folder that was deleted"
 _CAUSES_MAX = 10
 
 
+class PreparationError(Exception):
+    """This library has failed to prepare a worker for a job. That happens while the job's functions
+    are unpickled, but is not their fault."""
+
+
 class ImportFailure(NamedTuple):
     """A statement in a user's module that failed here, but not in the script."""
 

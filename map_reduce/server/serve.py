@@ -23,7 +23,11 @@ from map_reduce.server.log_tail import WarningBuffer
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.system.machine import memory_bytes
-from map_reduce.system.processes.posix import raise_open_files_limit, signal_on_close
+from map_reduce.system.processes.posix import (
+    OPEN_FILES_MAX,
+    raise_open_files_limit,
+    signal_on_close,
+)
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
 
@@ -31,9 +35,6 @@ if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer
 
 log = logging.getLogger(__name__)
-
-OPEN_FILES_MAX = 8192
-"""Each waiting client is a connection."""
 
 END_S_MAX = 6.0
 
@@ -64,7 +65,7 @@ def serve(
         # must stand still for that, or the process can crash: so this is no faulthandler.register.
         signal.signal(signal.SIGUSR1, lambda *_: faulthandler.dump_traceback(output))
     digest_code()  # an upgrade can replace the files while this node runs
-    raise_open_files_limit(OPEN_FILES_MAX)
+    raise_open_files_limit(OPEN_FILES_MAX)  # each waiting client is a connection
     if config.host != AUTO:
         await_name([config.host], resolve_own_host)
     if join and not found:  # otherwise the other nodes may not exist yet

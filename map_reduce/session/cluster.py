@@ -32,7 +32,7 @@ from map_reduce.messages.identifiers import Address, Identifier, Member, distanc
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.waiter import ChangeWaiter
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import refuse_on_windows, require_module
 from map_reduce.transport import Ask, Posted, Transport
 from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import ResponseTimeAllowance
@@ -599,10 +599,12 @@ def connect_to_location(
         ConfigError: the certificates cannot be used.
     """
     refuse_on_windows(f"the cluster at {location.addresses[0]} ({location.source})")
+    require_module("ssl", "a cluster")
     from map_reduce.server.discovery import certs_in_use
-    from map_reduce.server.tokens import CERTS_VARIABLE, credentials
+    from map_reduce.server.tokens import credentials
     from map_reduce.transport.credentials import Certificates
     from map_reduce.transport.pyro import PyroTransport
+    from map_reduce.util.user_folders import CERTS_VARIABLE
 
     own_credentials = credentials(certs or location.certs_folder, location.token_file)
     tunnel = None

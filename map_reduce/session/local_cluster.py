@@ -13,7 +13,7 @@ from map_reduce.ring.census import census
 from map_reduce.ring.invariants import is_ideal
 from map_reduce.server.configs import parse_metrics_address, processors
 from map_reduce.server.discovery import ClusterFile
-from map_reduce.server.tokens import CERTS_VARIABLE, credentials, token_path
+from map_reduce.server.tokens import credentials, token_path
 from map_reduce.session.cluster import Session, connect
 from map_reduce.session.node_process import (
     START_S_MAX,
@@ -26,6 +26,7 @@ from map_reduce.transport.peers import perform
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.advice import ORIGIN_VARIABLE
 from map_reduce.util.scratch import remove_abandoned
+from map_reduce.util.user_folders import CERTS_VARIABLE
 
 WHOLE_POLL_S = 0.05
 

@@ -22,7 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from map_reduce.system import IS_LINUX
+from map_reduce.system import IS_LINUX, IS_MACOS
 from map_reduce.system.names import host_name
 
 PROC = "/proc" if IS_LINUX else os.devnull
@@ -233,8 +233,23 @@ def _count_children(interval: float) -> int:
 
 
 def identity() -> str:
-    """Return a name that no other machine has."""
-    return _read_system_file(f"{PROC}/sys/kernel/random/boot_id").strip() or host_name()
+    """Return a name that no other machine has, and that a change of the network does not change."""
+    boot_id = _read_system_file(f"{PROC}/sys/kernel/random/boot_id").strip()
+    return boot_id or _read_boot_id_of_macos() or host_name()
+
+
+@functools.cache
+def _read_boot_id_of_macos() -> str:
+    """Return "" on other systems, and if it is unknown."""
+    if IS_MACOS:
+        with suppress(ImportError, AttributeError, OSError):
+            import ctypes  # late: only macOS needs it
+
+            value, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
+            arguments = value, ctypes.byref(size), None, ctypes.c_size_t(0)
+            if ctypes.CDLL(None).sysctlbyname(b"kern.bootsessionuuid", *arguments) == 0:
+                return value.value.decode()
+    return ""
 
 
 @functools.cache

@@ -7,9 +7,18 @@ import os
 
 from map_reduce.system import IS_WINDOWS
 
+HOST_VARIABLE = "MAP_REDUCE_WORKER_HOST"
+"""Tells a worker by which name its node knows this machine."""
 
+_inherited_name = os.environ.pop(HOST_VARIABLE, "")
+
+
+@functools.cache
 def host_name() -> str:
-    """Return the name of this machine."""
+    """Return the name of this machine. It stays the same for a process and its workers, although a
+    Mac gets another name in another network."""
+    if _inherited_name:
+        return _inherited_name
     if IS_WINDOWS:
         import socket  # late: the first imports of a script delay its workers
 

@@ -34,7 +34,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from map_reduce.errors import (
     ConfigError,
@@ -48,6 +48,7 @@ from map_reduce.errors import (
 from map_reduce.messages import BULK, Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
+from map_reduce.system import IS_MACOS
 from map_reduce.transport import Handler, ToHold, wire
 from map_reduce.transport.channel import ConnectionLost
 from map_reduce.transport.compression import LinkSpeeds
@@ -124,6 +125,7 @@ class PyroTransport:
         self._lock = threading.Lock()
         self._address: Address | None = None
         self._daemons: list[NodeDaemon] = []
+        self._released: dict[socket.socket, Any] = {}  # the addresses that they still have to bind
         self._loops: list[threading.Thread] = []
         self._connecting: dict[Address, threading.Thread] = {}
         self._closed = False
@@ -168,6 +170,8 @@ class PyroTransport:
                     link_speeds=self._link_speeds,
                 ),
             ]
+            if IS_MACOS:
+                self._released = {sock: _release_port(sock) for sock in (control, bulk)}
             return self._address
 
     def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
@@ -180,7 +184,8 @@ class PyroTransport:
             if not self._daemons or self._loops or self._closed:
                 raise ConfigError("call serve() once, after listen() and before close()")
             for daemon in self._daemons:
-                _accept_connections(daemon.transportServer.sock, self._address)
+                sock = daemon.transportServer.sock
+                _accept_connections(sock, self._released.get(sock), self._address)
                 daemon.answer_with(handler, to_hold)
                 name = f"{daemon.transportServer.name} loop"
                 loop = threading.Thread(target=daemon.requestLoop, name=name, daemon=True)
@@ -390,8 +395,21 @@ def _bind_socket(host: str, port: int, requested: Address) -> socket.socket:
     return sock
 
 
-def _accept_connections(sock: socket.socket, requested: Address | None) -> None:
+def _release_port(sock: socket.socket) -> Any:
+    """Unbind a socket, and return the address that it had. macOS does not refuse a connection to a
+    bound socket that does not listen, but lets it wait."""
+    address = sock.getsockname()
+    with socket.socket(sock.family) as unbound:
+        unbound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        unbound.settimeout(sock.gettimeout())
+        os.dup2(unbound.fileno(), sock.fileno(), inheritable=False)
+    return address
+
+
+def _accept_connections(sock: socket.socket, released: Any, requested: Address | None) -> None:
     try:
+        if released is not None:
+            sock.bind(released)
         sock.listen(BACKLOG)
     except OSError as error:  # another program was faster
         raise _make_listen_error(requested, error) from error

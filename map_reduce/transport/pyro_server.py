@@ -157,7 +157,6 @@ class ConnectionServer:
         self._wake_receiver, self._wake_sender = socket.socketpair()
         listener.setblocking(False)
         self._selector = selectors.DefaultSelector()
-        self._selector.register(listener, selectors.EVENT_READ)
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
 
     def init(self, daemon: Any, host: str, port: int, unixsocket: str | None = None) -> None:
@@ -173,6 +172,7 @@ class ConnectionServer:
     def loop(self, loopCondition: object = None) -> None:
         """Accept until :meth:`shutdown`. Pyro4's own condition is ignored, because it uses a method
         that Python will remove."""
+        self._selector.register(self.sock, selectors.EVENT_READ)  # on macOS, it was just replaced
         while not self._stopping.is_set():
             self._selector.select()
             if self._stopping.is_set():

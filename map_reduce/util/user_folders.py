@@ -19,6 +19,7 @@ INLINE = "inline"
 """Used instead of an address: the script calls the functions itself, and starts no process."""
 
 FILE_VARIABLE = "MAP_REDUCE_CLUSTER_FILE"
+CERTS_VARIABLE = "MR_CERTS_FOLDER"
 CACHE_VARIABLE = "MR_CACHE_FOLDER"
 
 

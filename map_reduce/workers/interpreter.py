@@ -9,6 +9,7 @@ library, so both import at the same time. That is why this module imports little
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import os
 import socket
@@ -17,6 +18,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from map_reduce.system import processes
+from map_reduce.system.names import HOST_VARIABLE, host_name
 from map_reduce.util.environment import import_path, looks_secret
 from map_reduce.workers.process import until_hangup
 
@@ -24,12 +26,31 @@ END_WAIT_S = 5.0
 
 _PATH_VARIABLE = "MAP_REDUCE_WORKER_PATH"
 
+_HIDDEN = "MAP_REDUCE_HIDDEN_"
+"""The prefix of a variable that an interpreter must not see until it has started."""
+
+_FLAGS = {
+    "optimize": "O",
+    "bytes_warning": "b",
+    "dont_write_bytecode": "B",
+    "no_user_site": "s",
+    "safe_path": "P",
+}
+
+_REPORTING_OPTIONS = ("importtime", "showrefcount", "warn_default_encoding")
+"""Options of ``-X`` whose reports would be taken for the output of a job."""
+
+_HIDDEN_WARNINGS = ("Deprecation", "PendingDeprecation", "Import", "Resource")
+"""The warnings that Python shows only with ``-X dev``."""
+
 # The import path is set before any import, so that no file in the current folder can replace a
 # module of this library or of the standard library. The garbage collector is off because imports
 # make little garbage.
 _BOOT = (
     "import gc; gc.disable(); "
     f"import os, sys; sys.path[:] = os.environ.pop({_PATH_VARIABLE!r}).split('\\n'); "
+    f"os.environ.update({{name[{len(_HIDDEN)}:]: os.environ.pop(name) "
+    f"for name in [*os.environ] if name.startswith({_HIDDEN!r})}}); "
     "from map_reduce.workers.child.{module} import main; main()"
 )
 
@@ -46,7 +67,7 @@ def inherited_state() -> tuple[object, ...]:
     # Use the dict inside os.environ if it is the standard library's: os.environ itself would decode
     # every name and value.
     variables = dict(getattr(os.environ, "_data", os.environ))
-    return variables, [*sys.path], folder, processes.read_umask()
+    return variables, [*sys.path], folder, processes.read_umask(), processes.library_folders()
 
 
 def without_secrets(environ: Mapping[str, str], wanted: frozenset[str]) -> dict[str, str]:
@@ -64,13 +85,47 @@ def worker_environment(
         **without_secrets(os.environ, wanted),
         **user_variables,
         "PYTHONHASHSEED": str(hash_seed),
+        HOST_VARIABLE: host_name(),
         _PATH_VARIABLE: "\n".join(import_path()),
     }
 
 
 def boot_arguments(module: str) -> list[str]:
     """The arguments with which Python runs ``main()`` of a module of ``child/``."""
-    return ["-c", _BOOT.replace("{module}", module)]
+    return [*_interpreter_flags(), "-c", _BOOT.replace("{module}", module)]
+
+
+def _interpreter_flags() -> list[str]:
+    """Return the flags of this interpreter that its workers get too.
+
+    ``-W`` is not among them. Filters of warnings come with each job and apply after its imports,
+    whose warnings the script has already shown or suppressed. For ``-E`` and ``-I``, see
+    :func:`boot_environment`.
+    """
+    counts = {letter: getattr(sys.flags, name, 0) for name, letter in _FLAGS.items()}
+    flags = [f"-{letter * count}" for letter, count in counts.items() if count]
+    if sys.flags.no_site and not hasattr(builtins, "quit"):  # else site.main() was called later
+        flags.append("-S")
+    for name, value in sys._xoptions.items():
+        if name not in _REPORTING_OPTIONS:
+            flags += ["-X", name if value is True else f"{name}={value}"]
+    if "dev" in sys._xoptions:  # until a job brings its filters
+        flags += [f"-Wignore::{name}Warning" for name in _HIDDEN_WARNINGS]
+    return flags
+
+
+def boot_environment(environment: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the environment with which Python has to start, so that its code finds this one.
+
+    With ``-E`` or ``-I``, a worker would also ignore PYTHONHASHSEED, on which all workers must
+    agree. So it gets neither flag, and the other variables of Python are hidden during its start.
+    """
+    if not sys.flags.ignore_environment:
+        return environment
+    return {
+        _HIDDEN + name if name.startswith("PYTHON") and name != "PYTHONHASHSEED" else name: value
+        for name, value in environment.items()
+    }
 
 
 def _open_unnamed_file() -> int:
@@ -120,7 +175,11 @@ class PrestartedInterpreter:
             undo.callback(os.close, ours)
             ends = child_end.fileno(), lifeline
             self.process = start_in_session(
-                boot_arguments("forkserver"), ends, self.errors, environment, as_user
+                boot_arguments("forkserver"),
+                ends,
+                self.errors,
+                boot_environment(environment),
+                as_user,
             )
             self._undo = undo.pop_all()
 

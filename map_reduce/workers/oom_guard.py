@@ -95,6 +95,8 @@ class ProcessorPinning:
     def pin(self, workers: Collection[int], processes: Collection[int]) -> None:
         """Pin this thread to one processor, and these workers with all that they have started or
         will start."""
+        if not hasattr(os, "sched_setaffinity"):  # the guard then only reacts later
+            return
         self._usual = os.sched_getaffinity(0)
         shared = {sorted(self._usual)[os.getpid() % len(self._usual)]}
         os.sched_setaffinity(0, shared)
@@ -105,6 +107,8 @@ class ProcessorPinning:
 
     def unpin(self, workers: Collection[int], processes: Collection[int]) -> None:
         """Let all of them use the same processors as before."""
+        if not self._usual:
+            return
         os.sched_setaffinity(0, self._usual)
         for thread in _list_threads(workers, processes):
             with contextlib.suppress(OSError):

@@ -148,13 +148,13 @@ def test_soon_out_of_date(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> N
 def test_only_hosts_in_the_certificate_are_listened_on(
     transport: Transports, tmp_path: Path
 ) -> None:
-    server = transport(Certificates(make_folder(tmp_path / "n1", hosts=["127.0.0.2"])))
-    with pytest.raises(ConfigError, match=r"is for 127\.0\.0\.2.*--host 127\.0\.0\.1"):
-        server.listen(ANYWHERE)
+    server = transport(Certificates(make_folder(tmp_path / "n1", hosts=["127.0.0.1"])))
+    with pytest.raises(ConfigError, match=r"is for 127\.0\.0\.1.*--host 127\.0\.0\.2"):
+        server.listen(Address("127.0.0.2", 0))
     for host in ("0.0.0.0", "::"):
         with pytest.raises(ConfigError, match="use the address or host name"):
             server.listen(Address(host, 0))
-    assert server.listen(Address("127.0.0.2", 0)).port
+    assert server.listen(ANYWHERE).port
 
 
 def test_a_client_listens_nowhere(client: PyroTransport) -> None:

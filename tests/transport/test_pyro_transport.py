@@ -96,6 +96,19 @@ def test_a_node_refuses_connections_until_it_serves(
     assert client.call(address, PING, PATIENCE_S) == Done()
 
 
+def test_on_macos_a_node_leaves_its_ports_unbound_until_it_serves(
+    client: PyroTransport, transport: Transports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("map_reduce.transport.pyro.IS_MACOS", True)
+    starting = transport()
+    address = starting.listen(ANYWHERE)
+    with socket.socket() as other:
+        other.bind((address.host, address.port))
+    starting.serve(lambda request: Done())
+    assert client.call(address, PING, PATIENCE_S) == Done()
+    assert client.call(address, PIECE, PATIENCE_S) == Done()
+
+
 def test_of_two_nodes_that_start_at_one_port_the_second_is_refused(transport: Transports) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))

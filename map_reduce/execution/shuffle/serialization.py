@@ -27,6 +27,7 @@ from typing import Any, BinaryIO
 from map_reduce.errors import FunctionError, MapReduceError
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.objects import is_pickled_as_list
+from map_reduce.pickling.process_state import PreparationError
 from map_reduce.util import advice
 from map_reduce.util.native import compiled
 
@@ -101,7 +102,7 @@ def load(
             f"{description} cannot be unpickled: {error}; does this node have another version of "
             "that module than the machine that submitted the job?"
         ) from error
-    except MemoryError:
+    except (MemoryError, PreparationError):
         raise
     except (Exception, SystemExit) as error:  # modules are imported here, and can do anything
         from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager

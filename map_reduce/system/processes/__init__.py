@@ -30,6 +30,7 @@ was_killed = _system.was_killed
 # In the worker
 join_parent = _system.join_parent
 die_with = _system.die_with
+wait_outside_folder = _system.wait_outside_folder
 kill_own_group = _system.kill_own_group
 limit_resources = _system.limit_resources
 lower_priority = _system.lower_priority
@@ -55,5 +56,7 @@ at_fork = _system.at_fork
 initial_environment = _system.initial_environment
 apply_time_zone = _system.apply_time_zone
 read_umask = _system.read_umask
+library_folders = _system.library_folders
+OPEN_FILES_MAX = _system.OPEN_FILES_MAX
 open_files_limits = _system.open_files_limits
 raise_open_files_limit = _system.raise_open_files_limit

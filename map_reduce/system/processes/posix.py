@@ -11,15 +11,21 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce.system import IS_LINUX, find_python
 
 if TYPE_CHECKING:
     from pathlib import Path
+    from queue import SimpleQueue
     from subprocess import Popen
 
+T = TypeVar("T")
+
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT
+
+OPEN_FILES_MAX = 8192
+"""A node raises its limit at most to this. macOS can refuse more than 10240."""
 
 _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01  # of Linux's fallocate
 _YEAR_S = (365 * 24 + 6) * 3600
@@ -182,6 +188,12 @@ def signal_on_close(descriptor: int, number: int, owner: int) -> bool:
     return True
 
 
+def wait_outside_folder(inbox: SimpleQueue[T]) -> T:
+    """Return the next item of a queue. Meanwhile, other processes can delete the working
+    folder, which only Windows would forbid."""
+    return inbox.get()
+
+
 def kill_own_group() -> None:
     """Kill this process and all others in its group."""
     os.killpg(os.getpgrp(), signal.SIGKILL)
@@ -324,6 +336,11 @@ def apply_time_zone() -> None:
         daylight=int(winter.tm_gmtoff != summer.tm_gmtoff),
         tzname=(winter.tm_zone, summer.tm_zone),
     )
+
+
+def library_folders() -> list[str]:
+    """Return the folders of ``os.add_dll_directory``, which a :class:`ChildProcess` inherits."""
+    return []
 
 
 def read_umask() -> int | None:

@@ -16,14 +16,17 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from ctypes import wintypes
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce.system import find_python
 
 if TYPE_CHECKING:
     from pathlib import Path
+    from queue import SimpleQueue
 
 assert sys.platform == "win32"
+
+T = TypeVar("T")
 
 READABLE, WRITABLE = 1, 4
 
@@ -38,6 +41,9 @@ _KILLED = 1
 
 _APPEND_AND_STAT, _SHARE_ALL = 0x0004 | 0x0080 | 0x100000, 7
 _OUTPUT = os.O_BINARY | os.O_TEMPORARY
+
+_FOLDERS_VARIABLE = "MAP_REDUCE_WORKER_DLL_FOLDERS"
+_SEARCH_USER_FOLDERS = 0x0400
 
 _ABORTED = "aborted, as native code does when it finds an internal error"
 _STATUSES = {
@@ -54,6 +60,7 @@ _STATUSES = {
 }
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+_loader = ctypes.WinDLL("ntdll")
 _kernel.CreateJobObjectW.restype = _kernel.ReOpenFile.restype = wintypes.HANDLE
 
 
@@ -140,6 +147,7 @@ class ChildProcess:
             program = getattr(sys, "_base_executable", python)
         if os.path.normcase(program) != os.path.normcase(python):
             environment = {**environment, "__PYVENV_LAUNCHER__": python}
+        environment = {**environment, _FOLDERS_VARIABLE: ";".join(library_folders())}
         window = 0 if _kernel.GetConsoleCP() else subprocess.CREATE_NO_WINDOW
         self._lifeline = lifeline
         self._popen = subprocess.Popen(
@@ -184,11 +192,30 @@ def join_parent() -> tuple[socket.socket, int]:
         os.dup2(empty.fileno(), 0)
     connection = socket.fromshare(shared)
     connection.set_inheritable(False)
+    # The folder that was added last is the first in the list.
+    for folder in reversed(os.environ.pop(_FOLDERS_VARIABLE, "").split(";")):
+        if os.path.isdir(folder):
+            os.add_dll_directory(folder)
     return connection, 0
 
 
 def die_with(lifeline: int) -> None:
     """The job object sees to that."""
+
+
+def wait_outside_folder(inbox: SimpleQueue[T]) -> T:
+    import threading
+
+    if not inbox.empty() or threading.active_count() > 1:  # the user's threads need the folder
+        return inbox.get()
+    folder = os.getcwd()
+    os.chdir(os.path.dirname(sys.executable))
+    item = inbox.get()
+    try:
+        os.chdir(folder)
+    except OSError:  # it was deleted; the next process warns if the job needs it
+        kill_own_group()
+    return item
 
 
 def kill_own_group() -> None:
@@ -300,6 +327,19 @@ def initial_environment() -> dict[str, str]:
 
 def apply_time_zone() -> None:
     """A process keeps the zone with which it has started, as the script does."""
+
+
+def library_folders() -> list[str]:
+    """Python keeps no list of them, so this asks the loader. Folders named ``*.libs`` are left out:
+    wheels add those on import, and waiting workers need not be replaced for that."""
+    path, unused = ctypes.c_wchar_p(), ctypes.c_void_p()
+    results = ctypes.byref(path), ctypes.byref(unused)
+    find_path = getattr(_loader, "LdrGetDllPath", None)  # Microsoft does not document it
+    if find_path is None or find_path("python.dll", _SEARCH_USER_FOLDERS, *results) != 0:
+        return []
+    folders = (path.value or "").split(";")
+    _loader.RtlReleasePath(path)
+    return [folder for folder in folders if folder and not folder.endswith(".libs")]
 
 
 def read_umask() -> int | None:

@@ -29,7 +29,7 @@ import time
 from collections.abc import Sequence
 
 from map_reduce.system.machine import CgroupMemory, is_memory_tight
-from map_reduce.system.processes import open_files_limits
+from map_reduce.system.processes import OPEN_FILES_MAX, open_files_limits, raise_open_files_limit
 from map_reduce.workers.frames import CLEAN_UP_S_MAX
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool.handle import WorkerHandle
@@ -76,10 +76,13 @@ is ``REFILL_DELAY_S``: their job probably has more for them."""
 
 
 def idle_processes_max(slots: int) -> int:
-    """How many processes can wait for more attempts of their jobs."""
+    """How many processes can wait for more attempts of their jobs. This raises the limit of open
+    files if it is too low for the slots, as the 256 of macOS are."""
+    wanted = ASSIGNED_PER_SLOT_MAX * slots
+    raise_open_files_limit(min(OPEN_FILES_MAX, wanted * DESCRIPTORS_PER_IDLE_PROCESS))
     descriptors, _ = open_files_limits()
-    affordable = descriptors // DESCRIPTORS_PER_IDLE_PROCESS
-    return max(ASSIGNED_PER_SLOT_MAX * slots, min(ASSIGNED_SMALL_NODE_MAX, affordable))
+    affordable = max(slots, descriptors // DESCRIPTORS_PER_IDLE_PROCESS)
+    return min(affordable, max(wanted, ASSIGNED_SMALL_NODE_MAX))
 
 
 class IdleWorkers:

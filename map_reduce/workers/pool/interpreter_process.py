@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 
 from map_reduce.system.processes import ChildProcess, Lifeline
-from map_reduce.workers.interpreter import boot_arguments, inherited_state
+from map_reduce.workers.interpreter import boot_arguments, boot_environment, inherited_state
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.forkserver_client import installed_at
 
@@ -47,7 +47,7 @@ class InterpreterProcess:
         names = "".join(f"{name} " for name in packages)[:PACKAGES_CHARACTERS_MAX]
         arguments = [*boot_arguments("worker"), names.rpartition(" ")[0], *launch.arguments()]
         self._child = ChildProcess(
-            arguments, connection, lifeline, errors, environment, launch.as_user()
+            arguments, connection, lifeline, errors, boot_environment(environment), launch.as_user()
         )
 
     @property

@@ -1,0 +1,184 @@
+"""Scripts on a Python that lacks optional parts, or that was started with flags."""
+
+import os
+import subprocess
+import sys
+import time
+
+import pytest
+
+from map_reduce.system import IS_WINDOWS, processes
+
+posix_only = pytest.mark.skipif(IS_WINDOWS, reason="Windows has no such part")
+
+LACKING = """
+import os, sys, time
+vars(time).pop("tzset", None)
+for name in ("sched_getaffinity", "sched_setaffinity", "memfd_create", "posix_fadvise"):
+    vars(os).pop(name, None)
+sys.modules.update(dict.fromkeys(["_ssl", "_ctypes", "_sqlite3", "_bz2", "_lzma", "readline"]))
+"""
+
+NO_FORK_SERVER = "from map_reduce.system import processes; processes.HAS_FORK_SERVER = False\n"
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Run a script with a `server`, and return what it has printed."""
+
+    def run(body, *flags, site="", first="", **variables):
+        (tmp_path / "site").mkdir(exist_ok=True)
+        (tmp_path / "site" / "sitecustomize.py").write_text(site)
+        (tmp_path / "job.py").write_text(
+            f"import os, pathlib, sys\nsys.path[1:] = {sys.path!r}\n{first}\n"
+            "from map_reduce import ServerInterface, errors\n"
+            f"server = ServerInterface(slots=1, quiet=True)\n{body}\nserver.close()\n"
+        )
+        variables = {**os.environ, "PYTHONPATH": str(tmp_path / "site"), **variables}
+        done = subprocess.run(
+            [sys.executable, *flags, "job.py"],
+            cwd=tmp_path,
+            env=variables,
+            input="",
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+        assert (done.returncode, done.stderr) == (0, ""), done.stderr
+        return done.stdout.splitlines()
+
+    return run
+
+
+@pytest.mark.skipif(not hasattr(time, "tzset"), reason="there is nothing to compare with")
+@pytest.mark.parametrize(
+    "zone", ["JST-9", "CET-1CEST,M3.5.0,M10.5.0/3", "AEST-10AEDT,M10.1.0,M4.1.0/3"]
+)
+def test_a_time_zone_is_applied_without_tzset(zone, monkeypatch):
+    def observe():
+        return time.localtime(0), time.tzname, time.timezone, time.altzone, time.daylight
+
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", zone)
+            time.tzset()
+            expected = observe()
+            patch.setenv("TZ", "UTC0")
+            time.tzset()
+            patch.setenv("TZ", zone)
+            patch.delattr(time, "tzset")
+            processes.apply_time_zone()
+            assert observe() == expected
+    finally:
+        time.tzset()
+
+
+@posix_only
+@pytest.mark.long
+def test_jobs_run_without_optional_modules_and_refuse_what_needs_them(run, tmp_path):
+    (tmp_path / "a.bz2").write_bytes(pytest.importorskip("bz2").compress(b"a\n"))
+    body = """
+print(list(server.map(abs, [-1])), server.read([1, 2]).map(str).collect())
+packed = server.read(pathlib.Path("a.bz2"))
+for refused in (packed.collect, lambda: ServerInterface("127.0.0.1:1")):
+    try:
+        refused()
+    except errors.ConfigError as error:
+        print(str(error).partition("needs the module ")[2].split()[0])
+print(len(server.history()) > 0)
+"""
+    assert run(body, site=LACKING) == ["[1] ['1', '2']", "bz2", "ssl", "True"]
+
+
+@posix_only
+@pytest.mark.long
+def test_a_failure_in_preparing_a_worker_does_not_blame_the_functions(run):
+    body = """
+try:
+    list(server.map(abs, [-1]))
+except errors.JobError as error:
+    print("map-reduce itself" in str(error), "ZeroDivision" in str(error))
+"""
+    assert run(body, site="import time; time.tzset = lambda: 1 / 0") == ["True True"]
+
+
+@pytest.mark.long
+def test_a_slow_check_of_the_functions_is_no_warning_without_a_cluster(run):
+    body = """
+from map_reduce.client import function_check
+function_check.CHECK_S_MAX = 0
+print(server.read([2, 1]).map(abs).sort().collect())
+"""
+    assert run(body) == ["[1, 2]"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flags", "first"),
+    [
+        ("-OO -B -S -X utf8", ""),
+        ("-bb -X dev -W error", ""),
+        ("-I", ""),
+        ("-E -O", NO_FORK_SERVER),
+    ],
+    ids=["optimized", "strict", "isolated", "without a fork server"],
+)
+def test_workers_have_the_flags_of_the_script(run, flags, first):
+    body = """
+def describe(_):
+    names = "optimize dont_write_bytecode no_site no_user_site utf8_mode bytes_warning dev_mode"
+    return [getattr(sys.flags, name) for name in names.split()], os.environ["PYTHONOPTIMIZE"]
+
+print(list(server.map(describe, [0])) == [describe(0)])
+print(list(server.map(lambda _: sys.flags.hash_randomization, [0])))
+print(len(server.read([0]).flat_map(lambda _: ["a", "a".encode()]).distinct().collect()))
+"""
+    assert run(body, *flags.split(), first=first, PYTHONOPTIMIZE="2") == ["True", "[0]", "2"]
+
+
+@posix_only
+@pytest.mark.long
+def test_the_utf8_mode_changes_only_the_keys_of_code_that_depends_on_it(run):
+    body = """
+from map_reduce.fingerprints import process, walk
+
+for word in ("open", "len"):
+    seen = walk.Walk()
+    seen.words.add(word)
+    print(len(process.digest_variables(seen)))
+"""
+    assert run(body, "-X", "utf8", LC_ALL="C", PYTHONUTF8="0") == ["1", "0"]
+    assert run(body, "-X", "utf8", LC_ALL="C", PYTHONUTF8="1") == ["0", "0"]
+
+
+@posix_only
+@pytest.mark.long
+def test_workers_keep_the_host_name_of_the_script(run):
+    site = "import os; os.uname = lambda u=os.uname(): type(u)((u[0], str(os.getpid()), *u[2:]))"
+    body = """
+from map_reduce.system.names import host_name
+print(list(server.map(lambda _: host_name(), [0])) == [str(os.getpid())])
+"""
+    assert run(body, site=site) == ["True"]
+
+
+@pytest.mark.parametrize(("hard", "expected"), [(10240, 112), (256, 14)])
+def test_idle_workers_fit_into_the_limit_of_open_files(hard, expected, monkeypatch):
+    from map_reduce.workers.pool import idle
+
+    limits = [256]
+    monkeypatch.setattr(idle, "raise_open_files_limit", limits.append)
+    monkeypatch.setattr(idle, "open_files_limits", lambda: (min(max(limits), hard), hard))
+    assert idle.idle_processes_max(14) == expected
+
+
+@pytest.mark.skipif(not IS_WINDOWS, reason="only Windows has such folders")
+@pytest.mark.long
+def test_workers_search_the_folders_of_add_dll_directory(run, tmp_path):
+    body = """
+import ctypes, shutil, _bz2
+shutil.copy(_bz2.__file__, "site/own_library.dll")
+os.add_dll_directory(os.path.abspath("site"))
+print(list(server.map(lambda name: bool(ctypes.CDLL(name)), ["own_library.dll"])))
+"""
+    assert run(body) == ["[True]"]
