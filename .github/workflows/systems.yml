@@ -1,5 +1,5 @@
-# Builds the wheels, and runs the everyday tests on Linux and macOS, and on Windows those that
-# tests/support/windows.txt lists. .ci/run is the full check.
+# Builds the wheels, and runs the everyday tests on Linux. On macOS and Windows, it runs the same lists of
+# tests as scripts/suites/macos and scripts/suites/windows. .ci/run is the full check.
 name: systems
 
 on:
@@ -23,10 +23,13 @@ jobs:
       matrix:
         include:
           - system: ubuntu-24.04
-            marks: not long and
+            install: "'.[test]'"
+            tests: "-m 'not long and not slow and not containers and not engines'"
           - system: macos-15
-            marks: not long and
+            install: "'.[test]'"
+            tests: "@tests/support/macos.txt"
           - system: windows-2025
+            install: ". -r tests/support/windows-packages.txt"
             tests: "@tests/support/windows.txt"
     runs-on: ${{ matrix.system }}
     timeout-minutes: 45
@@ -42,11 +45,9 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: python -m pip install --constraint requirements-dev.txt --editable '.[test]'
+      - run: python -m pip install --constraint requirements-dev.txt --editable ${{ matrix.install }}
       - run: python -c "import map_reduce._kernel" # an installation goes on without it
-      - run: >-
-          python -m pytest -q -rfE -n logical --disable-warnings
-          -m '${{ matrix.marks }} not slow and not containers and not engines' ${{ matrix.tests }}
+      - run: python -m pytest -q -rfE -n logical --disable-warnings ${{ matrix.tests }}
 
   wheels: # pyproject.toml has the settings
     strategy:

@@ -8,8 +8,6 @@ case ${1:-} in
         ;;
 esac
 
-PAGES=tests/project/test_docs.py::test_examples_of_the_pages_for_users_run
-PROGRAMS=("$PAGES" --deselect "${PAGES}[docs/reference" --deselect "${PAGES}[docs/start")
 PYTEST_FLAGS=(-q -rfE -n logical --maxprocesses 4 --disable-warnings -p no:cacheprovider -m 'not slow')
 HAS_COMPILED_PART='from map_reduce.util.native import compiled; raise SystemExit(compiled is None)'
 export HYPOTHESIS_PROFILE=quick

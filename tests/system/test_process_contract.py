@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import Future
@@ -19,6 +21,15 @@ from map_reduce.errors import ConfigError
 from map_reduce.system import machine, machine_load, memory_limits, processes, signals
 
 LARGE = 64 << 20
+
+
+def make_large_value():
+    """It takes new pages. For bytes, macOS can reuse the memory that an earlier test has freed."""
+    if sys.platform != "darwin":
+        return b"x" * LARGE
+    pages = mmap.mmap(-1, LARGE, access=mmap.ACCESS_COPY)
+    pages[:: mmap.PAGESIZE] = b"x" * (LARGE // mmap.PAGESIZE)
+    return pages
 
 
 def test_a_poller_tells_what_is_ready():
@@ -116,7 +127,7 @@ def test_large_values_count_with_their_size(has_proc, monkeypatch):
         monkeypatch.setattr(machine, "STATM", f"{os.devnull}/statm")
     probes = machine.find_memory_probe(), lambda: machine.read_process_memory(os.getpid())
     before = [probe() for probe in probes]
-    value = b"x" * LARGE
+    value = make_large_value()
     for probe, earlier in zip(probes, before, strict=True):
         assert len(value) / 2 < probe() - earlier < 2 * len(value)
 
@@ -132,7 +143,7 @@ def test_a_limit_of_memory_holds_without_the_kernel():
     bound = memory_limits._MeasuredBound(16, machine.read_process_memory(os.getpid()))
 
     def exceed():
-        value = b"x" * LARGE
+        value = make_large_value()
         bound.check()
         return eventually(lambda: not value)
 
