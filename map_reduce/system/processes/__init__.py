@@ -30,7 +30,6 @@ was_killed = _system.was_killed
 # In the worker
 join_parent = _system.join_parent
 die_with = _system.die_with
-wait_outside_folder = _system.wait_outside_folder
 kill_own_group = _system.kill_own_group
 limit_resources = _system.limit_resources
 lower_priority = _system.lower_priority

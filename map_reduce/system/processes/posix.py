@@ -11,16 +11,13 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.system import IS_LINUX, find_python
 
 if TYPE_CHECKING:
     from pathlib import Path
-    from queue import SimpleQueue
     from subprocess import Popen
-
-T = TypeVar("T")
 
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT
 
@@ -186,12 +183,6 @@ def signal_on_close(descriptor: int, number: int, owner: int) -> bool:
     fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_ASYNC)
     return True
-
-
-def wait_outside_folder(inbox: SimpleQueue[T]) -> T:
-    """Return the next item of a queue. Meanwhile, other processes can delete the working
-    folder, which only Windows would forbid."""
-    return inbox.get()
 
 
 def kill_own_group() -> None:

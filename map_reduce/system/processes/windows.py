@@ -16,17 +16,14 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from ctypes import wintypes
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.system import find_python
 
 if TYPE_CHECKING:
     from pathlib import Path
-    from queue import SimpleQueue
 
 assert sys.platform == "win32"
-
-T = TypeVar("T")
 
 READABLE, WRITABLE = 1, 4
 
@@ -201,21 +198,6 @@ def join_parent() -> tuple[socket.socket, int]:
 
 def die_with(lifeline: int) -> None:
     """The job object sees to that."""
-
-
-def wait_outside_folder(inbox: SimpleQueue[T]) -> T:
-    import threading
-
-    if not inbox.empty() or threading.active_count() > 1:  # the user's threads need the folder
-        return inbox.get()
-    folder = os.getcwd()
-    os.chdir(os.path.dirname(sys.executable))
-    item = inbox.get()
-    try:
-        os.chdir(folder)
-    except OSError:  # it was deleted; the next process warns if the job needs it
-        kill_own_group()
-    return item
 
 
 def kill_own_group() -> None:

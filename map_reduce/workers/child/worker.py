@@ -199,7 +199,7 @@ class WorkerProcess:
         self._connection.send(Ready())
         leftovers: Leftovers | None = None
         while True:
-            run = _claim(self._await_attempt())
+            run = _claim(self._inbox.get())
             if run is None:
                 continue
             if leftovers is None:
@@ -217,11 +217,6 @@ class WorkerProcess:
                 break
         while True:  # later attempts must not begin here; the node will end the process
             self._inbox.get()
-
-    def _await_attempt(self) -> list[Run]:
-        if "map_reduce.workers.values" in sys.modules:  # their clean-up interrupts this wait
-            return self._inbox.get()
-        return processes.wait_outside_folder(self._inbox)
 
     def _measure_own_memory(self) -> int:
         measure = choose_memory_probe()
