@@ -1,25 +1,9 @@
-import io
-
 import pytest
-
-from map_reduce import ServerInterface
-
-
-@pytest.fixture(scope="session")
-def printed():
-    """What the functions of all tests have printed."""
-    return io.StringIO()
-
-
-@pytest.fixture(scope="session")
-def server(printed):
-    """An embedded node with two workers."""
-    with ServerInterface(slots=2, quiet=True, prints=printed) as interface:
-        yield interface
+from shared_servers import inline_server, printed, server, worker_server  # noqa: F401  # fixtures
 
 
 @pytest.fixture
-def read(server):
+def read(server):  # noqa: F811
     return server.read
 
 

@@ -42,6 +42,7 @@ def test_a_run_uses_the_whole_limit_and_the_next_one_needs_exactly_the_rest(read
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_a_cancelled_run_keeps_every_answer(read, calls, tmp_path):
     def answer(n):
         if n == 5 and not (tmp_path / "waiting").exists():

@@ -25,7 +25,7 @@ WORDS = ["b", "aa", "b", "ccc", "aa", "b", "dddd"]
 def server(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MR_CACHE_FOLDER", str(tmp_path_factory.mktemp("cache")))
-        with ServerInterface(slots=2) as server:
+        with ServerInterface("inline") as server:
             yield server
 
 

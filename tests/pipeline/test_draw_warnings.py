@@ -8,7 +8,10 @@ import pytest
 from map_reduce.errors import MapReduceWarning
 from map_reduce.pickling.generators import is_seeded
 
-pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning"),
+    pytest.mark.workers,
+]
 
 
 def with_global(generator):

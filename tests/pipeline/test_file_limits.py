@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any
 
 import pytest
 
-from map_reduce import Csv, JsonLines, Parquet, ServerInterface
+from map_reduce import Csv, JsonLines, Parquet
 from map_reduce.client.results import arranging
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.writers.file_limits import FileLimits, fill_file
@@ -18,12 +17,6 @@ parquet = pytest.importorskip("pyarrow.parquet")
 
 ROWS = [{"id": f"r{n}", "text": "t" + random.Random(n).randbytes(50).hex()} for n in range(3000)]
 READERS = {"jsonl": JsonLines, "csv": Csv, "parquet": Parquet}
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[ServerInterface]:
-    with ServerInterface(quiet=True) as server:
-        yield server
 
 
 def count_rows(paths: list[Any]) -> list[int]:

@@ -8,7 +8,11 @@ from waiting import hang, take_time
 
 from map_reduce import Options, WholeFiles, counter
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:.* bad records? w")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("ignore:.* bad records? w"),
+    pytest.mark.workers,
+]
 
 
 def with_sizes(batch):

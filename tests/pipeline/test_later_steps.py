@@ -48,6 +48,7 @@ def test_sums_are_combined_in_the_reduce_tasks_before_them(read):
 
 
 @pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.workers
 def test_slow_steps_are_left_to_the_next_stage_in_order_and_called_once(read, calls, reverse):
     def work(n):
         take_time(0.02)  # the task has to find the step slow
@@ -66,6 +67,7 @@ def test_few_items_are_left_to_the_next_stage(read, monkeypatch):
     assert (items, stages[0].items) == ([3], 10)
 
 
+@pytest.mark.workers
 def test_slow_items_are_left_to_the_next_stage_after_many_quick_ones(read):
     def drop(n):
         return n >= 20_000 and take_time(0.3)

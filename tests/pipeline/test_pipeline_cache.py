@@ -255,6 +255,7 @@ def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_a_run_that_has_failed_in_a_later_stage_goes_on_within_it(read, calls, logs, tmp_path):
     repaired = tmp_path / "repaired"
 

@@ -147,6 +147,7 @@ def test_a_misspelt_column(read, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_a_function_that_cannot_be_sent_is_named(read):
     other = read([1])
     with socket.socket() as connection:
@@ -170,12 +171,14 @@ def test_a_function_that_cannot_be_sent_is_named(read):
         (r"last batch of its task, in step 1, map_b", lambda lines: lines.map_batches(crash_at_b)),
     ],
 )
+@pytest.mark.workers
 def test_a_crash_names_its_step(read, letters, place, build):
     assert re.search(place, error_of(build(read(letters)), WorkerDiedError))
 
 
 @pytest.mark.long
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
+@pytest.mark.workers
 def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=2))
     text = error_of(lines.map(str).map(lambda _: hang()), TaskTimeoutError)
@@ -219,11 +222,13 @@ def six_copies(item):
         (six_slow_steps, 1),
     ],
 )
+@pytest.mark.workers
 def test_a_timeout_is_for_one_call(read, build, count):
     assert build(read(["a"], options=Options(timeout_s=1))).count() == count
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_an_endless_generator_is_stopped(read):
     endless = read(["a"], options=Options(timeout_s=0.3)).flat_map(yield_for_ever)
     assert "item 0" in error_of(endless.filter(str.isdigit), TaskTimeoutError)
@@ -246,6 +251,7 @@ def hang_after_some(_):
         (lambda one: one.flat_map(hang_after_some).map(str), r"in step 1, flat_map\(hang_after"),
     ],
 )
+@pytest.mark.workers
 def test_a_call_that_hangs_among_many_is_named(read, build, place):
     pipeline = build(read([5], options=Options(timeout_s=1)))
     assert re.search(place, error_of(pipeline, TaskTimeoutError))
@@ -293,6 +299,7 @@ def test_previews_leave_bad_records_out(read):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_the_command_replays_the_failed_step(read):
     handle = read([1, 0]).sort().map(lambda n: 1 // n).start()
     with pytest.raises(ZeroDivisionError):

@@ -71,6 +71,7 @@ def test_a_column_is_found_in_the_pairs_of_a_join(read):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("key", "is_left"), [(0, True), (0, False), (None, True)])
+@pytest.mark.workers
 def test_one_key_can_have_more_rows_than_fit_in_memory(read, key, is_left):
     many = read(range(16_000), options=SMALL_MEMORY).map(lambda n: (key, f"{n:10000}"))
     few = read([(0, ""), (1, "")])

@@ -132,6 +132,7 @@ def test_slow_batches_stay_whole(read):
     assert slow.collect() == [20] * 10
 
 
+@pytest.mark.workers
 def test_counters_and_prints_of_all_stages(read, printed):
     def see(item):
         counter("seen").add()
@@ -151,6 +152,7 @@ def test_a_profile_names_the_function_of_a_step(read):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_a_group_can_be_larger_than_memory(read):
     texts = read(range(20_000), options=Options(memory_mb_max=128)).map(lambda n: f"{n:10000}")
     sizes = texts.group_by(len).map(lambda group: sum(map(len, group[1])))

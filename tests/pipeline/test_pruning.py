@@ -263,6 +263,7 @@ def test_damage_in_an_unseen_column_is_a_bad_record(read, tmp_path):
     assert (kept, len(saved)) == ([], 1)
 
 
+@pytest.mark.workers
 def test_a_record_that_ends_its_worker_is_saved_whole(read, sales):
     ending = read(sales, options=SKIP).map(lambda row: price(row) != 3 or os._exit(1))
     _, [saved], [shown] = run_with_bad_records(ending)

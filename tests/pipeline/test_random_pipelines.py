@@ -1,5 +1,5 @@
 """Random pipelines give what the same steps give on lists, and call each function once for each
-item: embedded, on a ring, with spilling, and in the simulator with faults."""
+item: inline, embedded, on a ring, with spilling, and in the simulator with faults."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from random_pipelines import JOINS, OPTIONS, Case, draw_case, draw_options, join_lists
 from simulated_pipelines import full_memory, simulate_case
 
-from map_reduce import Options, ServerInterface
+from map_reduce import Options
 from map_reduce.client.pipeline import join_planner, later_steps
 from map_reduce.jobs.scheduling import stages
 from map_reduce.testing import ChaosCluster
@@ -34,12 +34,6 @@ def seeds(everyday, others):
     return pytest.mark.parametrize("seeds", [few, more, most])
 
 
-@pytest.fixture(scope="module")
-def server():
-    with ServerInterface(slots=2, quiet=True) as interface:
-        yield interface
-
-
 @pytest.fixture(params=[True, False], ids=["broadcast", "shuffled"])
 def broadcasts(request, monkeypatch):
     if not request.param:
@@ -59,10 +53,31 @@ def test_the_cases_have_all_combinations_of_options():
 
 
 @seeds(6, 50)
-def test_embedded(server, broadcasts, seeds):
+def test_inline(server, broadcasts, seeds):
     for seed in seeds:
         seed = 2 * seed + broadcasts
         check(draw_case(server, seed), seed)
+
+
+@seeds(2, 27)
+def test_embedded(worker_server, broadcasts, seeds):
+    for seed in seeds:
+        seed = 6000 + 2 * seed + broadcasts
+        check(draw_case(worker_server, seed), seed)
+
+
+@pytest.mark.long
+@seeds(4, 12)
+def test_the_script_and_workers_use_the_cache_of_each_other(inline_server, worker_server, seeds):
+    drawn = (seed for seed in count(7000) if "cache" in draw_options(seed))
+    for seed in islice(drawn, seeds.start, seeds.stop):
+        first, second = (inline_server, worker_server)[:: 1 if seed % 2 else -1]
+        check(draw_case(first, seed), seed)
+        case = draw_case(second, seed)
+        handle = case.pipeline.start()
+        problem = case.wrong(handle.result(WAIT_S), handle.counters, handle.skipped_total)
+        assert problem is None, f"seed {seed}: {problem}"
+        assert not handle._monitor.status().figures.calls_started, f"seed {seed}"
 
 
 @pytest.mark.long
@@ -127,6 +142,7 @@ def test_with_spilling(server):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_a_join_and_a_sort_of_more_than_the_memory_of_workers(server):
     def pad(number):
         return number * 7919 % 30_000, random.Random(number).randbytes(5000)

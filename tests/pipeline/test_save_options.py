@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import os
-from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal
 from operator import itemgetter
@@ -27,12 +26,6 @@ ODD_ROWS = [
     {"id": at, "text": text, "day": date(2026, 1, 1 + at % 2), "is_odd": at % 2 == 1}
     for at, text in enumerate(TEXTS * 2)
 ]
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[ServerInterface]:
-    with ServerInterface(quiet=True) as server:
-        yield server
 
 
 def in_two_tasks(server: ServerInterface, rows: list[Any]) -> Any:

@@ -82,6 +82,7 @@ def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_progress_shows_the_calls(server):
     async def wait(key, line):
         await asyncio.Event().wait()

@@ -12,7 +12,7 @@ from map_reduce import Options, ServerInterface, counter
 from map_reduce.errors import MapReduceError
 from map_reduce.testing import ChaosCluster
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.workers]
 
 ITEMS = 200
 
