@@ -35,7 +35,7 @@ def save(tmp_path):
 
 @pytest.fixture(scope="module")
 def server():
-    with ServerInterface("embedded", slots=1, progress=False) as server:
+    with ServerInterface("inline", progress=False) as server:
         yield server
 
 

@@ -48,7 +48,7 @@ def test_the_process_is_the_same_during_a_run_and_after_it(script, limits):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("way", ["pipeline"])
+@pytest.mark.parametrize("way", ["pipeline", "loop"])
 def test_calls_with_limits_are_made_in_order_by_the_waiting_thread(script, way, is_async):
     seen, request = [], contextvars.ContextVar("request")
     request.set("mine")

@@ -75,11 +75,13 @@ def test_items_of_all_stages_are_the_next_input(server):
     assert again.result() == {"ValueError": 1, "ZeroDivisionError": 1}
 
 
+@pytest.mark.workers
 def test_an_item_that_does_not_pickle_is_none(server):
     job = server.read([7], options=ANY).map(lambda n: threading.Lock()).map(int).start()
     assert [(bad.record, bad.source) for bad in job.bad_records()] == [(None, 7)]
 
 
+@pytest.mark.workers
 def test_a_record_that_ends_its_process(server):
     job = server.startup(
         [1, 2, 3], lambda _, n: os._exit(1) if n == 2 else [], reducers.sum, options=ANY

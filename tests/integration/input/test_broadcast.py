@@ -15,7 +15,7 @@ from map_reduce.errors import FunctionError, JobError, JobTimeoutError
 from map_reduce.pickling import dumps, results
 from map_reduce.util.native import compiled
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.workers]
 
 WAIT_S = 60
 

@@ -59,11 +59,11 @@ LINES = [f"{word} {number % 7}" for number, word in enumerate(["some", "words", 
 
 @settings(max_examples=10)
 @given(st.lists(st.sampled_from(["a b", "", "cab", "b b b", "ä"]), max_size=30))
-def test_the_second_job_reads_what_the_first_results_in(server, lines):
+def test_the_second_job_reads_what_the_first_results_in(inline_server, lines):
     first = run_sequentially(enumerate(lines), words, spell)
     expected = run_sequentially(first.items(), letters, listed)
-    job = server.startup(lines, words, spell)
-    second = server.startup(job, letters, listed)
+    job = inline_server.startup(lines, words, spell)
+    second = inline_server.startup(job, letters, listed)
     assert comparable(second.result(WAIT_S)) == comparable(expected)
     assert comparable(job.result(WAIT_S)) == comparable(first)
 

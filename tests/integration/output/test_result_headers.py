@@ -36,7 +36,7 @@ class Place(NamedTuple):
 
 @pytest.fixture(scope="module")
 def server():
-    with ServerInterface(quiet=True) as server:
+    with ServerInterface("inline", quiet=True) as server:
         yield server
 
 
