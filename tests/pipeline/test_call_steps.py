@@ -142,6 +142,7 @@ def test_wrong_limits_are_refused_where_they_are_written(read):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_an_exit_in_a_task_of_the_function_does_not_end_the_event_loop(read):
     async def leave():
         raise SystemExit(3)

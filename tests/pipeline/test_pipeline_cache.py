@@ -152,6 +152,7 @@ def test_two_equal_branches_are_both_reused(read, calls, logs):
 
 
 @pytest.mark.long
+@pytest.mark.workers
 def test_a_function_that_cannot_be_sent_is_named(read, logs):
     unsendable = (letter for letter in "ab")
     with pytest.raises(FunctionError, match="step 1"):

@@ -272,6 +272,7 @@ def test_a_call_that_hangs_among_many_is_named(read, build, place):
         (lambda lines: lines.join(lines, left_on=refuse_b, right_on=str, how="semi"), ["a", "c"]),
     ],
 )
+@pytest.mark.workers
 def test_a_bad_record_is_left_out_and_listed_with_its_step(read, build, result):
     handle = build(read(["a", "b", "c"], options=allowing(1))).start()
     assert sorted(handle.result()) == result

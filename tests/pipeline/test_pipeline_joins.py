@@ -43,6 +43,7 @@ def test_each_kind(read, how):
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", KINDS)
+@pytest.mark.workers
 def test_each_kind_if_no_side_can_be_broadcast(read, how):
     def padded(items):
         padding = read(range(700), options=SMALL_MEMORY).map(lambda n: (f"{n:10000}", ""))

@@ -145,6 +145,7 @@ def test_counters_and_prints_of_all_stages(read, printed):
     assert "seen in a step: (7, [7])" in printed.getvalue()
 
 
+@pytest.mark.workers
 def test_a_profile_names_the_function_of_a_step(read):
     handle = read([1], options=Options(profile=True)).map(spin).count_by().start()
     handle.result()
