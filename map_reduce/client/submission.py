@@ -328,7 +328,7 @@ class _Submission:
                 converters=converters,
             )
         else:
-            self._lent = session.inline.lend(gather_functions(job, converters))
+            self._lent = session.inline.lend(gather_functions(job, converters), job.options.caching)
             self.pickled = self._lent.token
         self._secrets = find_held_secrets(self.pickled, session.is_private)
         self._imports = describe_imports(session, self.pickled)

@@ -16,14 +16,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from map_reduce.errors import FunctionError, Refused
 from map_reduce.execution import inline
 from map_reduce.execution.faults import is_interruption
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.job import Cache
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import (
     AttemptId,
@@ -43,13 +45,21 @@ from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import Assignment, OutputData, entry_path, matches, output_path
 
+if TYPE_CHECKING:
+    from map_reduce.execution.cache.state_guard import StateGuard
+
 
 class LentFunctions:
     """The script's own functions. Attempts find them by ``token`` while this object lives."""
 
-    def __init__(self, functions: JobFunctions) -> None:
+    def __init__(self, functions: JobFunctions, cache: Cache | None) -> None:
         self.token = os.urandom(TOKEN_BYTES)
         self.loaded = assemble_functions(functions)
+        self.guard: StateGuard | None = None
+        if cache is not None and cache.version is None:  # a version stands for all their variables
+            from map_reduce.execution.cache import state_guard  # late: few runs need it
+
+            self.guard = state_guard.StateGuard(functions)
 
 
 class InlinePool:
@@ -74,11 +84,12 @@ class InlinePool:
         self._running: dict[Assignment, ProgressTracker] = {}
         self._listeners: list[tuple[str, Callable[[], None]]] = []
         self._begun_jobs: set[str] = set()
+        self._guards: dict[str, StateGuard] = {}  # of the jobs that the script is waiting for
         self._is_closed = False
 
-    def lend(self, functions: JobFunctions) -> LentFunctions:
+    def lend(self, functions: JobFunctions, cache: Cache | None) -> LentFunctions:
         """Register functions, whose token then travels in place of their pickle."""
-        lent = LentFunctions(functions)
+        lent = LentFunctions(functions, cache)
         self._lent[lent.token] = lent
         return lent
 
@@ -98,6 +109,8 @@ class InlinePool:
         finally:
             with self._lock:
                 self._listeners.remove(listener)
+            if (guard := self._guards.pop(job_id, None)) is not None:
+                guard.end_wait()
 
     def run_next(self, job_id: str, unless: Callable[[], bool] = bool) -> bool:
         """Run the first queued attempt of a job or a check in this thread, and return whether there
@@ -129,6 +142,7 @@ class InlinePool:
         """Do what the end of a job's worker processes would do. Its waiting thread calls this."""
         with self._lock:
             self._begun_jobs.discard(job_id)
+            self._guards.pop(job_id, None)
         inline.end_job(job_id)
 
     def submit(self, task: Assignment) -> None:
@@ -210,20 +224,23 @@ class InlinePool:
         self, folder: Path, task: Assignment, tracker: ProgressTracker
     ) -> tuple[Outcome, OutputData]:
         rules = replace(task.order.rules, timeout_s=math.inf, memory_mb_max=0)
-        order, functions = replace(task.order, rules=rules), self._find_functions(task)
+        order, lent = replace(task.order, rules=rules), self._find_functions(task)
         tracker.on_entry = partial(self._hand_over_entry, task)
         tracker.open_journal = entry_path(folder, task.number, OPEN_JOURNAL_FILE)
         tracker.ask_for_answers = task.look_up
         output, link = output_path(folder, task.number), task.calls
         answer = link.on_answers if isinstance(link, LaneLink) else lambda answers: None
-        arguments = order, task.local, output, tracker, functions, self._node
+        arguments = order, task.local, output, tracker, lent.loaded, self._node
+        if lent.guard is not None:
+            self._guards[order.attempt.job_id] = lent.guard
+            lent.guard.check()
         with _watching(task, tracker):
             outcome, data = run_order(*arguments, inline.create_gauge(), answer)
         if isinstance(data, Path):
             replace_file(output, data := task.delivery(self._scratch))
         return outcome, data
 
-    def _find_functions(self, task: Assignment) -> LoadedFunctions:
+    def _find_functions(self, task: Assignment) -> LentFunctions:
         path = task.local.functions
         token = task.order.functions.inline if path is None else path.read_bytes()
         if (lent := self._lent.get(token)) is None:
@@ -231,7 +248,7 @@ class InlinePool:
                 'the job belongs to another program, and ServerInterface("inline") runs only the '
                 "functions of its own script"
             )
-        return lent.loaded
+        return lent
 
     def _hand_over_entry(self, task: Assignment, name: str, path: Path) -> None:
         replace_file(path, kept := entry_path(self._scratch, task.number, name))

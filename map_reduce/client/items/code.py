@@ -25,7 +25,7 @@ def pickle_code(session: Session, job: Job, function: object) -> tuple[CodeBytes
         ConfigError: no node has a package that they need.
     """
     if session.inline is not None:
-        lent = session.inline.lend(gather_functions(job))
+        lent = session.inline.lend(gather_functions(job), job.options.caching)
         code = CodeBytes(lent.token, b"", ())
         code.lent = lent
         return code, set()

@@ -15,7 +15,7 @@ import warnings
 
 import pytest
 
-from map_reduce import Options, Retry, ServerInterface, counter, origin, per_worker
+from map_reduce import Options, Retry, ServerInterface, counter, origin, per_worker, reducers
 from map_reduce.errors import FunctionError
 from map_reduce.execution import inline
 
@@ -215,3 +215,33 @@ def test_the_script_and_workers_share_a_cache(script, server, tmp_path, script_f
         reduce = (lambda _, ones: sum(ones)) if on is script else (lambda _, ones: len(ones))
         assert dict(pairs.reduce_by_key(reduce).collect()) == dict.fromkeys(words, 4)
         assert os.path.getsize(log) == 200
+
+
+@pytest.mark.parametrize("way", ["pipeline", "job", "loop"])
+def test_no_answer_is_stored_after_the_script_has_changed_a_variable(script, way):
+    settings, seen = {"factor": 2, "way": way}, []
+
+    def scale(number):
+        seen.append(number)  # a function can change its own variables
+        return number * settings["factor"]
+
+    def start():
+        seen.clear()
+        options = Options(cache=True)
+        if way == "pipeline":
+            return script.read(range(3), options=options).map(scale).sort().start().result
+        if way == "job":
+            job = script.startup(
+                range(3), lambda _, n: [(scale(n), 1)], reducers.sum, options=options
+            )
+            return lambda: sorted(job.result())
+        results = script.map(scale, range(3), retry=2, options=options)
+        first = next(results)
+        return lambda: [first, *results]
+
+    finish = start()
+    settings["factor"] = 3
+    with pytest.raises(FunctionError, match=r"changed since this run began"):
+        finish()
+    settings["factor"] = 2
+    assert start()() == [0, 2, 4]
