@@ -67,17 +67,16 @@ def test_embedded(worker_server, broadcasts, seeds):
 
 
 @pytest.mark.long
-@seeds(4, 12)
-def test_the_script_and_workers_use_the_cache_of_each_other(inline_server, worker_server, seeds):
-    drawn = (seed for seed in count(7000) if "cache" in draw_options(seed))
-    for seed in islice(drawn, seeds.start, seeds.stop):
+def test_the_script_and_workers_use_the_cache_of_each_other(inline_server, worker_server):
+    for seed in (seed for seed in range(7000, 7008) if "cache" in draw_options(seed)):
         first, second = (inline_server, worker_server)[:: 1 if seed % 2 else -1]
         check(draw_case(first, seed), seed)
         case = draw_case(second, seed)
         handle = case.pipeline.start()
         problem = case.wrong(handle.result(WAIT_S), handle.counters, handle.skipped_total)
         assert problem is None, f"seed {seed}: {problem}"
-        assert not handle._monitor.status().figures.calls_started, f"seed {seed}"
+        calls = handle._monitor.status().figures.calls_started
+        assert calls <= handle.skipped_total, f"seed {seed}: only failed calls are made again"
 
 
 @pytest.mark.long

@@ -130,6 +130,7 @@ def test_a_bad_record_enters_its_step_once(read):
 
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["fused", "calls"])
+@pytest.mark.workers
 def test_the_step_that_waits_has_the_time(read, limits):
     steps = read(range(8)).map(abs).map(waiting(0.2), **limits).map(str).sort()
     step = slowest(run(steps))
