@@ -22,6 +22,7 @@ from map_reduce import (
 from map_reduce.errors import ConfigError, MapError, MapReduceWarning
 
 pytestmark = [
+    pytest.mark.workers,
     pytest.mark.long,
     pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning"),
 ]
@@ -33,11 +34,11 @@ IN_A_GLOBAL = np.random.default_rng(1)
 
 @pytest.fixture(scope="module")
 def servers(worker_server, tmp_path_factory):
-    """The script itself, and nodes with two and three workers. The last has a cache of its own."""
+    """Nodes with one, two and three workers. The last has a cache of its own."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MR_CACHE_FOLDER", str(tmp_path_factory.mktemp("cache")))
         with (
-            ServerInterface("inline", quiet=True) as one,
+            ServerInterface(slots=1, quiet=True) as one,
             ServerInterface(slots=3, quiet=True) as three,
         ):
             yield one, worker_server, three
@@ -281,7 +282,6 @@ def test_a_long_generator_is_not_disturbed_by_later_steps(read):
     assert many.filter(draw).collect() == many.collect()
 
 
-@pytest.mark.workers
 def test_a_killed_worker_changes_no_number(read, tmp_path):
     mark = tmp_path / "has died"
 
