@@ -112,6 +112,7 @@ def test_with_tiny_thresholds(server, seeds, monkeypatch):
 
 
 @pytest.mark.parametrize("how", JOINS)
+@pytest.mark.workers
 def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
     left = [((1, None, 1, number)[number % 4], number) for number in range(400)]
     right = [((None, 1, 3 * number)[min(number % 10, 2)], -number) for number in range(150)]
@@ -129,6 +130,7 @@ def test_on_a_ring(seeds):
 
 
 @pytest.mark.slow
+@pytest.mark.workers
 def test_with_spilling(server):
     spilled_bytes = 0
     for seed in range(6):
@@ -160,6 +162,7 @@ def simulate_seed(server, seed):
 
 
 @seeds(8, 26)
+@pytest.mark.workers
 def test_in_the_simulator_with_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
@@ -167,6 +170,7 @@ def test_in_the_simulator_with_faults(server, seeds):
 
 
 @seeds(2, 12)
+@pytest.mark.workers
 def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds):
     for seed in seeds:
         verdict, _ = simulate_case(
@@ -175,6 +179,7 @@ def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds)
         assert verdict.violation is None, f"seed {seed}"
 
 
+@pytest.mark.workers
 def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server, monkeypatch):
     """The end of each stage renews the lease, so no other renewal is ever due."""
     monkeypatch.setattr(pool, "WORK_MS", (40, 40))
@@ -189,6 +194,7 @@ def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server,
 
 
 @pytest.mark.parametrize("name", STAGE_MUTANTS)
+@pytest.mark.workers
 def test_the_judge_catches_mutants(server, name):
     def is_caught(seed):
         try:

@@ -17,6 +17,8 @@ from map_reduce.messages import Storage
 from map_reduce.system.files import read_access_list
 from map_reduce.system.names import host_name
 
+pytestmark = pytest.mark.workers
+
 SYSTEM_FILES = (".DS_Store", "._part-00000.jsonl", "desktop.ini", "Thumbs.db")
 
 

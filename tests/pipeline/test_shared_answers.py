@@ -9,7 +9,11 @@ import pytest
 from map_reduce import Cache, Options
 from map_reduce.errors import CallLimitError, MapReduceWarning
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:.*equal items")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("error:.*equal items"),
+    pytest.mark.workers,
+]
 
 
 @pytest.fixture

@@ -16,6 +16,8 @@ from map_reduce.execution.pipeline import staging
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages import Storage
 
+pytestmark = pytest.mark.workers
+
 ROWS = 60
 
 

@@ -16,6 +16,8 @@ from map_reduce.errors import (
 )
 from map_reduce.testing import sequential, simulate
 
+pytestmark = pytest.mark.workers
+
 LIMITED = Options(concurrency=4)
 LINES = ["b a", "", "c a b", "a"]
 
@@ -82,7 +84,6 @@ def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.workers
 def test_progress_shows_the_calls(server):
     async def wait(key, line):
         await asyncio.Event().wait()

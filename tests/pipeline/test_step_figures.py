@@ -12,6 +12,8 @@ from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import PastJob, Progress, Tally
 from map_reduce.messages.tally import STEPS_MAX, StepFigures
 
+pytestmark = pytest.mark.workers
+
 ROWS = [{"k": number % 10, "v": number} for number in range(200)]
 
 
@@ -130,7 +132,6 @@ def test_a_bad_record_enters_its_step_once(read):
 
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["fused", "calls"])
-@pytest.mark.workers
 def test_the_step_that_waits_has_the_time(read, limits):
     steps = read(range(8)).map(abs).map(waiting(0.2), **limits).map(str).sort()
     step = slowest(run(steps))

@@ -15,7 +15,7 @@ from map_reduce.fingerprints import fingerprint
 from map_reduce.shipping import script
 from map_reduce.shipping.unpicklable import advice_for_function
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.workers]
 
 CACHE = Options(cache=True)
 

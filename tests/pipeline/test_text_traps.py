@@ -11,6 +11,8 @@ from map_reduce.errors import MapReduceWarning
 from map_reduce.jobs.scheduling import stages
 from map_reduce.util.text_traps import GroupKeys, check_join_keys, check_ranking
 
+pytestmark = pytest.mark.workers
+
 DAY, NAIVE = date(2024, 1, 1), datetime(2024, 1, 1)
 AWARE = NAIVE.replace(tzinfo=timezone.utc)
 

@@ -6,7 +6,7 @@ pytest.importorskip("duckdb")
 
 from tpch import data, with_duckdb, with_loops, with_pipelines
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.workers]
 
 SCALE = 0.02
 
