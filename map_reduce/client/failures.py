@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from map_reduce import errors
 from map_reduce.messages import Failure
-from map_reduce.pickling.own_objects import take_error
 from map_reduce.shipping.items import unpickle
 
 
@@ -15,6 +14,8 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
     if not (isinstance(error_type, type) and issubclass(error_type, errors.MapReduceError)):
         return errors.JobError(f"{failure.kind}: {failure.message}")
     if issubclass(error_type, errors.UserCodeError):
+        from map_reduce.pickling.own_objects import take_error  # late: only a failed job needs it
+
         if (own := take_error(failure.exception)) is not None:  # a debugger can enter its frames
             error = errors.with_type_of(error_type, failure.message, own)
             return error.with_traceback(own.__traceback__)

@@ -27,7 +27,6 @@ from msgspec.structs import astuple, replace
 from map_reduce.errors import MapReduceError, Refused
 from map_reduce.jobs.scheduling.job_failures import CANCELLED
 from map_reduce.loops.board import LoopBoard
-from map_reduce.loops.lent_loop import LentLoop, load_results
 from map_reduce.messages import names
 from map_reduce.messages.base import Busy, Done, Message, No
 from map_reduce.messages.calls import CallWork
@@ -78,6 +77,7 @@ if TYPE_CHECKING:
     from map_reduce.cache.answers.reader import AnswerReader
     from map_reduce.cache.answers.writer import AnswerWriter
     from map_reduce.loops.journals import LaneJournal, LoopJournals
+    from map_reduce.loops.lent_loop import LentLoop
     from map_reduce.loops.lookups import LoopLookups
 
 log = logging.getLogger(__name__)
@@ -215,6 +215,8 @@ class Lender:
     def _clear_absent(self, loop: LentLoop) -> None:
         """Stop a loop without ending it. The news of its lanes stay in memory, since these calls
         can have cost money, and count towards ``calls_max``."""
+        from map_reduce.loops.lent_loop import load_results
+
         with self._lock:
             if not self._is_current(loop):
                 return
@@ -249,6 +251,8 @@ class Lender:
 
     def _find(self, job_id: str, link: int, ordered: int) -> LentLoop | Message:
         """Return the state of a link that has had so many orders, or else the reply to it."""
+        from map_reduce.loops.lent_loop import LentLoop  # late: only loops need it
+
         with self._lock:
             known = self._loops.get(job_id)
             if job_id in self._over:

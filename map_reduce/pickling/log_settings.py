@@ -34,8 +34,6 @@ _STREAMS = ("stdout", "stderr")
 
 _USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
 
-_USUAL_LOGGING = {"disabled": 0, "loggers": {"root": (30, *_USUAL_LOGGER[1:], "")}}
-
 
 class _ScriptHandler(NamedTuple):
     """A handler of the script. Stored pickles contain the fields in this order.
@@ -54,13 +52,11 @@ class _ScriptHandler(NamedTuple):
 
 
 def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dict[str, Any]:
-    """Return the logging settings that differ from a process that has not configured logging.
+    """Return the settings of the root logger, and of all others that have been configured.
 
     Args:
         forwards: whether workers send their records to this process.
     """
-    if "logging" not in sys.modules:
-        return {}
     import logging
 
     manager = logging.root.manager
@@ -71,8 +67,7 @@ def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dic
             and (description := _describe_logger(logger, dumps, forwards)) != _USUAL_LOGGER
         ):
             loggers[name] = (*description, _creating_package(logger))
-    options = {"disabled": manager.disable, "loggers": loggers}
-    return {} if options == _USUAL_LOGGING else options | {"forwards": forwards}
+    return {"disabled": manager.disable, "loggers": loggers, "forwards": forwards}
 
 
 def find_standard_stream(handler: logging.Handler) -> str:
@@ -137,8 +132,6 @@ def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) ->
 
 def set_logging(settings: Mapping[str, Any]) -> None:
     """Configure logging as the script has done."""
-    if not settings:
-        return
     import logging
 
     logging.disable(settings["disabled"])

@@ -26,8 +26,6 @@ from functools import partial
 from typing import Any
 
 from map_reduce.pickling.import_hooks import when_imported
-from map_reduce.pickling.log_settings import get_logging, set_logging
-from map_reduce.pickling.option_values import PLAIN, decode_options, encode_options
 from map_reduce.util import advice
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
@@ -101,8 +99,12 @@ def capture_settings(
     settings: dict[str, Any] = {
         "argv": [str(argument) for argument in sys.argv],
         "path": import_path(),
-        "logging": get_logging(dumps, forwards=private),
+        "logging": {},
     }
+    if _is_logging_configured():
+        from map_reduce.pickling.log_settings import get_logging
+
+        settings["logging"] = get_logging(dumps, forwards=private)
     if "django.conf" in sys.modules:
         from map_reduce.pickling import django_settings
 
@@ -112,6 +114,19 @@ def capture_settings(
         if (value := current(dumps) if module in _SLOW_MODULES else current()) != usual:
             settings[name] = value
     return settings
+
+
+def _is_logging_configured() -> bool:
+    """Whether ``logging`` differs from that of a new process."""
+    if (logging := sys.modules.get("logging")) is None:
+        return False
+    root = logging.root
+    return bool(root.manager.disable) or any(
+        logger.level != (logging.WARNING if logger is root else logging.NOTSET)
+        or any((logger.handlers, logger.filters, logger.disabled, not logger.propagate))
+        for logger in [root, *root.manager.loggerDict.values()]
+        if isinstance(logger, logging.Logger)
+    )
 
 
 def share_files() -> dict[str, str]:
@@ -161,7 +176,10 @@ def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
             when_imported({module: adopt})
         elif name in settings:
             adopt()
-    set_logging(settings["logging"])
+    if settings["logging"]:
+        from map_reduce.pickling.log_settings import set_logging
+
+        set_logging(settings["logging"])
     if sys.flags.bytes_warning:  # this library has to compare keys of any types
         warnings.filterwarnings("ignore", category=BytesWarning, module=r"map_reduce\.")
 
@@ -277,12 +295,16 @@ def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_alone) -> tuple[Any, Any]
     numpy = sys.modules.get("numpy")
     if numpy is None or not hasattr(numpy, "get_printoptions"):  # it is being imported
         return None
+    from map_reduce.pickling.option_values import encode_options
+
     options = {k: v for k, v in numpy.get_printoptions().items() if v is not None}
     setting = numpy.geterr(), encode_options(options, dumps)
     return None if setting == _USUAL_NUMPY else setting
 
 
 def _set_numpy(setting: tuple[Any, Any] | None) -> None:
+    from map_reduce.pickling.option_values import decode_options
+
     numpy: Any = sys.modules["numpy"]
     errors, options = setting or _USUAL_NUMPY
     numpy.seterr(**errors)
@@ -294,6 +316,8 @@ def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, 
     matplotlib: Any = sys.modules.get("matplotlib")
     if not hasattr(matplotlib, "rcParamsDefault"):  # it is being imported
         return {}
+    from map_reduce.pickling.option_values import encode_options
+
     names = matplotlib.rcParams.keys() - {"backend", "backend_fallback"}
     usual, now = matplotlib.rcParamsDefault, matplotlib.rcParams
     changed = {name: value for name in names if (value := now[name]) != usual.get(name)}
@@ -303,6 +327,8 @@ def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, 
 
 
 def _set_matplotlib(setting: dict[str, Any]) -> None:
+    from map_reduce.pickling.option_values import decode_options
+
     matplotlib: Any = sys.modules["matplotlib"]
     for name, value in decode_options(setting).items():
         if name == _COLORMAP:
@@ -316,6 +342,10 @@ def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]
     """Return the options of pandas that have not their default value."""
     config = sys.modules.get("pandas._config.config")
     known = getattr(config, "_registered_options", {})
+    if not known:
+        return {}
+    from map_reduce.pickling.option_values import PLAIN, encode_options
+
     options: dict[str, Any] = {}
     for name, option in [*known.items()]:
         value = getattr(config, "_global_config", {})
@@ -329,6 +359,8 @@ def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]
 
 
 def _set_pandas(setting: dict[str, Any]) -> None:
+    from map_reduce.pickling.option_values import decode_options
+
     pandas: Any = sys.modules["pandas"]
     for name, value in decode_options(setting).items():
         pandas.set_option(name, value)

@@ -17,7 +17,6 @@ from itertools import repeat
 from typing import Any
 
 from map_reduce.errors import InputTypeError, InputUnreadableError, shortened
-from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.util.native import compiled
 
 BATCH_ROWS = 1 << 12
@@ -85,6 +84,8 @@ class DataFrameRows(Sequence[Any]):
 
     @classmethod
     def of(cls, frame: Any) -> DataFrameRows:
+        from map_reduce.readers.tables.pyarrow_import import import_pyarrow
+
         try:
             pa = import_pyarrow("to map the rows of a data frame")
         except InputUnreadableError as error:
