@@ -353,7 +353,7 @@ class Lender:
             if order.name not in loop.files:  # no file's name begins with that of another one
                 self._folder.mkdir(exist_ok=True)
                 loop.files[order.name] = self._folder / f"loop-{next(self._file_numbers)}.data"
-            with open(loop.files[order.name], "ab") as file:
+            with loop.files[order.name].open("ab") as file:
                 file.write(order.data)
         except OSError as error:
             raise Refused(
@@ -510,7 +510,7 @@ class Lender:
         if path is None:
             return self._over.get(message.job_id) or NoJob(message.job_id)
         try:
-            with open(path, "rb") as file:
+            with path.open("rb") as file:
                 left_bytes = file.seek(0, 2) - file.seek(message.offset)
                 return LoopData(file.read(max(0, min(message.length_bytes, left_bytes))))
         except OSError as error:

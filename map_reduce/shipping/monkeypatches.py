@@ -40,7 +40,6 @@ import types
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.errors import FunctionError
 from map_reduce.pickling import rebuild
 from map_reduce.pickling.changes import has_plain_state
 from map_reduce.pickling.introspection import dispatch_implementations, is_mock, owning_module
@@ -57,6 +56,7 @@ from map_reduce.shipping.used_names import (
 )
 from map_reduce.system import signals
 from map_reduce.util.bytecode import NameUse, find_imports, has_calls, inner_code
+from map_reduce.util.user_warnings import warn
 
 _PROCESS_MODULES = frozenset(
     ("sys", "os", "posix", "builtins", "threading", "signal", "_thread", "multiprocessing", "gc")
@@ -357,22 +357,12 @@ def replaced_attributes(
                     yield (module.__name__, name, inner), member
 
 
-def refuse_mocked_open() -> None:
-    """Raise a :class:`FunctionError` if the built-in ``open`` is a mock that opens no files."""
-    current: Any = builtins.open
-    if not is_mock(current):
-        return
-    current = vars(current).get("mock", current)
-    effect = current.side_effect
-    is_passed_on = current._mock_wraps is not None or (
-        callable(effect) and getattr(effect, "__module__", None) != "unittest.mock"
-    )
-    if not is_passed_on:
-        raise FunctionError(
-            "map cannot be sent to workers while builtins.open is a mock, because this library "
-            "needs to open its own files. Give the function a real file in a temporary folder. Or "
-            'patch only your module, as in patch("your_module.open", mock_open()), and use '
-            'ServerInterface("inline")'
+def warn_of_mocked_open() -> None:
+    """Warn if the built-in ``open`` is a mock, which workers need for themselves."""
+    if is_mock(builtins.open):
+        warn(
+            "builtins.open is a mock, which cannot be sent to workers, so your functions open real "
+            'files there. To use the mock, run them with ServerInterface("inline")'
         )
 
 

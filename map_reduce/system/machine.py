@@ -13,6 +13,7 @@ Where there is no ``/proc``, psutil measures.
 from __future__ import annotations
 
 import functools
+import io
 import math
 import os
 import sys
@@ -123,7 +124,7 @@ def is_machine_low_on_memory() -> bool:
 def read_machine_memory() -> tuple[float, float]:
     """The machine's available and total bytes; infinite if unknown."""
     try:
-        with open(MEMINFO, "rb") as file:
+        with io.BufferedReader(io.FileIO(MEMINFO)) as file:
             numbers = dict(line.split()[:2] for line in file)
         return int(numbers[b"MemAvailable:"]) << 10, int(numbers[b"MemTotal:"]) << 10
     except (OSError, KeyError):
@@ -139,7 +140,7 @@ def read_process_memory(pid: int) -> int:
     Mapped files on disk do not count: processes share them, and the kernel can drop their pages.
     """
     try:
-        with open(f"{PROC}/{pid}/status", "rb", buffering=0) as file:
+        with io.FileIO(f"{PROC}/{pid}/status") as file:  # a user's test can mock ``open``
             lines = file.readall().splitlines()
     except OSError:
         return 0 if os.path.exists(STATM) else _ask_psutil(pid)

@@ -56,7 +56,7 @@ class LoadMeter:
 def _read_ticks(stat: Path) -> tuple[int, int] | None:
     """Return the busy ticks and all ticks of all processors; None if they are unknown."""
     try:
-        with open(stat, "rb") as file:
+        with stat.open("rb") as file:
             ticks = [int(word) for word in file.readline().split()[1:9]]
     except OSError:
         if (psutil := load_psutil()) is None:
