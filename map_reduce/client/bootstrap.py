@@ -132,12 +132,25 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
             config = NodeConfig.from_environment()
             if slots is not None:
                 config = replace(config, slots=slots)
+            if _repeats_import():  # so that nested jobs do not multiply the processes
+                config = replace(config, slots=1)
             session = embedded.embed(ClusterConfig.from_environment(), config, interpreter)
     except BaseException:  # Ctrl-C, too, must not leave worker processes behind
         if interpreter is not None:
             interpreter.end()
         raise
     return session, config.slots
+
+
+def _repeats_import() -> bool:
+    """Whether this worker is importing a module whose import has led to the worker's own job."""
+    if not is_import_in_worker():
+        return False
+    from map_reduce.pickling.ownership import find_import_site
+    from map_reduce.pickling.process_state import PROCESS
+
+    site = find_import_site()
+    return site is not None and any(name == site[0] for name, _ in PROCESS.import_sites)
 
 
 def _start_inline() -> Session:

@@ -95,6 +95,8 @@ def load_functions(
     try:
         loaded = load(pickled, "the functions of the job", buffers=own_buffers)
     except FunctionError as error:
+        if find_endless_import(str(error)):  # the search below would start the job once more
+            raise
         if not isinstance(pickled, bytes):
             pickled.seek(0)
             pickled = pickled.read(SEARCHED_BYTES_MAX)

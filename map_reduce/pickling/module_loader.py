@@ -27,6 +27,12 @@ from map_reduce.errors import FunctionError
 from map_reduce.pickling import markers
 from map_reduce.pickling.process_state import PROCESS, ImportFailure
 
+ENDLESS_IMPORT = (
+    "the module {} starts a job when it is imported (line {}). The workers of that job import the "
+    "module too, so each would start the job again, without end. Put that code under "
+    '`if __name__ == "__main__":`, or move the functions of the job to another module'
+)
+
 FUTURE_FLAGS = 0x1FF0000  # flags of code objects that ``from __future__ import`` sets
 
 
@@ -130,10 +136,19 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
                 self._record_failure(statement.lineno, another)
 
     def _record_failure(self, line: int, error: BaseException) -> None:
-        if PROCESS.endless_import:  # the remaining statements would lack the job's results
-            raise FunctionError(PROCESS.endless_import) from None
+        if isinstance(error, FunctionError) and (said := find_endless_import(str(error))):
+            raise FunctionError(said) from None  # later statements would lack the job's results
         file = os.path.basename(self._source.file or self._source.name)
         PROCESS.problems.append(ImportFailure(file, line, PROCESS.describe(error)))
+
+
+def find_endless_import(message: str) -> str:
+    """Return :data:`ENDLESS_IMPORT` as this message contains it, or "". The errors of nested jobs
+    arrive as text."""
+    import re
+
+    found = re.search(r"\S+".join(map(re.escape, ENDLESS_IMPORT.split("{}"))), message)
+    return found[0] if found else ""
 
 
 def _failing_line(code: types.CodeType, error: BaseException) -> int:

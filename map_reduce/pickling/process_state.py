@@ -107,8 +107,6 @@ class ProcessState:
         """Whether the modules that the script had loaded are being imported."""
         self.import_sites: tuple[tuple[str, int], ...] = ()
         """The imports that have led to this worker's job (``CodeBundle.import_sites``)."""
-        self.endless_import = ""
-        """The text of the error, if one of them has tried to start that job again here."""
         self.aliases: dict[str, str] = {}
         """This run's tokens, by those of earlier runs (``aliases.py``)."""
         self.provisional_classes: set[type] = set()
@@ -137,7 +135,6 @@ class ProcessState:
         self.filled = weakref.WeakSet()
         self.kept_alive = []
         self.problems = []
-        self.endless_import = ""
         self.aliases = {}
         self.provisional_globals = set()
         self.loading_earlier = set()

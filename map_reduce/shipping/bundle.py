@@ -40,6 +40,7 @@ from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DELETED, encode_change
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.introspection import owning_module
+from map_reduce.pickling.module_loader import ENDLESS_IMPORT
 from map_reduce.pickling.ownership import MAIN_NAMES, find_import_site, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.pickling.process_state import PROCESS
@@ -87,6 +88,11 @@ _ANY_MODULE = frozenset(("import_module", "__import__", "resolve_name"))
 _CONTAINERS = frozenset((list, dict, set, bytearray, deque, defaultdict, Counter, OrderedDict))
 
 
+NESTED_JOBS_MAX = 3
+"""How deep the jobs can nest that one line of a module starts on import. The module can end the
+nesting by itself, for example with an environment variable."""
+
+
 _DEFINITIONS = (type, types.FunctionType, functools._lru_cache_wrapper)
 """The types of objects that pickles refer to by their names."""
 
@@ -125,7 +131,7 @@ def pickle_with_bundle(
         FunctionError: it would take more than ``bytes_max``.
         Exception: as :func:`map_reduce.pickling.dumps`.
     """
-    monkeypatches.refuse_mocked_open()
+    monkeypatches.warn_of_mocked_open()
     builder = BundleBuilder(bytes_max, chained=chained)
     shared: frozenset[str] | None
     try:
@@ -318,8 +324,8 @@ class BundleBuilder:
         first.
 
         Raises:
-            FunctionError: this process works for a job that the same line has started, so the
-                workers of this job would start it again too, without end.
+            FunctionError: the same line has started so many of the jobs above this one that it
+                seems to go on without end.
         """
         site = find_import_site()
         if site is None:
@@ -327,14 +333,8 @@ class BundleBuilder:
         name, line = site
         if not (self._sources.has(name) or name.partition(".")[0] in self.packages):
             return PROCESS.import_sites
-        if site in PROCESS.import_sites:
-            PROCESS.endless_import = (
-                f"the module {name} starts a job when it is imported (line {line}). The workers of "
-                "that job import the module too, so each would start the job again, without end. "
-                'Put that code under `if __name__ == "__main__":`, or move the functions of the '
-                "job to another module"
-            )
-            raise FunctionError(PROCESS.endless_import)
+        if PROCESS.import_sites.count(site) >= NESTED_JOBS_MAX:
+            raise FunctionError(ENDLESS_IMPORT.format(name, line))
         return (*PROCESS.import_sites, site)
 
     def add_modules_to(self, used: UsedModules) -> None:

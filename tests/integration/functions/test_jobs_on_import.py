@@ -82,6 +82,22 @@ def test_such_a_job_fails_on_a_cluster_that_the_environment_names(tmp_path, loca
     assert_refused(run(tmp_path, module + LATER, script), tmp_path)
 
 
+def test_a_module_can_end_the_nesting_by_itself(tmp_path):
+    module = """
+depth = int(os.environ.get("DEPTH", 0))
+if depth < 3:
+    os.environ["DEPTH"] = str(depth + 1)
+    wide = ServerInterface(slots=2)
+    squares = list(wide.map(square, [3]))
+    with open("nodes.txt", "a") as nodes:
+        print(depth, squares, "with 1 worker" in wide.where, file=nodes)
+"""
+    done = run(tmp_path, module)
+    assert done.returncode == 0, done.stderr
+    lines = (tmp_path / "nodes.txt").read_text().splitlines()
+    assert lines == ["2 [9] True", "1 [9] True", "0 [9] False"]
+
+
 def test_a_module_can_build_a_table_with_the_functions_of_another(tmp_path):
     module = """
 import other
