@@ -13,6 +13,7 @@ from map_reduce.fingerprints.walk import Walk
 from map_reduce.pickling.process_settings import capture_settings
 from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.used_names import MISSING
+from map_reduce.util.bytecode import read_code
 
 VARIABLE_PART = "the environment variable "
 
@@ -63,10 +64,24 @@ def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
     from map_reduce.pickling import django_settings
 
     assigned = django_settings.find_assigned()
-    changes = {name: assigned[name] for name in assigned.keys() & walk.words}
+    named = assigned.keys() & walk.words
+    changes = {name: assigned[name] for name in named if not _is_read_from_copy(name, walk)}
     if any(name.startswith(_LOCALIZED_MODULES) for name in walk.packages):
         changes |= django_settings.find_active()
     return {("django", name): value for name, value in changes.items()}
+
+
+def _is_read_from_copy(setting: str, walk: Walk) -> bool:
+    """Whether only the script names this setting, through its own global for Django's settings.
+    That object is sent by value and is a part of the key already, as it is for stored answers."""
+    main, settings = vars(sys.modules["__main__"]), sys.modules["django.conf"].settings
+    copies = {(name, setting) for name, value in [*main.items()] if value is settings}
+    reads = [
+        namespace is main and any(path[:2] in copies for path in read_code(code).paths)
+        for code, namespace in walk.codes
+        if setting in read_code(code).words
+    ]
+    return bool(reads) and all(reads)
 
 
 def digest_settings() -> dict[str, bytes]:

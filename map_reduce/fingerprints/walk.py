@@ -98,6 +98,8 @@ class Walk(ValueDigester):
         """The names and the strings in the user's code."""
         self.installed_words: set[str] = set()
         """Those in the code of installed packages that is sent by value, such as a lambda."""
+        self.codes: list[tuple[types.CodeType, Mapping[str, Any]]] = []
+        """The user's code, each with its globals."""
         self.tokens = TokenList()
         self.unnamed_markers: list[Any] = []
         """Those in the items that no global variable has."""
@@ -297,6 +299,7 @@ class Walk(ValueDigester):
         """Yield what stands for the globals that the code reads, and add what it imports."""
         facts = read_code(code)
         self.words |= facts.words
+        self.codes.append((code, namespace))
         self._docstrings += [text for text in code.co_consts[:1] if type(text) is str]
         for path in facts.paths:
             if path[0] in namespace:

@@ -104,11 +104,11 @@ def charge(): return "real"
 class Bank:
     def pay(self): return "real"
 def use(_): return charge(), Bank().pay(), textwrap.indent("real", "")
+def read(_): return open(__file__).read(7).strip()
 """,
     "job.py": """
 from unittest.mock import mock_open, patch
 from map_reduce import ServerInterface
-from map_reduce.errors import FunctionError
 import billing
 
 with ServerInterface("embedded", slots=1, quiet=True) as server:
@@ -120,20 +120,19 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
         print(*server.map(billing.use, [0]))
     with patch("builtins.open", wraps=open):
         print(*server.map(billing.use, [0]))
-    try:
-        with patch("builtins.open", mock_open(read_data="text")):
-            print(*server.map(billing.use, [0]))
-    except FunctionError as error:
-        print(error)
+    with patch("builtins.open", mock_open(read_data="text")):
+        print(*server.map(billing.use, [0]), *server.read([0]).map(billing.read).collect())
 """,
 }
 
 
-def test_a_mock_is_used_or_refused(tmp_path):
+def test_a_mock_is_used_or_causes_a_warning(tmp_path):
     write(tmp_path, MOCKS)
-    mocked, real, refusal = run(tmp_path, "job.py").stdout.splitlines()
-    assert (mocked, real) == ("(1, 2, 3)", "('real', 'real', 'real')")
-    assert "cannot be sent to workers while builtins.open is a mock" in refusal
+    done = run(tmp_path, "job.py")
+    real = "('real', 'real', 'real')"
+    assert done.stdout.splitlines() == ["(1, 2, 3)", real, f"{real} import"]
+    assert "builtins.open is a mock" in done.stderr
+    assert "Traceback" not in done.stderr
 
 
 NUMBA = {
@@ -251,3 +250,33 @@ def test_workers_of_a_django_test_never_use_the_real_database(tmp_path):
     assert "Ran 6 tests" in run(tmp_path, "manage.py", "test", "--noinput").stderr
     assert real.execute("select * from books_book").fetchall() == []
     real.close()
+
+
+ASSIGNED = {
+    "site_settings.py": "RATE = 1",
+    "rates.py": "from django.conf import settings\ndef in_module(): return settings.RATE",
+    "job.py": """
+import os
+os.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
+from django.conf import settings
+from map_reduce.fingerprints import process, walk
+import rates
+
+def in_script(): return settings.RATE
+def in_both(): return settings.RATE + rates.in_module()
+
+settings.RATE = 2
+for function in (in_script, rates.in_module, in_both):
+    parts = walk.Walk()
+    parts.add_part("map", function)
+    parts.finish()
+    process.add_patches(parts)
+    print("`django.RATE`" in parts.finish())
+""",
+}
+
+
+def test_a_setting_in_the_scripts_copy_adds_nothing_to_the_key(tmp_path):
+    pytest.importorskip("django")
+    write(tmp_path, ASSIGNED)
+    assert run(tmp_path, "job.py").stdout.split() == ["False", "True", "True"]
