@@ -9,12 +9,12 @@ wait in the worker's file and not in memory.
 from __future__ import annotations
 
 import logging
-import pickle
 import re
 import sys
 import threading
 from collections import OrderedDict
 from contextlib import ExitStack
+from operator import itemgetter
 
 from map_reduce.client.items.queued_calls import WorkerTraceback
 from map_reduce.messages import WrittenLine
@@ -25,6 +25,8 @@ COMPARED_RECORDS_MAX = 100_000
 """How many of the latest records are recognised if they are logged again."""
 
 _DIGITS = re.compile(r"\d+")
+
+_get_source = itemgetter("name", "levelno", "pathname", "lineno")
 
 
 class RecordEmitter:
@@ -43,7 +45,7 @@ class RecordEmitter:
     def emit(self, job_id: str, line: WrittenLine) -> None:
         """Emit the record that this line carries."""
         assert line.record is not None
-        packed: PackedRecord = pickle.loads(line.record.data)
+        packed = PackedRecord.from_bytes(line.record.data)
         if not self._is_new(_identify(job_id, line, packed), line.record.run):
             return
         record = packed.unpack(WorkerTraceback)
@@ -68,10 +70,13 @@ class RecordEmitter:
         self, handler: logging.Handler, record: logging.LogRecord, *, is_filtered: bool
     ) -> None:
         stream = find_standard_stream(handler)
+        if not stream and not is_filtered:
+            handler.handle(record)
+            return
         if stream and not self._to_streams:
             return
         with ExitStack() as stack:
-            if handler.lock is not None and (stream or is_filtered):
+            if handler.lock is not None:
                 stack.enter_context(handler.lock)
             if stream and (bars := getattr(sys.modules.get("tqdm"), "tqdm", None)) is not None:
                 stack.enter_context(bars.external_write_mode(file=getattr(sys, stream)))
@@ -92,5 +97,5 @@ def _identify(job_id: str, line: WrittenLine, packed: PackedRecord) -> int:
     if packed.origin is not None:
         task = None if line.record.is_from_lane else line.task  # any lane can repeat a call
         work = task, packed.origin, _DIGITS.sub("0", packed.message)
-    source = [packed.fields[name] for name in ("name", "levelno", "pathname", "lineno")]
-    return hash((job_id, line.stage, line.phase, packed.receivers, *source, *work))
+    source = _get_source(packed.fields)
+    return hash((job_id, line.stage, line.phase, packed.receivers, source, work))

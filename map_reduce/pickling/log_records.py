@@ -10,13 +10,16 @@ import io
 import logging
 import pickle
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from map_reduce.counters import Origin
 from map_reduce.pickling.process_state import PROCESS
 
-_PLAIN = (str, int, float, bool, bytes, type(None))
+_PLAIN = frozenset((str, int, float, bool, bytes, type(None)))
+
+_FIRST_RECORD = logging.LogRecord("", 0, "", 0, "", (), None)
+_STARTED_S = _FIRST_RECORD.created - _FIRST_RECORD.relativeCreated / 1000
+"""The time from which ``relativeCreated`` counts in this process."""
 
 
 class Receivers(NamedTuple):
@@ -53,10 +56,19 @@ class PackedRecord(NamedTuple):
     """
 
     receivers: Receivers
-    origin: Origin | None
+    origin: tuple[Any, ...] | None
     message: str
     fields: dict[str, Any]
     error: tuple[str, _PackedValue] | None
+
+    def to_bytes(self) -> bytes:
+        """Pickle it as plain tuples, which takes half the time."""
+        return pickle.dumps((tuple(self.receivers), *self[1:]))
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> PackedRecord:
+        receivers, *rest = pickle.loads(data)
+        return cls(Receivers(*receivers), *rest)
 
     def unpack(self, make_cause: Callable[[str], BaseException]) -> logging.LogRecord:
         """Return the record. Frames cannot be sent, so its exception gets a cause that is made from
@@ -64,11 +76,12 @@ class PackedRecord(NamedTuple):
         fields = _unpack_values(self.fields)
         if type(fields["msg"]) is dict:
             fields["msg"] = _unpack_values(fields["msg"])
-        names = "name", "levelno", "pathname", "lineno", "msg", "args"
-        record = logging.getLogRecordFactory()(*(fields[name] for name in names), None)
-        fields["relativeCreated"] = record.relativeCreated + 1000 * (
-            fields["created"] - record.created
-        )
+        if (factory := logging.getLogRecordFactory()) is logging.LogRecord:
+            record = object.__new__(logging.LogRecord)  # all its fields are replaced
+        else:
+            names = "name", "levelno", "pathname", "lineno", "msg", "args"
+            record = factory(*(fields[name] for name in names), None)
+        fields["relativeCreated"] = 1000 * (fields["created"] - _STARTED_S)
         vars(record).update(fields)
         if self.error is not None:
             error = _unpack(self.error[1])
@@ -98,7 +111,7 @@ class ForwardingHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            packed = pickle.dumps(_pack_record(record, self._receivers))
+            packed = _pack_record(record, self._receivers).to_bytes()
             self._send(packed, self._format_line(record))
         except Exception:  # noqa: BLE001  as in the handlers of the standard library
             self.handleError(record)
@@ -114,22 +127,24 @@ class ForwardingHandler(logging.Handler):
 
 def _pack_record(record: logging.LogRecord, receivers: Receivers) -> PackedRecord:
     message, error = record.getMessage(), None
-    fields = {**vars(record), "exc_info": None}
+    fields = {**vars(record), "exc_info": None, "msg": message, "args": None}
     if isinstance(record.exc_info, tuple) and (raised := record.exc_info[1]) is not None:
         error = type(raised).__name__, _pack(raised)
         fields["exc_text"] = record.exc_text or logging.Formatter().formatException(record.exc_info)
-    is_structured = type(record.msg) is dict and not record.args
-    is_plain = type(record.args) is tuple and all(type(one) in _PLAIN for one in record.args)
-    kept: dict[str, Any] = {"msg": message, "args": ()}
-    if is_structured:  # formatters for JSON read its entries
-        kept["msg"] = _pack_values(fields["msg"])
+    fields = _pack_values(fields)
+    fields["args"] = ()
+    is_plain = type(record.args) is tuple and _PLAIN.issuperset(map(type, record.args))
+    if type(record.msg) is dict and not record.args:  # formatters for JSON read its entries
+        fields["msg"] = _pack_values(record.msg)
     elif is_plain and type(record.msg) is str:
-        kept = {"msg": record.msg, "args": fields["args"]}
-    others = _pack_values({name: value for name, value in fields.items() if name not in kept})
-    return PackedRecord(receivers, PROCESS.find_origin(), message, others | kept, error)
+        fields["msg"], fields["args"] = record.msg, record.args
+    origin = PROCESS.find_origin()
+    return PackedRecord(receivers, origin and tuple(origin), message, fields, error)
 
 
-def _pack_values(values: Mapping[Any, Any]) -> dict[Any, Any]:
+def _pack_values(values: dict[Any, Any]) -> dict[Any, Any]:
+    if _PLAIN.issuperset(map(type, [*values, *values.values()])):
+        return values
     return {
         name if type(name) in _PLAIN else str(name): (
             value if type(value) in _PLAIN else _pack(value)
@@ -138,7 +153,9 @@ def _pack_values(values: Mapping[Any, Any]) -> dict[Any, Any]:
     }
 
 
-def _unpack_values(values: Mapping[Any, Any]) -> dict[Any, Any]:
+def _unpack_values(values: dict[Any, Any]) -> dict[Any, Any]:
+    if _PackedValue not in map(type, values.values()):
+        return values
     return {
         name: _unpack(value) if type(value) is _PackedValue else value
         for name, value in values.items()

@@ -10,20 +10,22 @@ the workers run:
 - Other workers get copies of the plain handlers for standard output and standard error, unless a
   module has given the logger handlers on import.
 
-Handlers that a function adds later stay in the worker.
+Handlers that a function adds later stay in the worker. ``basicConfig`` takes effect there unless
+the script's root logger writes to a standard stream or a file.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.option_values import decode_options, encode_options
 from map_reduce.pickling.ownership import is_user_module
 from map_reduce.pickling.process_state import PROCESS
+from map_reduce.pickling.script_files import find_log_file
 
 if TYPE_CHECKING:
     import logging
@@ -49,6 +51,7 @@ class _ScriptHandler(NamedTuple):
     line_format: str | None
     date_format: str | None
     id: int | None = None
+    has_file: bool = False
 
 
 def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dict[str, Any]:
@@ -74,10 +77,9 @@ def find_standard_stream(handler: logging.Handler) -> str:
     """Return "stdout" or "stderr" for a plain handler that writes there, and "" for any other."""
     import logging
 
-    stream = handler.stream if type(handler) is logging.StreamHandler else None
-    return next(
-        (name for name in _STREAMS if stream is not None and stream is getattr(sys, name)), ""
-    )
+    if type(handler) is not logging.StreamHandler or handler.stream is None:
+        return ""
+    return next((name for name in _STREAMS if handler.stream is getattr(sys, name)), "")
 
 
 def _describe_logger(
@@ -119,6 +121,8 @@ def _describe_handler(
     described = _ScriptHandler(find_standard_stream(handler), level, filters, None, None)
     if type(formatter) is logging.Formatter:
         described = described._replace(line_format=formatter._fmt, date_format=formatter.datefmt)
+    if forwards and find_log_file(handler):
+        described = described._replace(has_file=True)
     if forwards and filters and len(filters) == len(handler.filters):
         return described._replace(id=id(handler))
     return described
@@ -173,11 +177,29 @@ def _set_logger(
     wanted = [] if logger.handlers else [_ScriptHandler(*entry) for entry in handlers]
     if forwards and wanted:
         added = _make_stand_ins(name, wanted)
+        if name == "root" and not any(handler.stream or handler.has_file for handler in wanted):
+            _yield_to_basic_config(added)
     else:
         added = [_copy_handler(handler) for handler in wanted if handler.stream in _STREAMS]
     for handler in added:
         logger.addHandler(handler)
     return added
+
+
+def _yield_to_basic_config(stand_ins: list[logging.Handler]) -> None:
+    """Let ``logging.basicConfig`` replace these handlers of the root logger. It would do nothing
+    while they are there, although only the script has a handler such as that of pytest."""
+    import logging
+
+    configure = logging.basicConfig
+
+    @wraps(configure)
+    def configure_without_stand_ins(**options: Any) -> None:
+        if logging.root.handlers == stand_ins:
+            options["force"] = True
+        configure(**options)
+
+    logging.basicConfig = configure_without_stand_ins
 
 
 def _make_stand_ins(logger: str, handlers: Sequence[_ScriptHandler]) -> list[logging.Handler]:

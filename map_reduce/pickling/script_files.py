@@ -47,7 +47,7 @@ def stamp_mapping(mapping: Any, address: int, path: str) -> FileIdentity | None:
     return _mappings[mapping]
 
 
-def _find_log_file(handler: logging.Handler) -> str:
+def find_log_file(handler: logging.Handler) -> str:
     """Return the path of the file to which a handler writes; "" if there is none."""
     import logging
 
@@ -67,7 +67,7 @@ def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
     the same files, as on import. Return the argument for :func:`keeping_contents`."""
     files = {stamp[0]: "memmap" for stamp in [*_mappings.values()] if stamp} | _outer_logs
     for handler in handlers:
-        if path := _find_log_file(handler):
+        if path := find_log_file(handler):
             files[os.path.realpath(path)] = "log"
             with contextlib.suppress(OSError, ValueError):  # it is closed, or cannot be opened
                 _make_appending(handler)

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import os
 from collections import deque
+from collections.abc import Callable
 from pathlib import Path
 
 from map_reduce.errors import ProtocolError
@@ -69,6 +70,8 @@ class WorkerHandle:
         """The calls of such functions that are under way, each with its deadline."""
         self.set_up_ended_s = 0.0
         self._needs_clean_up = False
+        self.pass_on_rest: Callable[[], None] = lambda: None
+        """Called when it has ended, while ``output`` can still be read."""
         self.idle_since_s = 0.0
         self.ready = False
         self.attempts = 0
@@ -245,6 +248,10 @@ class WorkerHandle:
             self._await_hangup()
         self._spawner.release_process(process)
         self.socket.close()
+        try:
+            self.pass_on_rest()
+        except Exception:
+            log.exception("the last log records of worker process %d are lost", process.pid)
         os.close(self._output_file)
         self.output.close()
         if self._folder is not None:

@@ -7,7 +7,7 @@ import binascii
 import itertools
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from map_reduce.messages.work import (
@@ -115,6 +115,15 @@ class OutputReader:
                 batch, size = [], 0
         if batch:
             yield batch
+
+    def pass_on_records(
+        self, order: StartAttempt, wrote: Callable[[list[WrittenLine]], None]
+    ) -> None:
+        """Pass on the log records that a process has left when it has ended, such as those from the
+        clean-up of ``per_worker`` functions. They count as those of its last attempt."""
+        for lines in self.lines(order, EVERYTHING, last=True):
+            if records := [line for line in lines if line.record is not None]:
+                wrote(records)
 
     def _streams(self) -> list[_Stream]:
         return [self._stderr] if self._stdout is None else [self._stderr, self._stdout]

@@ -21,6 +21,7 @@ import math
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -308,6 +309,7 @@ class Slot:
         assert worker is not None
         folder = worker.folder_for(task)
         worker.attempts += 1
+        worker.pass_on_rest = partial(worker.output.pass_on_records, task.order, task.wrote)
         began_s = awake_s()
         deadline_s = _first_deadline_s(task, began_s)
         if not worker.recalling:

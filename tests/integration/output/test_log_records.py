@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce import Options, ServerInterface
+from map_reduce import Options, ServerInterface, per_worker
 from map_reduce.errors import MapError
 
 pytestmark = pytest.mark.long
@@ -247,6 +247,27 @@ def test_logging_does_not_tie_stored_answers_to_positions(server, caplog):
     assert "item 2" in caplog.messages
     caplog.clear()
     assert (cached([2, 1]), caplog.messages) == ([2, 1], [])
+
+
+def test_the_clean_up_of_a_worker_is_heard(caplog):
+    @per_worker
+    def connect():
+        yield 1
+        log.info("closed")
+
+    with ServerInterface(slots=1, quiet=True) as server:
+        in_a_loop(server, lambda _: connect(), [1])
+    assert caplog.messages.count("closed") == 1
+
+
+def test_basic_config_works_if_the_script_has_no_stream_or_file(server, caplog, tmp_path):
+    def configure(path):
+        logging.warning("before")
+        logging.basicConfig(filename=path, level=logging.INFO, format="%(message)s")
+        logging.info("after")
+
+    in_a_loop(server, configure, [tmp_path / "log"])
+    assert (caplog.messages, (tmp_path / "log").read_text()) == (["before"], "after\n")
 
 
 MODULE = """
