@@ -24,6 +24,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
 from map_reduce.pickling.job_functions import JobFunctions
+from map_reduce.pickling.module_loader import find_endless_import
 from map_reduce.util.environment import known_secrets, receive_secrets
 
 if TYPE_CHECKING:

@@ -334,7 +334,9 @@ class BundleBuilder:
         if not (self._sources.has(name) or name.partition(".")[0] in self.packages):
             return PROCESS.import_sites
         if PROCESS.import_sites.count(site) >= NESTED_JOBS_MAX:
-            raise FunctionError(ENDLESS_IMPORT.format(name, line))
+            raise FunctionError(
+                f"map cannot be sent to workers: {ENDLESS_IMPORT.format(name, line)}"
+            )
         return (*PROCESS.import_sites, site)
 
     def add_modules_to(self, used: UsedModules) -> None:
