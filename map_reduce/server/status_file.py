@@ -69,7 +69,7 @@ CHARACTERS_MAX = 1 << 18
 """Limits for printed lines: latest lines of each job, characters of a line, and of all lines."""
 
 
-class ScriptJob(msgspec.Struct, frozen=True, array_like=True):
+class ReportedJob(msgspec.Struct, frozen=True, array_like=True):
     """A job, without its results."""
 
     status: JobStatus
@@ -91,7 +91,7 @@ class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
     pid: int
     command: str
     node: NodeStatus
-    jobs: tuple[ScriptJob, ...]
+    jobs: tuple[ReportedJob, ...]
     prints: tuple[JobPrints, ...] = ()
     ended: bool = False
 
@@ -180,7 +180,7 @@ class StatusFileWriter:
             tasks = self._ask(GetTasks(line.job_id))
             if isinstance(status, JobStatus):
                 status = msgspec.structs.replace(status, parts=())
-                jobs.append(ScriptJob(status, tasks if isinstance(tasks, JobTasks) else None))
+                jobs.append(ReportedJob(status, tasks if isinstance(tasks, JobTasks) else None))
         prints = tuple(self._prints())
         return ScriptJobs(os.getpid(), current_command(), node, tuple(jobs), prints, ended)
 

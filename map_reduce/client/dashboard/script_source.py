@@ -20,7 +20,7 @@ from map_reduce.client.history.sources import find_past_job, open_script_history
 from map_reduce.client.task_output import DuplicateLineFilter, task_label
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError
 from map_reduce.messages import ENDED
-from map_reduce.server.status_file import JobPrints, ScriptJob, ScriptJobs, read_status_files
+from map_reduce.server.status_file import JobPrints, ReportedJob, ScriptJobs, read_status_files
 from map_reduce.util.user_folders import scripts_folder
 
 SEEN_MAX = 200
@@ -34,7 +34,7 @@ class ScriptSource:
         self._cluster = cluster
         self._lock = threading.Lock()
         self._past = PastJobsCache(open_script_history())
-        self._jobs: dict[str, tuple[ScriptJobs, ScriptJob]] = {}
+        self._jobs: dict[str, tuple[ScriptJobs, ReportedJob]] = {}
         self._printed: dict[str, JobPrints] = {}
 
     def answer(self, question: str) -> Any:
