@@ -20,7 +20,7 @@
 #include <stddef.h>
 #include <string.h>
 
-#include "portable.h"
+#include "byte_search.h"
 
 #define CSV_NOT_PLAIN (-1)
 
@@ -41,22 +41,7 @@ typedef struct {
 static inline const char *
 csv_find(const char *at, const char *end, char wanted)
 {
-#ifdef HAS_SSE2
-    for (; end - at >= 16; at += 16) {
-        __m128i bytes = _mm_loadu_si128((const __m128i *)at);
-#define CSV_EQUAL(byte) _mm_cmpeq_epi8(bytes, _mm_set1_epi8(byte))
-        int found = _mm_movemask_epi8(
-            _mm_or_si128(_mm_or_si128(CSV_EQUAL(wanted), CSV_EQUAL(0)), _mm_or_si128(CSV_EQUAL('\r'), CSV_EQUAL('\n'))));
-#undef CSV_EQUAL
-        if (found) {
-            return at + trailing_zeros((unsigned)found);
-        }
-    }
-#endif
-    while (at < end && *at != wanted && *at != '\n' && *at != '\r' && *at != 0) {
-        at++;
-    }
-    return at;
+    return find_stop(at, end, (StopBytes){(unsigned char)wanted, '\r', '\n', .up_to = 0});
 }
 
 /* Read the cell that begins at ``at``. Returns the position after it; NULL if its quote is not closed in the line. */

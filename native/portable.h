@@ -24,6 +24,9 @@
 #if defined(__SSE2__) || (defined(_MSC_VER) && defined(_M_X64))
 #define HAS_SSE2
 #include <emmintrin.h>
+#elif defined(HAS_GCC_BUILTINS) && defined(__AARCH64EL__) && defined(__ARM_NEON) /* untested with MSVC, so not used */
+#define HAS_NEON
+#include <arm_neon.h>
 #endif
 
 #if defined(HAS_GCC_BUILTINS)

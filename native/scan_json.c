@@ -8,6 +8,8 @@
 
 #include "scan_json.h"
 
+#include "byte_search.h"
+
 #define DEPTH_MAX 32
 #define NUMBER_BYTES_MAX 400 /* Python refuses ints with very many digits */
 #define ESCAPED_NAME_BYTES_MAX 256
@@ -104,22 +106,7 @@ unescape(const char *at, Py_ssize_t length, char *start)
 static inline const char *
 find_special(const char *at, const char *end)
 {
-#ifdef HAS_SSE2
-    for (; end - at >= 16; at += 16) {
-        __m128i bytes = _mm_loadu_si128((const __m128i *)at);
-        __m128i controls = _mm_cmpeq_epi8(_mm_min_epu8(bytes, _mm_set1_epi8(' ' - 1)), bytes);
-        __m128i quotes = _mm_cmpeq_epi8(bytes, _mm_set1_epi8('"'));
-        __m128i backslashes = _mm_cmpeq_epi8(bytes, _mm_set1_epi8('\\'));
-        int found = _mm_movemask_epi8(_mm_or_si128(controls, _mm_or_si128(quotes, backslashes)));
-        if (found) {
-            return at + trailing_zeros((unsigned)found);
-        }
-    }
-#endif
-    while (at < end && *at != '"' && *at != '\\' && (unsigned char)*at >= ' ') {
-        at++;
-    }
-    return at;
+    return find_stop(at, end, (StopBytes){'"', '\\', '\\', .up_to = ' ' - 1});
 }
 
 static inline const char *

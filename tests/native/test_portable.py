@@ -1,6 +1,7 @@
 """``native/portable.h`` against Python's ints, with the compiler's built-ins and in plain C."""
 
 import ctypes
+import os
 import random
 import re
 import shutil
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 NATIVE = Path(__file__).parents[2] / "native"
+COMPILER = os.environ.get("CC", "cc").split()
 
 EXPORTS = """
 #include "portable.h"
@@ -57,11 +59,11 @@ def pairs(first, second):
 
 @pytest.fixture(scope="module", params=["-UMAP_REDUCE_PORTABLE", "-DMAP_REDUCE_PORTABLE"])
 def c(request, tmp_path_factory):
-    if not shutil.which("cc"):
+    if not shutil.which(COMPILER[0]):
         pytest.skip("there is no C compiler")
     library = tmp_path_factory.mktemp("portable") / "portable.so"
     flags = ["-std=c11", "-O2", "-shared", "-fPIC", "-U__SSE2__", request.param, f"-I{NATIVE}"]
-    command = ["cc", *flags, "-xc", "-", "-o", library, "-lm"]
+    command = [*COMPILER, *flags, "-xc", "-", "-o", library, "-lm"]
     subprocess.run(command, input=EXPORTS, text=True, check=True)
     made = ctypes.CDLL(str(library))
     types = {"int": c_int, "int64_t": c_int64, "uint64_t": c_uint64, "double": c_double}
@@ -101,6 +103,8 @@ def test_ints_of_128_bits(c):
 
 
 def test_no_other_file_uses_what_msvc_lacks():
-    lacking = re.compile(r"__(?:int128|builtin|attribute|BYTE_ORDER|SSE|asm|typeof)|\bssize_t")
+    lacking = re.compile(
+        r"__(?:int128|builtin|attribute|BYTE_ORDER|SSE|ARM|AARCH|asm|typeof)|\bssize_t"
+    )
     users = [file.name for file in NATIVE.glob("*.[ch]") if lacking.search(file.read_text("utf-8"))]
     assert users == ["portable.h"]

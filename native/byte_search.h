@@ -1,0 +1,73 @@
+/* Finds the next byte of a text that a parser must look at. It knows nothing of Python objects.
+ *
+ * With SSE2 on x86-64 and NEON on arm64, it compares a block of 16 bytes at a time. The last bytes of a text, and all
+ * bytes where portable.h offers neither, are compared one by one. Nothing at or after the end is read.
+ */
+
+#ifndef MAP_REDUCE_BYTE_SEARCH_H
+#define MAP_REDUCE_BYTE_SEARCH_H
+
+#include "portable.h"
+
+/* The search stops at these three bytes, which need not differ, and at every byte from 0 to ``up_to``. */
+typedef struct {
+    unsigned char first, second, third, up_to;
+} StopBytes;
+
+/* stops_in_block() returns BITS_PER_BYTE bits for each byte of a block, the lowest for the first byte. They are set
+ * if the search stops at that byte. */
+#define BLOCK_BYTES 16
+
+#if defined(HAS_SSE2)
+#define BITS_PER_BYTE 1
+
+static ALWAYS_INLINE uint64_t
+stops_in_block(const char *at, StopBytes stops)
+{
+    __m128i bytes = _mm_loadu_si128((const __m128i *)at);
+    __m128i low = _mm_cmpeq_epi8(bytes, _mm_min_epu8(bytes, _mm_set1_epi8((char)stops.up_to)));
+    __m128i first = _mm_cmpeq_epi8(bytes, _mm_set1_epi8((char)stops.first));
+    __m128i second = _mm_cmpeq_epi8(bytes, _mm_set1_epi8((char)stops.second));
+    __m128i third = _mm_cmpeq_epi8(bytes, _mm_set1_epi8((char)stops.third));
+    return (unsigned)_mm_movemask_epi8(_mm_or_si128(_mm_or_si128(first, low), _mm_or_si128(second, third)));
+}
+#elif defined(HAS_NEON)
+#define BITS_PER_BYTE 4
+
+static ALWAYS_INLINE uint64_t
+stops_in_block(const char *at, StopBytes stops)
+{
+    uint8x16_t bytes = vld1q_u8((const uint8_t *)at);
+    uint8x16_t low = vcleq_u8(bytes, vdupq_n_u8(stops.up_to));
+    uint8x16_t first = vceqq_u8(bytes, vdupq_n_u8(stops.first));
+    uint8x16_t second = vceqq_u8(bytes, vdupq_n_u8(stops.second));
+    uint8x16_t third = vceqq_u8(bytes, vdupq_n_u8(stops.third));
+    uint8x16_t found = vorrq_u8(vorrq_u8(first, low), vorrq_u8(second, third));
+    /* NEON cannot gather one bit of each byte. Keeping the middle 8 bits of each pair of bytes gathers four. */
+    uint8x8_t halves = vshrn_n_u16(vreinterpretq_u16_u8(found), 4);
+    return vget_lane_u64(vreinterpret_u64_u8(halves), 0);
+}
+#endif
+
+/* The first of the stop bytes from ``at`` on, or ``end``. */
+static ALWAYS_INLINE const char *
+find_stop(const char *at, const char *end, StopBytes stops)
+{
+#ifdef BITS_PER_BYTE
+    for (; end - at >= BLOCK_BYTES; at += BLOCK_BYTES) {
+        uint64_t found = stops_in_block(at, stops);
+        if (found) {
+            return at + trailing_zeros(found) / BITS_PER_BYTE;
+        }
+    }
+#endif
+    for (; at < end; at++) {
+        unsigned char byte = (unsigned char)*at;
+        if (byte == stops.first || byte == stops.second || byte == stops.third || byte <= stops.up_to) {
+            break;
+        }
+    }
+    return at;
+}
+
+#endif
