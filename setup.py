@@ -1,10 +1,12 @@
 """Build the compiled part; all metadata is in pyproject.toml.
 
 The extension is optional. Without a compiler or Python's headers, the package is installed without
-it, and does the same work in Python (map_reduce/util/native.py).
+it, and does the same work in Python (map_reduce/util/native.py). So it is on free-threaded Python,
+because the extension relies on the GIL.
 """
 
 import shutil
+import sysconfig
 from glob import glob
 
 from setuptools import Extension, setup
@@ -32,14 +34,14 @@ class BuildWithSources(build_py):
         shutil.copytree("native", target, ignore=shutil.ignore_patterns("*[!ch]"))
 
 
+KERNEL = Extension(
+    "map_reduce._kernel",
+    sorted(glob("native/*.c")),
+    depends=sorted(glob("native/*.h")),
+    optional=True,
+)
+
 setup(
     cmdclass={"build_ext": BuildWithFlags, "build_py": BuildWithSources},
-    ext_modules=[
-        Extension(
-            "map_reduce._kernel",
-            sorted(glob("native/*.c")),
-            depends=sorted(glob("native/*.h")),
-            optional=True,
-        )
-    ],
+    ext_modules=[] if sysconfig.get_config_var("Py_GIL_DISABLED") else [KERNEL],
 )

@@ -1,7 +1,8 @@
 """The innermost loops: compiled if possible, otherwise in Python.
 
 If there is a C compiler, installing the package builds ``map_reduce._kernel`` from ``native/``.
-Without it, or if ``MAP_REDUCE_COMPILED`` is 0, everything works the same way, but slower.
+Without it, on free-threaded Python, or if ``MAP_REDUCE_COMPILED`` is 0, everything works the same
+way, but slower.
 
 Three functions always exist: :func:`count_line_ends`, :func:`lines_of` and :func:`kinds_of`. The
 functions for pairs and groups exist only compiled (:class:`Compiled`): in Python, a call would cost
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol
 
@@ -25,6 +27,10 @@ from map_reduce.util.native_columns import CompiledColumns, CompiledRows
 VERSION = 26
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
+
+IS_FREE_THREADED = "free-threading" in sys.version
+"""The compiled module relies on the GIL: it has global caches, and borrows the items of lists and
+dicts. Importing it on free-threaded Python would turn the GIL on for the whole program."""
 
 
 class CompiledTable(Protocol):
@@ -332,6 +338,8 @@ kinds_of: Callable[[Collection[Any]], set[type]]
 try:
     if os.environ.get("MAP_REDUCE_COMPILED") == "0":
         raise ImportError("MAP_REDUCE_COMPILED is 0")
+    if IS_FREE_THREADED:
+        raise ImportError("_kernel needs the GIL")
     _module: Any = importlib.import_module("map_reduce._kernel")
     if getattr(_module, "VERSION", None) != VERSION:
         raise ImportError("_kernel belongs to another version: install the package again")

@@ -7,6 +7,7 @@ import gc
 import os
 import pickle
 import platform
+import runpy
 import shutil
 import signal
 import subprocess
@@ -40,7 +41,21 @@ def test_it_is_compiled_where_there_is_a_compiler():
     headers = Path(sysconfig.get_paths()["include"], "Python.h")
     if not shutil.which(compiler) or not headers.exists():
         pytest.skip(f"there is no {compiler}, or no {headers}")
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        pytest.skip("free-threaded Python has no compiled part")
     assert native.compiled or os.environ.get("MAP_REDUCE_COMPILED") == "0"
+
+
+@pytest.mark.parametrize(
+    "build", ["3.13.1 experimental free-threading build", "3.14.0 free-threading build"]
+)
+def test_free_threaded_python_does_not_import_the_compiled_module(build, monkeypatch):
+    monkeypatch.setattr(sys, "version", f"{build} (main, Oct  7 2025, 12:00:00) [GCC 14.3.0]")
+    monkeypatch.delitem(sys.modules, "map_reduce._kernel", raising=False)
+    names = runpy.run_path(native.__file__)
+    assert "map_reduce._kernel" not in sys.modules
+    assert names["compiled"] is None
+    assert names["lines_of"](b"a\r\nb") == ["a", "b"]
 
 
 def test_the_package_works_without_the_compiled_module():
