@@ -34,6 +34,7 @@ install_programs() (
     set +e
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
     if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
+    if is_chosen arm64; then install_arm64_tools; fi
     if is_chosen hadoop || is_chosen spark; then install_java; fi
     if is_chosen ssh || is_chosen slurm || is_chosen dask || is_chosen ray; then # They make networks.
         PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2
@@ -44,6 +45,13 @@ install_programs() (
         if is_chosen "python-$version"; then install_python $version; fi
     done
 )
+
+# Without its recommended packages, qemu is not registered with the kernel.
+install_arm64_tools() {
+    command -v qemu-aarch64 >/dev/null && command -v aarch64-linux-gnu-gcc >/dev/null &&
+        [ -e /usr/aarch64-linux-gnu/include/stdio.h ] ||
+        apt_install qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+}
 
 install_java() {
     [ -e /usr/share/java/jersey1-servlet.jar ] && command -v java >/dev/null ||

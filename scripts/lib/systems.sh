@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What scripts/suites/macos and scripts/suites/windows share. Sourced after common.sh, not run.
+# What the suites arm64, macos and windows share. Sourced after common.sh, not run.
 
 case ${1:-} in
     -h | --help)
