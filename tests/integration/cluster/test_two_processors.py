@@ -5,7 +5,6 @@ import os
 import platform
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 from datetime import date, datetime
 from decimal import Decimal
@@ -82,12 +81,13 @@ def ring():
 
 def run_on_both(server, folder, make_pairs, reduce):
     """Return the results of a job in which each node calls ``make_pairs`` once."""
+    pipe = folder / "pipe"
+    os.mkfifo(pipe)
 
     def wait_and_map(_index, _item):
         assert native.compiled is not None
-        (folder / platform.machine()).touch()
-        while len(os.listdir(folder)) < 2:  # the job's timeout ends this
-            time.sleep(0.05)
+        # Opening one end of a named pipe waits until the other node opens the other end.
+        os.close(os.open(pipe, os.O_RDONLY if platform.machine() == "x86_64" else os.O_WRONLY))
         return make_pairs()
 
     options = Options(backups=False, timeout_s=300)
