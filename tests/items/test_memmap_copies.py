@@ -1,5 +1,6 @@
 """A worker's copy of a memmap follows its file, and reads no more of it than it has to."""
 
+import itertools
 import math
 import pickle
 import time
@@ -28,10 +29,11 @@ def send(tmp_path, monkeypatch):
     monkeypatch.setattr(memmaps, "_watched", [])
     monkeypatch.setattr(memmaps, "REFRESH_SHARE", 1e-12)
     PROCESS.is_worker = True
+    numbers = itertools.count()  # on Windows, a file that is still mapped cannot be overwritten
 
     def send_array(array):
         load, arguments = memmaps.reduce_array(array)
-        memory, path = [], tmp_path / f"sent-{len(memmaps._watched)}"
+        memory, path = [], tmp_path / f"sent-{next(numbers)}"
         data = pickle.dumps(arguments, 5, buffer_callback=memory.append)
         path.write_bytes(bytes(64) + bytes(memory[0].raw()))
         return load(*pickle.loads(data, buffers=[memoryview(buffers.map_file(path))[64:]]))
