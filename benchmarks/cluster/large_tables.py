@@ -128,7 +128,7 @@ def watching(pids: list[int], kill_after_bytes: float, notes: dict[str, int]) ->
 
 def kill_with_disk(node: psutil.Process) -> None:
     """Kill a node and delete its data, as if its machine were lost."""
-    (lock,) = {file.path for file in node.open_files() if Path(file.path).name == LOCK_NAME}
+    (lock,) = {file.path for file in node.open_files() if file.path.endswith(LOCK_NAME)}
     node.kill()
     shutil.rmtree(Path(lock).parent, ignore_errors=True)
 

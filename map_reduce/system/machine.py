@@ -7,6 +7,9 @@ versions of control groups, and a machine can use both at once::
     version 1    /sys/fs/cgroup/memory/GROUP/memory.limit_in_bytes     a tree for each controller
     version 2    /sys/fs/cgroup/GROUP/memory.max                       one tree
 
+A node can also be given a limit that no control group enforces (``map-reduce node --memory``). It
+is treated like that of a group, whose use of memory is measured process by process.
+
 Where there is no ``/proc``, psutil measures.
 """
 
@@ -45,6 +48,13 @@ OOM_SCORE_MORE, OOM_SCORE_MAX = 500, 1000
 their node, which may have been started with a score of its own."""
 
 CHILDREN_INTERVAL_S = 5.0
+
+NODE_MEMORY_VARIABLE = "MAP_REDUCE_NODE_MEMORY"
+"""Tells the processes of a node its process id, and the MiB that all of them share."""
+
+_LOCAL_FILE_SYSTEMS = frozenset(
+    ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "tmpfs", "ramfs", "overlay")
+)
 
 _NETWORK_FILE_SYSTEMS = frozenset(
     ("nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "gpfs", "beegfs", "fuse.glusterfs")
@@ -112,7 +122,8 @@ def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> 
         for name in names
         for number in _read_numbers(folder / name)[:1]
     ]
-    return min([machine, *bounds])
+    node = _NodeProcesses.from_environment()
+    return min([machine, *bounds, node.limit_bytes if node else machine])
 
 
 def is_machine_low_on_memory() -> bool:
@@ -257,14 +268,23 @@ def _read_boot_id_of_macos() -> str:
 def find_file_server(device: int) -> str:
     """Return the source of a network file system, such as "files:/home"; "" for other devices, and
     on other systems than Linux."""
+    kind, source = _find_mount(device)
+    return source if kind in _NETWORK_FILE_SYSTEMS else ""
+
+
+def may_be_shared(device: int) -> bool:
+    """Whether other machines may use this device too. Only Linux can tell."""
+    kind, _ = _find_mount(device)
+    return bool(kind) and kind not in _LOCAL_FILE_SYSTEMS
+
+
+def _find_mount(device: int) -> tuple[str, str]:
+    """Return the type and the source of a device's file system; both are "" if it is not listed."""
     for mount in _read_system_file(f"{PROC}/self/mountinfo").split("\n"):
         where, _, what = (part.split(" ") for part in mount.partition(" - "))
-        if (
-            what[0] in _NETWORK_FILE_SYSTEMS
-            and where[2] == f"{os.major(device)}:{os.minor(device)}"
-        ):
-            return what[1]
-    return ""
+        if what[0] and where[2] == f"{os.major(device)}:{os.minor(device)}":
+            return what[0], what[1]
+    return "", ""
 
 
 def find_mapped_file(address: int) -> str:
@@ -302,6 +322,51 @@ class MemoryHeadroom(NamedTuple):
     limit_bytes: int
 
 
+class _NodeProcesses(NamedTuple):
+    """A node, its fork servers and their workers, and the memory that they share."""
+
+    pid: int
+    limit_bytes: int
+
+    @classmethod
+    def from_environment(cls) -> _NodeProcesses | None:
+        if not (text := os.environ.get(NODE_MEMORY_VARIABLE)):
+            return None
+        pid, limit_mb = map(int, text.split())
+        return cls(pid, limit_mb << 20)
+
+    def processes(self) -> list[int]:
+        children = _list_children(self.pid)
+        return [self.pid, *children, *(pid for child in children for pid in _list_children(child))]
+
+    def look(self) -> MemoryHeadroom:
+        """The quick measure counts shared pages once for each process. The exact one takes
+        milliseconds for each gigabyte, so it is used only if the quick one leaves little room."""
+        pids = self.processes()
+        left_bytes = self.limit_bytes - sum(map(read_process_memory, pids))
+        if left_bytes < self.limit_bytes // CROWDED_SHARE:
+            left_bytes = self.limit_bytes - sum(map(_read_proportional_memory, pids))
+        return MemoryHeadroom(left_bytes, self.limit_bytes)
+
+
+def _list_children(pid: int) -> list[int]:
+    try:
+        threads = os.listdir(f"{PROC}/{pid}/task")
+    except OSError:  # it has just ended
+        return []
+    lists = (_read_system_file(f"{PROC}/{pid}/task/{thread}/children") for thread in threads)
+    return [int(child) for children in lists for child in children.split()]
+
+
+def _read_proportional_memory(pid: int) -> int:
+    """Like :func:`read_process_memory`, but a shared page is divided among its processes."""
+    lines = _read_system_file(f"{PROC}/{pid}/smaps_rollup").splitlines()
+    sizes_kb = dict(line.split()[:2] for line in lines if line.endswith(" kB"))
+    if "Pss:" not in sizes_kb:
+        return read_process_memory(pid)
+    return (int(sizes_kb["Pss:"]) - int(sizes_kb.get("Pss_File:", 0))) << 10
+
+
 class CgroupMemory:
     """Measures how much memory the process's control groups leave at present.
 
@@ -317,10 +382,13 @@ class CgroupMemory:
             for kind in (_CgroupV1, _CgroupV2)
             if (folder / kind.limit).exists()
         ]
+        node = _NodeProcesses.from_environment()
+        limits = [self._machine, *(group.number(group.limit) for group in self._groups)]
+        self._node = node if node and node.limit_bytes < min(limits) else None
 
     def look(self) -> MemoryHeadroom | None:
         """Return the headroom of the fullest group; None if no group is known to have a limit."""
-        headrooms = []
+        headrooms = [self._node.look()] if self._node else []
         for group in self._groups:
             limit = group.number(group.limit)
             if limit < self._machine:
@@ -330,6 +398,8 @@ class CgroupMemory:
 
     def processes(self) -> list[int]:
         """The processes in this process's own group; none if the system does not tell."""
+        if self._node:
+            return self._node.processes()
         with suppress(OSError):  # as for groups of threads
             return self._groups[0].processes() if self._groups else []
         return []

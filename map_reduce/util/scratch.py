@@ -4,6 +4,11 @@ A node's temporary folder is deleted with it (:class:`ScratchFolder`). While the
 holds a lock on a file in the folder. If a folder's lock is free, its process was killed before it
 could clean up; the next process that makes a folder deletes it.
 
+On a shared disk, a lock may hold only within one machine. So the file is named after the machine,
+and a machine tests only its own locks. On a local disk it also tests those from before its last
+reboot, and those of releases that named no machine. On a disk without locks, the folder has no such
+file, and only its owner deletes it.
+
 tempfile and shutil are imported only if they are needed, because that takes longer than what a
 small job does with files.
 """
@@ -17,6 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from map_reduce.system import machine
 from map_reduce.system.files import (
     DELETABLE,
     discard_file,
@@ -27,6 +33,7 @@ from map_reduce.system.files import (
     replace_file,
     user_id,
 )
+from map_reduce.system.names import host_name
 from map_reduce.util.fs import LOCK_NAME
 
 PREFIX = "map-reduce-"
@@ -79,9 +86,14 @@ class ScratchFolder:
         self.path.mkdir(mode=0o700)
         unlocked = self.path / f"{LOCK_NAME}.new"
         self._lock = open(unlocked, "wb", opener=DELETABLE)  # noqa: SIM115  # held until close
-        lock_file(self._lock.fileno())
+        self._lock_path = unlocked
+        try:
+            lock_file(self._lock.fileno())
+        except OSError:  # this disk has no locks
+            return
         # Under its final name, others would have found the file unlocked, and deleted the folder.
-        replace_file(unlocked, self.path / LOCK_NAME)
+        self._lock_path = self.path / _name_own_lock()
+        replace_file(unlocked, self._lock_path)
 
     def folder(self, name: str) -> Path:
         """Return a subfolder; it is made if missing."""
@@ -94,8 +106,8 @@ class ScratchFolder:
             return  # the folder belongs to the parent process
         self._lock.close()
         with contextlib.suppress(OSError):
-            if os.listdir(self.path) == [LOCK_NAME]:
-                discard_file(self.path / LOCK_NAME)
+            if os.listdir(self.path) == [self._lock_path.name]:
+                discard_file(self._lock_path)
         _remove_or_abandon(self.path)
 
 
@@ -108,7 +120,26 @@ def _remove_or_abandon(folder: Path) -> None:
     """Delete a folder. If a program holds one of its files, leave it to a later process."""
     remove_tree(folder)
     with contextlib.suppress(OSError):  # usually it is gone
-        (folder / LOCK_NAME).touch()
+        (folder / _name_own_lock()).touch()
+
+
+def _name_own_lock() -> str:
+    """Return the name of this machine's lock files: HOST.IDENTITY.owner.lock."""
+    host, identity = ("".join(filter(str.isalnum, n)) for n in (host_name(), machine.identity()))
+    return f"{host}.{identity}.{LOCK_NAME}"
+
+
+def _find_reliable_lock(folder: str) -> str | None:
+    """Return the folder's lock file, if this machine can tell whether its owner holds the lock."""
+    own_host, own_identity, _ = _name_own_lock().split(".", 2)
+    for name in os.listdir(folder):
+        if name.endswith(LOCK_NAME):
+            host, _, identity = name.removesuffix(LOCK_NAME).rstrip(".").partition(".")
+            if identity == own_identity or (
+                host in ("", own_host) and not machine.may_be_shared(os.stat(folder).st_dev)
+            ):
+                return os.path.join(folder, name)
+    return None
 
 
 def remove_abandoned() -> None:
@@ -123,6 +154,8 @@ def remove_abandoned() -> None:
         with contextlib.suppress(OSError):
             if folder.is_symlink() or folder.stat().st_uid != user_id():
                 continue
-            with open(os.path.join(folder, LOCK_NAME), "r+b", opener=DELETABLE) as lock:
+            if (path := _find_reliable_lock(folder.path)) is None:
+                continue
+            with open(path, "r+b", opener=DELETABLE) as lock:
                 lock_file(lock.fileno())
             _remove_or_abandon(Path(folder))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
 
 import pytest
 
+from map_reduce.system import machine
 from map_reduce.system.files import lock_file
 from map_reduce.util.fs import LOCK_NAME
 from map_reduce.util.scratch import PREFIX, ScratchFolder, remove_abandoned
@@ -75,6 +77,60 @@ def test_macos_gets_no_chance_to_delete_unused_files(tmp_path, monkeypatch, chos
     scratch = ScratchFolder()
     assert [*tmp_path.glob("*/*")] == [tmp_path / used / scratch.path.name]
     scratch.close()
+
+
+def imitate_machine(monkeypatch, host, boot, file_system):
+    """On this machine, every lock is free."""
+    monkeypatch.setattr("map_reduce.util.scratch.host_name", lambda: host)
+    monkeypatch.setattr("map_reduce.util.scratch.lock_file", lambda descriptor: None)
+    monkeypatch.setattr(machine, "identity", lambda: boot)
+    monkeypatch.setattr(machine, "_find_mount", lambda device: (file_system, "source"))
+
+
+@pytest.mark.parametrize(
+    ("host", "boot", "file_system", "is_removed"),
+    [
+        ("a.example", "1", "lustre", True),
+        ("container", "1", "lustre", True),
+        ("a.example", "2", "ext4", True),
+        ("a.example", "2", "lustre", False),
+        ("b.example", "2", "nfs", False),
+        ("b.example", "2", "ext4", False),  # the file server itself
+    ],
+)
+def test_a_machine_trusts_only_its_own_locks(
+    temporary, monkeypatch, host, boot, file_system, is_removed
+):
+    imitate_machine(monkeypatch, "a.example", "1", file_system)
+    scratch = ScratchFolder()
+    imitate_machine(monkeypatch, host, boot, file_system)
+    remove_abandoned()
+    assert scratch.path.exists() != is_removed
+    scratch.close()
+
+
+@pytest.mark.parametrize(("file_system", "is_removed"), [("xfs", True), ("wekafs", False)])
+def test_folders_of_releases_are_removed_from_local_disks(
+    temporary, monkeypatch, file_system, is_removed
+):
+    (folder := temporary / f"{PREFIX}old").mkdir()
+    (folder / "owner.lock").touch()
+    imitate_machine(monkeypatch, "a", "1", file_system)
+    remove_abandoned()
+    assert folder.exists() != is_removed
+
+
+def test_a_disk_without_locks_can_be_used(temporary, monkeypatch):
+    def refuse(descriptor):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("map_reduce.util.scratch.lock_file", refuse)
+        scratch = ScratchFolder()
+    remove_abandoned()
+    assert scratch.path.exists()
+    scratch.close()
+    assert list(temporary.iterdir()) == []
 
 
 def test_folders_of_others_are_not_touched(temporary):

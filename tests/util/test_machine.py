@@ -157,3 +157,21 @@ done = True
 def test_a_look_at_a_frame_does_not_stop_all_threads():
     """On Python 3.11 a collection in sys._current_frames would."""
     subprocess.run([sys.executable, "-c", LOOKS_AMONG_THREADS], check=True, timeout=60)
+
+
+@pytest.mark.linux
+def test_the_memory_of_a_node_counts_its_workers(monkeypatch, tmp_path):
+    no_groups = tmp_path, tmp_path / "cgroup"
+    used_mb = machine.read_process_memory(os.getpid()) >> 20
+    monkeypatch.setenv(machine.NODE_MEMORY_VARIABLE, f"{os.getpid()} {2 * used_mb + 500}")
+    assert machine.memory_bytes(*no_groups) == (2 * used_mb + 500) << 20
+    room = machine.CgroupMemory(*no_groups)
+    before = room.look().left_bytes
+    code = "data = b'x' * (100 << 20); print(flush=True); input()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", code], **pipes) as worker:
+        worker.stdout.readline()
+        processes, taken = room.processes(), before - room.look().left_bytes
+        worker.communicate(b"\n")
+    assert worker.pid in processes
+    assert taken > 50 << 20

@@ -29,6 +29,7 @@ from map_reduce.system.files import (
     remove_tree,
     replace_file,
 )
+from map_reduce.system.machine import may_be_shared
 from map_reduce.system.paths import long_folder, with_slashes
 from map_reduce.util.fs import list_missing_folders
 
@@ -146,11 +147,13 @@ def _is_abandoned_on_disk(folder: Path, mode: str) -> bool:
     try:
         with open(folder / TOKEN, "r+b", opener=DELETABLE) as token:
             lock_file(token.fileno())
+            device = os.fstat(token.fileno()).st_dev
     except (BlockingIOError, PermissionError):
         return False
     except OSError:
         return _is_obsolete(folder.name, mode)
-    return True
+    # The lock of another machine may not be visible here.
+    return not may_be_shared(device) or _is_obsolete(folder.name, mode)
 
 
 def _is_obsolete(name: str, mode: str) -> bool:
