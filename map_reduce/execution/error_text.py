@@ -25,6 +25,8 @@ from map_reduce.errors import (
     shortened,
 )
 from map_reduce.messages.work import AttemptId
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util import advice
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.redaction import redact
 
@@ -102,7 +104,18 @@ def memory_advice(memory_mb_max: int) -> str:
             f"the worker process can use {memory_mb_max} MiB; the limit is "
             "Options(memory_mb_max=…) or the node's MR_WORKER_MEMORY_MB_MAX, whichever is lower"
         )
-    return "use a machine with more memory, or give its node fewer slots (MR_SLOTS)"
+    cure = advice.raise_memory() or "use a machine with more memory"
+    return f"{cure}, or give the node fewer slots (MR_SLOTS)"
+
+
+def explain_limit(error: BaseException | None) -> str:
+    """Name the limit of this worker process that can have caused the error; "" if there is none."""
+    for cause in exception_chain(error):
+        if isinstance(cause, MemoryError):
+            return memory_advice(PROCESS.memory_mb_max)
+        if isinstance(cause, OSError) and type(number := getattr(cause, "errno", None)) is int:
+            return PROCESS.file_limits.get(number, "")
+    return ""
 
 
 def format_attempt(node: str, attempt: AttemptId) -> str:

@@ -37,6 +37,7 @@ from map_reduce.errors import (
 from map_reduce.execution.error_text import (
     call_hint,
     exception_chain,
+    explain_limit,
     format_attempt,
     format_causes,
     format_error,
@@ -179,6 +180,7 @@ class UserCodeFailure(Exception):
         if self.kind is ReduceError and attempt.phase == "map":  # a small job has only this task
             attempt = replace(attempt, phase="map and reduce")
         lines.append(f"  {format_attempt(node, attempt)}")
+        advice = advice or explain_limit(error)
         lines += [f"  {text}" for text in (advice, *_list_explanations(error)) if text]
         if error is not None:
             lines += call_hint(self.kind, error)

@@ -59,6 +59,10 @@ class ProcessState:
         """Sends a packed log record and its line to the node, if this is a worker."""
         self.find_origin: Callable[[], Any] = lambda: None
         """Returns the origin of the item for which a worker logs, or None."""
+        self.memory_mb_max = 0
+        """The memory limit of a worker's attempt in MiB; 0: no limit."""
+        self.file_limits: dict[int, str] = {}
+        """Describes a worker's limits for files, by the ``errno`` that each of them causes."""
         self.holds_values = False
         """Whether a ``per_worker`` function was called here."""
         self.main = types.ModuleType("__main__")

@@ -13,11 +13,12 @@ from __future__ import annotations
 import os
 from typing import Literal, get_args
 
+from map_reduce.system.machine import NODE_MEMORY_VARIABLE
 from map_reduce.util.environment import looks_secret
 
-ClusterOrigin = Literal["embedded", "local", "up", "manual", "engine"]
+ClusterOrigin = Literal["embedded", "local", "up", "manual", "engine", "slurm"]
 """How a cluster was made: in the script, by ``map-reduce cluster``, by ``map-reduce up``, by
-``map-reduce node`` (also in containers), or on the workers of Dask, Ray or Spark."""
+``map-reduce node`` (also in containers), on the workers of Dask, Ray or Spark, or by Slurm."""
 
 ORIGIN_VARIABLE = "MAP_REDUCE_ORIGIN"
 
@@ -33,6 +34,7 @@ _INSTALL: dict[ClusterOrigin, str] = {
     "--requirements FILE`",
     "manual": "run pip install {0} on every node, or in the nodes' image",
     "engine": "run pip install {0} on every worker of the engine",
+    "slurm": "run pip install {0} in the environment from which you submit the Slurm job",
 }
 
 _MATCH_PACKAGES: dict[ClusterOrigin, str] = {
@@ -41,6 +43,7 @@ _MATCH_PACKAGES: dict[ClusterOrigin, str] = {
     "up": "run `map-reduce up --same-packages`, or `map-reduce up --requirements FILE`",
     "manual": "install the same versions on every node, or in the nodes' image",
     "engine": "install the same versions on every worker of the engine",
+    "slurm": "submit the Slurm job from the script's environment, which all hosts must see",
 }
 
 _SET_VARIABLE: dict[ClusterOrigin, str] = {
@@ -49,6 +52,7 @@ _SET_VARIABLE: dict[ClusterOrigin, str] = {
     "up": "run `map-reduce up {flags}`",
     "manual": "set {0} for every node",
     "engine": "set {0} for every worker of the engine",
+    "slurm": "export {0} before you submit the Slurm job",
 }
 
 _MACHINES: dict[ClusterOrigin, str] = {
@@ -57,6 +61,7 @@ _MACHINES: dict[ClusterOrigin, str] = {
     "up": "on every host of `map-reduce up`",
     "manual": "on every node",
     "engine": "on every worker of the engine",
+    "slurm": "on every host of the Slurm job",
 }
 
 _UPGRADE: dict[ClusterOrigin, str] = {
@@ -65,6 +70,7 @@ _UPGRADE: dict[ClusterOrigin, str] = {
     "up": "run `map-reduce up`",
     "manual": "install this version on the nodes, or in their image, and restart one after another",
     "engine": "install this version on every worker of the engine",
+    "slurm": "submit the Slurm job from this environment",
 }
 
 UPGRADE_CLIENT = "run pip install . in a clone of the nodes' version"
@@ -102,10 +108,19 @@ def set_variable(*names: str) -> str:
     """Say how to give environment variables to this process."""
     origin, flags = own_origin(), " ".join(f"--env {name}" for name in names)
     advice = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
-    if origin not in ("up", "embedded") and any(map(looks_secret, names)):
+    if origin not in ("up", "embedded", "slurm") and any(map(looks_secret, names)):
         which = "its name" if len(names) == 1 else "their names"
         advice += f", and add {which} to MR_WORKER_VARIABLES there, which lets secrets through"
     return advice
+
+
+def raise_memory() -> str:
+    """Say how to give this process's node more memory."""
+    if own_origin() == "slurm":
+        return "ask Slurm for more memory with --mem or --mem-per-cpu"
+    if NODE_MEMORY_VARIABLE in os.environ:
+        return "start the node with a higher --memory"
+    return ""
 
 
 def on_machines() -> str:

@@ -16,9 +16,11 @@ using up what all need.
 
 from __future__ import annotations
 
+import errno
+from importlib import import_module
 from typing import NamedTuple
 
-from map_reduce.system import processes
+from map_reduce.system import IS_WINDOWS, processes
 
 
 class Limits(NamedTuple):
@@ -36,6 +38,24 @@ DEFAULT_LIMITS = Limits()
 
 def confine(limits: Limits) -> None:
     """Apply the limits to this worker process. Lower limits of the system stay."""
-    if not limits.open_files_max:
+    if limits.open_files_max:
+        import_module("map_reduce.util.secret_values")  # needed to report that no file is left
+    else:
         processes.raise_open_files_limit(DEFAULT_LIMITS.open_files_max)
     processes.limit_resources(limits.file_mb_max << 20, limits.open_files_max)
+
+
+def describe_file_limits(limits: Limits) -> dict[int, str]:
+    """Name the limits for files, by the ``errno`` that each of them causes."""
+    if IS_WINDOWS:
+        return {}
+    texts = {
+        errno.EFBIG: f"a worker process can write files of up to {limits.file_mb_max} MiB; the "
+        "limit is the node's MR_WORKER_FILE_MB_MAX"
+    }
+    if limits.open_files_max:
+        texts[errno.EMFILE] = (
+            f"a worker process can have up to {limits.open_files_max} files open; the limit is the "
+            "node's MR_WORKER_OPEN_FILES_MAX"
+        )
+    return texts

@@ -15,6 +15,7 @@ from map_reduce.errors import (
     WorkerDiedError,
 )
 from map_reduce.execution.error_text import (
+    explain_limit,
     format_attempt,
     format_error,
     memory_advice,
@@ -173,7 +174,8 @@ def describe_exception(
         return _failed(UserCodeError, summary, where)
     trace = "".join(traceback.format_exception(type(error), error, error.__traceback__))
     if classify(error) is Fault.NODE:
-        return _failed(JobError, format_error(error), where, retry=True, is_local=True)
+        limit = explain_limit(error)
+        return _failed(JobError, format_error(error), where, limit, retry=True, is_local=True)
     return _failed(JobError, "an error in map-reduce itself", where, trace, retry=True)
 
 

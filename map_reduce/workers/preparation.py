@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from map_reduce.execution.error_text import explain_limit
 from map_reduce.util.environment import THREAD_VARIABLES
 from map_reduce.util.user_warnings import warn
 from map_reduce.workers.child.leftovers import Leftovers
@@ -58,7 +59,7 @@ class PreparedCalls:
 
             frames = error.__traceback__ and error.__traceback__.tb_next
             lines = traceback.format_exception(type(error), error, frames)
-            text = "".join(lines).rstrip()
+            text = "".join([*lines, explain_limit(error)]).rstrip()
             return BrokenProcessPool(f"the initializer has failed in a worker:\n{text}")
         return None
 

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.errors import FunctionError
 from map_reduce.execution.error_text import (
+    explain_limit,
     format_causes,
     format_error,
     format_frames,
@@ -305,7 +306,7 @@ def _check_ended(result: Any) -> None:
 
 def _describe(what: str, error: BaseException) -> str:
     lines = [f"{what}: {format_error(error)}"]
-    if explanation := PROCESS.explain(error):
+    if explanation := explain_limit(error) or PROCESS.explain(error):
         lines.append(f"  {explanation}")
     lines += format_frames(error.__traceback__)
     return sanitize_text("\n".join([*lines, *format_causes(error)]))

@@ -13,7 +13,6 @@ from map_reduce.execution.batches import Batch
 from map_reduce.execution.calls.invocation import CallTimeoutError
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
-from map_reduce.execution.error_text import memory_advice
 from map_reduce.execution.failures import UserCodeFailure, to_failed_outcome
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.map.cursor import SplitCursor
@@ -109,9 +108,7 @@ class ItemAnswerer:
 
     def _fail(self, fed: FedItem, failure: UserCodeFailure) -> MapOutput | Failed:
         if self._order.skipping is None or not failure.is_final:
-            is_too_large = failure.is_out_of_memory
-            advice = memory_advice(self._order.rules.memory_mb_max) if is_too_large else ""
-            return failure.failed(self._name_attempt(fed), self._node, advice)
+            return failure.failed(self._name_attempt(fed), self._node)
         error = failure.original
         kind = (failure.kind if error is None else type(error)).__name__
         bad = replace(failure.bad_record(), kind=kind)

@@ -17,7 +17,7 @@ from typing import Any
 
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError
-from map_reduce.execution.error_text import format_error
+from map_reduce.execution.error_text import explain_limit, format_error
 from map_reduce.execution.faults import interrupts_script
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.exceptions import pickle_exception
@@ -155,6 +155,7 @@ def _failed(error: BaseException, problem: str = "") -> CallOutcome:
     """``problem``: what has gone wrong, unless the function itself has raised the error."""
     assert error.__traceback__ is not None
     text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next))
+    text += explain_limit(error)
     if problem:
         data = pickle.dumps(UserCodeError(f"{problem} ({format_error(error)})"))
     elif isinstance(error, KeyboardInterrupt):

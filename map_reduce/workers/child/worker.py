@@ -70,7 +70,7 @@ from map_reduce.workers import stream_pipes
 from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
 from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
 from map_reduce.workers.child.leftovers import Leftovers
-from map_reduce.workers.confinement import Limits, confine
+from map_reduce.workers.confinement import Limits, confine, describe_file_limits
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
 from map_reduce.workers.frames import (
@@ -234,6 +234,7 @@ class WorkerProcess:
         trace: TraceWriter | None = None
         outcome: Outcome
         mb_max = lower_limit(run.order.rules.memory_mb_max, self._limits.memory_mb_max)
+        PROCESS.memory_mb_max = mb_max
         try:
             if run.order.careful:
                 trace = TraceWriter(trace_file_path(run.folder, run.number))
@@ -491,6 +492,7 @@ def run_worker(sock: socket.socket, options: LaunchOptions, preloaded_bytes: int
     del sys.argv[1:]
     raise_oom_score()
     confine(options.limits)
+    PROCESS.file_limits = describe_file_limits(options.limits)
     sock.setblocking(True)  # gevent or a default timeout in the script makes it non-blocking
     worker = WorkerProcess(NodeConnection(sock), options.node, options.limits, preloaded_bytes)
     gc.freeze()  # imported modules stay for good, and are shared with other workers
