@@ -7,9 +7,11 @@ import contextlib
 import dataclasses
 import os
 
+from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.server.configs import WORKER_MEMORY_MB_MIN, ClusterConfig, NodeConfig
 from map_reduce.server.serve import serve
+from map_reduce.system.machine import NODE_MEMORY_VARIABLE
 from map_reduce.util import advice
 
 
@@ -24,6 +26,18 @@ def run_node(options: argparse.Namespace) -> int:
         if advice.own_origin() == "embedded":  # neither `up` nor `cluster` has started this node
             os.environ[advice.ORIGIN_VARIABLE] = "manual"
             undo.callback(os.environ.pop, advice.ORIGIN_VARIABLE)  # the caller can go on
+        if options.memory is not None:
+            if options.memory < WORKER_MEMORY_MB_MIN:
+                raise ConfigError(
+                    f"--memory is {options.memory}; a node needs {WORKER_MEMORY_MB_MIN} MiB or more"
+                )
+            os.environ[NODE_MEMORY_VARIABLE] = f"{os.getpid()} {options.memory}"
+            undo.callback(os.environ.pop, NODE_MEMORY_VARIABLE)
+        show_output = None
+        if options.show_output:
+            from map_reduce.client.task_output import LiveOutput  # late: most nodes show none
+
+            show_output = LiveOutput(None).show
         serve(
             ClusterConfig.from_environment(),
             dataclasses.replace(NodeConfig.from_environment(), **overrides),
@@ -31,5 +45,6 @@ def run_node(options: argparse.Namespace) -> int:
             found=options.found,
             ready_fd=options.ready_fd,
             lifeline=options.lifeline,
+            show_output=show_output,
         )
     return 0

@@ -205,6 +205,9 @@ def _add_cluster_commands(commands: Any) -> None:
     add_cluster_flags(stop, "node")
     stop.set_defaults(command=command_in("cluster", "stop_nodes", needs_posix="stop"))
 
+    slurm = commands.add_parser("slurm-script", help="print the batch script for Slurm")
+    slurm.set_defaults(command=command_in("slurm", "print_script"))
+
 
 def _add_node(commands: Any) -> None:
     """Add the command that runs one node, for supervisors."""
@@ -225,6 +228,8 @@ def _add_node(commands: Any) -> None:
         help="start a new ring if none of the --join nodes is in one",
     )
     add("--slots", type=int, help="number of worker processes (MR_SLOTS)")
+    add("--memory", type=int, metavar="MB", help="MiB that the node and its workers share (Linux)")
+    add("--show-output", action="store_true", help="print what functions print, log and warn")
     add("--data-folder", type=Path, help="folder for data (MR_DATA_FOLDER)")
     add(
         "--history-jobs-max",

@@ -103,7 +103,7 @@ def task_label(line: WrittenLine) -> str:
 
 
 class LiveOutput:
-    """Shows the lines of an embedded node's tasks.
+    """Shows the lines of the tasks of a node in this process.
 
     Args:
         to: the stream for labelled lines. None: the stream that the task wrote to, with labels only

@@ -61,6 +61,8 @@ def enter_folder(stamp: FolderStamp) -> str:
         return f"the user of its workers has no permission to enter the script's folder {path}"
     except OSError:
         return f"it does not see the script's folder {path}"
+    if path == current_folder():
+        return "the node was started there, and cannot confirm that the script has the same files"
     return f"its folder {path} is not the script's folder of that name"
 
 

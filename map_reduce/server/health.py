@@ -20,6 +20,7 @@ from map_reduce.records.replica import LocalReplica
 from map_reduce.server.node_count import NodeCount, NodeCounter
 from map_reduce.transport.roles import WARN_DAYS
 from map_reduce.transport.threads import PeriodicThread
+from map_reduce.util.advice import own_origin
 
 log = logging.getLogger(__name__)
 INTERVAL_S = 2.0
@@ -47,6 +48,16 @@ ADVICE = {
     "lists; if map-reduce up has set up the cluster, run that again instead",
 }
 """What to do about a problem; the text of a problem with the ring says this itself."""
+
+SLURM_ADVICE = (
+    "a Slurm job cannot replace a host, so it goes on with the others; if it fails, submit it again"
+)
+
+
+def advise(word: str) -> str:
+    """Say what to do about a category of problems, which is a key of :data:`ADVICE`."""
+    is_about_lost_hosts = word in ("nodes", "records", "copies")
+    return SLURM_ADVICE if is_about_lost_hosts and own_origin() == "slurm" else ADVICE[word]
 
 
 class Probe(NamedTuple):
@@ -126,7 +137,7 @@ class NodeHealth:
             if now_s >= self._next_s.setdefault(problem.word, now_s + LOG_AFTER_S):
                 self._next_s[problem.word] = now_s + LOG_AGAIN_S
                 self._logged.add(problem.word)
-                advice = f". To do: {ADVICE[problem.word]}" if problem.word in ADVICE else ""
+                advice = f". To do: {advise(problem.word)}" if problem.word in ADVICE else ""
                 log.warning("problem with %s: %s%s", problem.word, problem.text, advice)
         for word in self._next_s.keys() - {problem.word for problem in problems}:
             del self._next_s[word]

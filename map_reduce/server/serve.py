@@ -11,10 +11,12 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from map_reduce._version import digest_code
+from map_reduce.messages import WrittenLine
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.allocator import Allocator
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
@@ -30,6 +32,7 @@ from map_reduce.system.processes.posix import (
 )
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.advice import own_origin
 
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer
@@ -37,6 +40,12 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 END_S_MAX = 6.0
+
+LOGGERS_OF_LOSSES = (
+    *("workers.pool", "jobs.master", "jobs.executor.reporter"),
+    *("records.repair", "blocks.repair", "server.health", "server.job_outcomes"),
+)
+"""These warn of lost workers and nodes, which is no news when a whole Slurm job ends."""
 
 
 def serve(
@@ -47,6 +56,7 @@ def serve(
     found: bool = False,
     ready_fd: int | None = None,
     lifeline: bool = False,
+    show_output: Callable[[str, Sequence[WrittenLine]], None] | None = None,
 ) -> None:
     """Run a node until it is told to stop; return when all its parts have ended.
 
@@ -56,6 +66,8 @@ def serve(
         ready_fd: a file descriptor; the node writes its address there once it is a member.
         lifeline: stop when standard input ends, that is, when the process that started the node is
             gone.
+        show_output: called with a job's id and the lines that its tasks write on this node.
+            Standard output is then left to these lines.
 
     Raises:
         ConfigError, ClusterError: the node could not start.
@@ -100,6 +112,8 @@ def serve(
             ),
         )
         closers.callback(node.close)
+        node.outputs.listener = show_output
+        announce = partial(print, file=sys.stderr if show_output else sys.stdout, flush=True)
         if advice := crowding(config.slots):
             log.warning(
                 "%d MiB of memory are little for %d slots. If workers fill it, the system can end "
@@ -108,11 +122,11 @@ def serve(
                 config.slots,
                 advice,
             )
-        print(f"node {node.address} is up ({_describe_access(own_credentials)})", flush=True)
+        announce(f"node {node.address} is up ({_describe_access(own_credentials)})")
         if monitoring is not None:
             closers.callback(monitoring.leave)
             monitoring.watch(node.vitals)
-            print(f"health and metrics: http://{monitoring.address}/metrics", flush=True)
+            announce(f"health and metrics: http://{monitoring.address}/metrics")
         if ready_fd is not None:
             with os.fdopen(ready_fd, "w") as ready:
                 ready.write(f"{node.address}\n")
@@ -126,6 +140,9 @@ def serve(
         allocator = Allocator()
         while not (stop.wait(0.1) or node.stop_requested.is_set()):
             allocator.trim_if_due(time.monotonic())
+        if own_origin() == "slurm":
+            for name in LOGGERS_OF_LOSSES:
+                logging.getLogger(f"map_reduce.{name}").setLevel(logging.ERROR)
         exit_within(stop_s_max(config))
 
 

@@ -48,6 +48,8 @@ def test_another_folder_of_the_same_name_is_not_entered(project):
     project.mkdir()
     assert "is not the script's folder of that name" in enter_folder(stamp)
     assert os.getcwd() == "/"
+    os.chdir(project)
+    assert enter_folder(stamp).startswith("the node was started there, and cannot confirm")
 
 
 @pytest.mark.parametrize(

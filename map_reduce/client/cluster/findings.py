@@ -20,7 +20,7 @@ from map_reduce.messages import ENDED, HealthProblem, MissingNode, NodeStatus, n
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
 from map_reduce.ring.census import SilentMember
-from map_reduce.server.health import ADVICE
+from map_reduce.server.health import advise
 
 JOBS_SHOWN_MAX = 10
 
@@ -84,7 +84,7 @@ class Finding(NamedTuple):
             return "" if self.node else WAIT_ADVICE
         if self.missing and all(node.distrust for node in self.missing):
             return ""  # they run, and each has a problem with certificates
-        return ADVICE[self.word]
+        return advise(self.word)
 
     def as_dict(self) -> dict[str, Any]:
         """Return plain values, for JSON."""

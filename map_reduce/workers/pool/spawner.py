@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import signal
 import socket
 import sys
 import threading
@@ -419,8 +420,9 @@ class WorkerSpawner:
         if fork_server is not None and (status := fork_server.status) is not None:
             if status >= 0 or not fork_server.is_serving:
                 self._give_up(fork_server, status)
-            else:  # it was killed from outside
-                log.warning("the fork server %s", describe_exit(status))
+            else:  # it was killed from outside; supervisors send SIGTERM to all processes at once
+                level = logging.INFO if status == -signal.SIGTERM else logging.WARNING
+                log.log(level, "the fork server has ended: %s", describe_exit(status))
                 self._retire(fork_server)
         elif fork_server is not None and not fork_server.is_fresh():
             self._retire(fork_server)

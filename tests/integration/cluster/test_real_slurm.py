@@ -45,15 +45,33 @@ HOST = (
 )
 
 GRANTED = """
-import os, sys
-from map_reduce import ServerInterface
+import logging, os, sys, time, warnings
+from map_reduce import Options, ServerInterface
+from map_reduce.errors import MapReduceError
 
 def granted(_):
-    return os.environ["MR_SLOTS"] + " workers of " + os.environ["MR_WORKER_MEMORY_MB_MAX"]
+    print("granted", *map(os.environ.get, ("MR_SLOTS", "SLURM_CPUS_PER_TASK", "HUB_TOKEN")))
+    logging.info("a record")
+    warnings.warn("a warning")
 
-print(*ServerInterface(quiet=True).map(granted, [1]))
+def load(size_mb):
+    model = [b"x" * (10 << 20) for _ in range(size_mb // 10)]
+    time.sleep(2 if size_mb < 1000 else 60)
+    return size_mb
+
+logging.basicConfig(level="INFO")
+logging.getLogger("map_reduce").setLevel("WARNING")
+server = ServerInterface(quiet=True)
+list(server.map(granted, [1]))
+try:
+    for size_mb in (500, 1100):
+        print("loaded", *server.map(load, [size_mb], options=Options(workers_per_node=1)))
+except MapReduceError as error:
+    print(error)
 sys.exit(3)
 """
+
+SUM = "import map_reduce; print('total', sum(map_reduce.ServerInterface().map(abs, range(10))))"
 
 
 def ask(*command):
@@ -91,24 +109,42 @@ def _folders(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def submit(hosts, *arguments):
-    wanted = f"--nodelist=here[{hosts}]", "--cpus-per-task=2", "--mem=2000"
+def submit(hosts, *arguments, options=()):
+    wanted = f"--nodelist=here[{hosts}]", "--cpus-per-task=2", "--mem=2000", *options
     return ask("sbatch", "--parsable", *wanted, SCRIPT, "python", *arguments)
 
 
 def await_end(job):
-    eventually(lambda: not ask("squeue", "--noheader", f"--job={job}", "--format=%T"))
+    eventually(lambda: not ask("squeue", "--noheader", f"--job={job}", "--format=%T"), seconds=110)
     return Path(f"slurm-{job}.out").read_text()
 
 
 def test_hosts_get_what_slurm_grants_and_end_with_the_program(monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", "/dev/null/cache")
-    job = submit("1-3", "-c", GRANTED)
+    monkeypatch.setenv("HUB_TOKEN", "made-up")
+    monkeypatch.setenv("MR_HOST", "ib0")
+    subprocess.run(["ip", "link", "add", "ib0", "up", "type", "veth"], check=True)
+    subprocess.run(["ip", "address", "add", "10.78.0.1/24", "dev", "ib0"], check=True)
+    job = submit("1", "-c", GRANTED, options=["--exclusive", "--mem=1024"])
     output = await_end(job)
-    assert "2 workers of 744\n" in output, output
-    assert all(f"node 10.77.0.{n}:" in output for n in HOSTS), output
+    for expected in (
+        *("node 10.78.0.1:", "granted 4 2 made-up\n", "INFO:root:a record\n"),
+        *("UserWarning: a warning", "loaded 500\n", "the 1024 MiB", "--mem or --mem-per-cpu"),
+    ):
+        assert expected in output, output
     assert "the cache ends with this job" in output
     assert "ExitCode=3:0" in ask("scontrol", "show", "job", job)
+
+
+def test_a_host_that_cannot_start_is_left_out(monkeypatch):
+    monkeypatch.setenv("MR_PORT", "19000")
+    with socket.socket() as taken:
+        taken.bind(("10.77.0.1", 19000))
+        job = submit("1-3", "-c", SUM)
+        output = await_end(job)
+    assert "only 2 of 3 hosts have started their node" in output, output
+    assert "total 45" in output, output
+    assert "ExitCode=0:0" in ask("scontrol", "show", "job", job)
 
 
 def reach_time_limit(job):
@@ -137,6 +173,7 @@ def test_the_next_job_pays_for_no_answer_twice(tmp_path, kind, first_hosts, end,
     end(job)
     ended = await_end(job)
     assert "total" not in ended
+    assert "WARNING" not in ended, ended
     (tmp_path / "stall").unlink()
     output = await_end(submit(next_hosts, *program))
     assert f"total {paid_calls.TOTAL} embedded False" in output, output

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from map_reduce.client.cluster.findings import Finding
 
 ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = ROOT / "deploy/slurm.sh"
@@ -18,15 +22,19 @@ pytestmark = [
 ]
 
 PROGRAM = """
-import os, sys
+import os, sys, warnings
 from map_reduce import ServerInterface
+from map_reduce.system.machine import memory_bytes
 
 def granted(n, item):
-    return [(os.environ["MR_SLOTS"] + " workers of " + os.environ["MR_WORKER_MEMORY_MB_MAX"], 1)]
+    warnings.warn("a warning")
+    names = "MR_SLOTS", "SLURM_TRES_PER_TASK", "HUB_TOKEN", "MR_CERTS_FOLDER"
+    print("granted", memory_bytes() >> 20, *map(os.environ.get, names))
+    return [("items", 1)]
 
 with ServerInterface(quiet=True) as server:
-    print(server.startup(["a", "b"], granted, lambda key, ones: sum(ones)).result())
-    print(server.is_embedded, os.environ["MR_SHARED_CACHE_FOLDER"])
+    print(server.startup(["a"], granted, lambda key, ones: sum(ones)).result())
+    print(server.is_embedded, *map(os.getenv, ("MR_SHARED_CACHE_FOLDER", "SLURM_TRES_PER_TASK")))
 sys.exit(3)
 """
 
@@ -40,6 +48,7 @@ esac
 """
 
 SRUN = """
+[ -z "${SLURM_TRES_PER_TASK:-}" ] || export SLURM_CPUS_ON_NODE=1  # as since Slurm 23.11
 while [ "$1" != bash ]; do shift; done
 cat >"$0.stdin"
 SLURM_NODEID=0 "$@" <"$0.stdin" &
@@ -87,7 +96,21 @@ def test_a_wrong_start_is_reported(commands: Path) -> None:
     assert "name a program" in run(commands, SCRIPT).stderr
     result = run(commands, SCRIPT, "python", "program.py")
     assert result.returncode == 2
-    assert "sbatch --nodes=4 deploy/slurm.sh python program.py" in result.stderr
+    assert f"sbatch --nodes=4 {SCRIPT} python program.py" in result.stderr
+
+
+def test_the_printed_script_has_the_options_of_that_in_the_clone(commands: Path) -> None:
+    printed = run(commands, commands / "map-reduce", "slurm-script").stdout
+    assert printed.startswith("#!/usr/bin/env bash\n")
+    options = re.compile("^#SBATCH.*", re.MULTILINE)
+    assert options.findall(printed) == options.findall(SCRIPT.read_text(encoding="utf-8")) != []
+
+
+def test_the_advice_for_a_lost_host_suits_slurm(monkeypatch: pytest.MonkeyPatch) -> None:
+    lost = Finding("nodes", "", "2 of 3 nodes are in the ring")
+    assert "map-reduce up" in lost.advice
+    monkeypatch.setenv("MAP_REDUCE_ORIGIN", "slurm")
+    assert "submit it again" in lost.advice
 
 
 def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) -> None:
@@ -97,9 +120,16 @@ def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) ->
     command(commands, "ip", 'echo "$3 dev lo src 127.0.0.1 uid 0"')
     granted = {"SLURM_CPUS_ON_NODE": "2", "SLURM_MEM_PER_CPU": "1000"}
     job = {"SLURM_JOB_ID": str(os.getpid()), "SLURM_JOB_NODELIST": "here[1-2]"}
-    result = run(commands, SCRIPT, "python", "program.py", **granted, **job, MR_CACHE_FOLDER="a b")
+    job |= {"SLURM_TRES_PER_TASK": "cpu=1", "HUB_TOKEN": "made-up", "MR_CACHE_FOLDER": "a b"}
+    copy = shutil.copy(SCRIPT, commands / "slurm_script")  # as sbatch does
+    result = run(commands, copy, "python", "program.py", **granted, **job)
     cache = commands.parent / "a b"
-    assert result.stdout == f"{{'2 workers of 744': 2}}\nFalse {cache}\n", result.stderr
+    assert sorted({*result.stdout.splitlines()}) == [
+        f"False {cache} cpu=1",
+        "granted 2000 2 cpu=1 made-up None",
+        "{'items': 1}",
+    ], result.stderr
+    assert "UserWarning: a warning" in result.stderr
     assert (cache.stat().st_mode & 0o777, os.listdir(cache)) == (0o700, [])
     assert result.returncode == 3
     assert "node 127.0.0.1:" in result.stderr
