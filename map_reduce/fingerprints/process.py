@@ -35,6 +35,10 @@ _VARIABLE_READERS = frozenset(("environ", "environb", "getenv", "getenvb", "expa
 
 _ARGUMENT_READERS = frozenset(("argv", "parse_args", "parse_known_args"))
 
+_ASSERTION_USERS = frozenset(("AssertionError", "__debug__"))
+"""The bytecode of the script's functions shows whether their assertions run. These words point to
+others: those of installed packages, and of modules that only workers import."""
+
 _ENCODING_USERS = frozenset(
     (
         *("open", "fdopen", "read_text", "write_text", "TextIOWrapper", "fileinput", "tempfile"),
@@ -100,7 +104,7 @@ def digest_settings() -> dict[str, bytes]:
 
 def digest_variables(walk: Walk) -> dict[str, bytes]:
     """Return a part for each environment variable that the code names, if it reads any; and for the
-    command line and the default encoding, if it uses these."""
+    command line and the interpreter's flags, if it depends on these."""
     parts = {}
     if not _VARIABLE_READERS.isdisjoint(walk.words):
         texts = " ".join(word for word in walk.words if "$" in word)
@@ -112,6 +116,10 @@ def digest_variables(walk: Walk) -> dict[str, bytes]:
         parts["the command line"] = digest_literal(sys.argv[1:])
     if not _ENCODING_USERS.isdisjoint(walk.words) and _flags_change_encoding():
         parts["the UTF-8 mode of Python"] = digest_literal(sys.flags.utf8_mode)
+    if sys.flags.optimize and not _ASSERTION_USERS.isdisjoint(walk.words):
+        parts["the flag -O of Python"] = digest_literal(True)
+    if sys.flags.optimize > 1 and walk.reads_docstrings:
+        parts["the flag -OO of Python"] = digest_literal(True)
     return parts
 
 

@@ -167,6 +167,8 @@ def _get_word(node: ast.AST) -> str | None:
         return node.attr
     if isinstance(node, ast.alias):
         return node.name
+    if isinstance(node, ast.Assert):
+        return "__debug__"  # the statement reads this name
     return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else None
 
 
