@@ -170,8 +170,9 @@ class PyroTransport:
                     link_speeds=self._link_speeds,
                 ),
             ]
-            if IS_MACOS:
-                self._released = {sock: _release_port(sock) for sock in (control, bulk)}
+            if IS_MACOS:  # nobody knows a port that the system chose, and others could get it
+                ports = {control: address.port, bulk: self._bulk_port}
+                self._released = {sock: _release_port(sock) for sock in ports if ports[sock]}
             return self._address
 
     def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:

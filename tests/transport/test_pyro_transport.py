@@ -85,28 +85,43 @@ def test_causes_are_in_the_text(client: PyroTransport) -> None:
         client.call(address, PING, PATIENCE_S)
 
 
+def find_free_address() -> Address:
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        return Address(*free.getsockname())
+
+
 def test_a_node_refuses_connections_until_it_serves(
     client: PyroTransport, transport: Transports
 ) -> None:
     starting = transport()
-    address = starting.listen(ANYWHERE)
+    address = starting.listen(find_free_address())
     with pytest.raises(NotListening):
         client.call(address, PING, PATIENCE_S)
     starting.serve(lambda request: Done())
     assert client.call(address, PING, PATIENCE_S) == Done()
 
 
-def test_on_macos_a_node_leaves_its_ports_unbound_until_it_serves(
+def test_on_macos_a_node_leaves_a_given_port_unbound_until_it_serves(
     client: PyroTransport, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("map_reduce.transport.pyro.IS_MACOS", True)
     starting = transport()
-    address = starting.listen(ANYWHERE)
+    address = starting.listen(find_free_address())
     with socket.socket() as other:
         other.bind((address.host, address.port))
     starting.serve(lambda request: Done())
     assert client.call(address, PING, PATIENCE_S) == Done()
     assert client.call(address, PIECE, PATIENCE_S) == Done()
+
+
+def test_on_macos_a_node_keeps_a_port_that_the_system_chose(
+    transport: Transports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("map_reduce.transport.pyro.IS_MACOS", True)
+    address = transport().listen(ANYWHERE)
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind((address.host, address.port))
 
 
 def test_of_two_nodes_that_start_at_one_port_the_second_is_refused(transport: Transports) -> None:
