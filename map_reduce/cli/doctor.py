@@ -94,6 +94,8 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
             advice = "use a Python that is not free-threaded"
         elif os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
+        if native.IS_FREE_THREADED:
+            advice = "use a Python that is not free-threaded"
         yield CheckResult(
             f"jobs run without the compiled part; to make them much faster, {advice}",
             is_note=True,

@@ -179,7 +179,7 @@ def _add_cluster_commands(commands: Any) -> None:
         "doctor", help="find problems of this machine and its cluster, and say how to fix them"
     )
     add_cluster_flags(doctor, "node or client")
-    doctor.set_defaults(command=command_in("doctor", "diagnose"))
+    doctor.set_defaults(command=_run_doctor)
 
     use = commands.add_parser(
         "use", help="choose the cluster that ServerInterface() and the commands use"
@@ -252,6 +252,11 @@ def _add_node(commands: Any) -> None:
     add("--ready-fd", type=int, help=argparse.SUPPRESS)
     add("--lifeline", action="store_true", help=argparse.SUPPRESS)
     node.set_defaults(command=_run_node)
+
+
+def _run_doctor(options: argparse.Namespace) -> int:
+    require_module("ssl", "map-reduce doctor")
+    return command_in("doctor", "diagnose")(options)
 
 
 def _run_node(options: argparse.Namespace) -> int:

@@ -5,6 +5,11 @@ See docs/guides/test-your-program.md.
 
 from __future__ import annotations
 
+from map_reduce.system import require_module
+
+require_module("ssl", "map_reduce.testing")
+
+# ruff: noqa: E402  the check must come before these imports
 from map_reduce.testing.cluster import ChaosCluster, ChaosNode
 from map_reduce.testing.jobs import ChaosRun, run_under_chaos
 from map_reduce.testing.sequential_run import sequential

@@ -1,5 +1,6 @@
 """Scripts on a Python that lacks optional parts, or that was started with flags."""
 
+import itertools
 import os
 import subprocess
 import sys
@@ -7,6 +8,7 @@ import time
 
 import pytest
 
+from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.system import IS_WINDOWS, processes
 
 posix_only = pytest.mark.skipif(IS_WINDOWS, reason="Windows has no such part")
@@ -80,14 +82,34 @@ def test_jobs_run_without_optional_modules_and_refuse_what_needs_them(run, tmp_p
     body = """
 print(list(server.map(abs, [-1])), server.read([1, 2]).map(str).collect())
 packed = server.read(pathlib.Path("a.bz2"))
-for refused in (packed.collect, lambda: ServerInterface("127.0.0.1:1")):
+connect, load = lambda: ServerInterface("127.0.0.1:1"), lambda: __import__("map_reduce.testing")
+for refused in (packed.collect, connect, load):
     try:
         refused()
     except errors.ConfigError as error:
         print(str(error).partition("needs the module ")[2].split()[0])
 print(len(server.history()) > 0)
 """
-    assert run(body, site=LACKING) == ["[1] ['1', '2']", "bz2", "ssl", "True"]
+    assert run(body, site=LACKING) == ["[1] ['1', '2']", "bz2", "ssl", "ssl", "True"]
+
+
+@posix_only
+@pytest.mark.long
+def test_the_doctor_says_that_it_needs_ssl():
+    program = f"{LACKING}import runpy; runpy.run_module('map_reduce', run_name='__main__')"
+    done = subprocess.run([sys.executable, "-c", program, "doctor"], capture_output=True, text=True)
+    assert done.returncode == EXIT_USAGE
+    assert "map-reduce doctor needs the module ssl" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_the_doctor_advises_no_compiler_on_free_threaded_python(monkeypatch):
+    from map_reduce.cli import doctor
+
+    monkeypatch.setattr(doctor.native, "compiled", None)
+    monkeypatch.setattr(doctor.native, "IS_FREE_THREADED", True)
+    _, note = itertools.islice(doctor._check_machine(None), 2)
+    assert note.text.endswith("use a Python that is not free-threaded")
 
 
 @posix_only
@@ -149,6 +171,36 @@ for word in ("open", "len"):
 """
     assert run(body, "-X", "utf8", LC_ALL="C", PYTHONUTF8="0") == ["1", "0"]
     assert run(body, "-X", "utf8", LC_ALL="C", PYTHONUTF8="1") == ["0", "0"]
+
+
+@pytest.mark.slow
+def test_optimizing_changes_only_the_keys_of_code_that_depends_on_it(run, tmp_path):
+    (tmp_path / "checks.py").write_text(
+        "def is_checked():\n    assert (seen := True)\n    return 'seen' in locals()\n"
+    )
+    body = """
+import json
+from map_reduce import Options
+
+def in_late_module(_):
+    import checks
+    return checks.is_checked()
+
+def in_package(_):
+    try:
+        pickletools.StackObject(0, int, "")  # it asserts that the name is a string
+    except AssertionError:
+        return True
+    return False
+
+functions = in_late_module, in_package, lambda _: bool(json.loads.__doc__), lambda _: os.getpid()
+for function in functions:
+    print(*server.map(function, [0], options=Options(cache=True)))
+"""
+    variables = {"first": "import pickletools", "MR_CACHE_FOLDER": str(tmp_path / "cache")}
+    *answers, process = run(body, **variables)
+    assert answers == ["True"] * 3
+    assert run(body, "-OO", **variables) == [*["False"] * 3, process]
 
 
 @posix_only
