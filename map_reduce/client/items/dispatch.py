@@ -33,7 +33,7 @@ from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.pacing import BatchPacer, choose_batch_s
 from map_reduce.client.items.pool_arguments import PoolArguments
-from map_reduce.client.items.queued_calls import CallRange
+from map_reduce.client.items.queued_calls import BaseDispatcher, CallRange
 from map_reduce.client.items.run import LoopRun
 from map_reduce.client.job_warnings import left_out_subject
 from map_reduce.client.progress import JobProgress
@@ -94,7 +94,7 @@ class _SentCalls:
         return ranges
 
 
-class CallDispatcher:
+class CallDispatcher(BaseDispatcher):
     """The calls of one executor. Its two threads run from the first call until after ``close``.
 
     Args:
@@ -103,7 +103,6 @@ class CallDispatcher:
 
     def __init__(self, context: LoopContext, job: Job, pool: PoolArguments) -> None:
         self.session = context.session
-        self.is_open = True
         self._context = context
         self._job = job
         self._workers_max = pool.workers_max
@@ -124,7 +123,6 @@ class CallDispatcher:
         self._added = self._ended = 0
         self._is_all_sent = self._is_interrupted = False
         self._abort_error: Exception | None = None  # for all calls that run
-        self._broken: BrokenExecutor | None = None
         self._ctrl_c_count = math.inf  # when the latest call was added
         _DISPATCHERS.add(self)
 
@@ -132,12 +130,6 @@ class CallDispatcher:
     def has_seen_ctrl_c(self) -> bool:
         """Whether Ctrl-C was pressed after the latest call was added."""
         return interrupts.CTRL_C.count() > self._ctrl_c_count and interrupts.has_default_handler()
-
-    def check_open(self) -> None:
-        if self._broken is not None:
-            raise type(self._broken)(*self._broken.args)
-        if not self.is_open:
-            raise RuntimeError("cannot schedule new futures after shutdown")
 
     def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
         """Queue calls. Those of one ``kind`` are expected to take about the same time."""

@@ -10,7 +10,7 @@ from concurrent.futures import BrokenExecutor
 
 from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.needs import ItemNeeds
-from map_reduce.client.items.queued_calls import CallRange
+from map_reduce.client.items.queued_calls import BaseDispatcher, CallRange
 from map_reduce.client.items.run import LoopRun
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall
@@ -19,24 +19,16 @@ from map_reduce.pickling.own_objects import take_error
 from map_reduce.system import signals
 
 
-class InlineDispatcher:
+class InlineDispatcher(BaseDispatcher):
     """Takes the place of a ``CallDispatcher``. A run makes one call at a time, so calls of other
     threads, and calls that a call submits, get further runs."""
 
     has_seen_ctrl_c = False
 
     def __init__(self, context: LoopContext, job: Job) -> None:
-        self.is_open = True
         self._context = context
         self._job = job
         self._idle_runs: list[LoopRun] = []
-        self._broken: BrokenExecutor | None = None
-
-    def check_open(self) -> None:
-        if self._broken is not None:
-            raise type(self._broken)(*self._broken.args)
-        if not self.is_open:
-            raise RuntimeError("cannot schedule new futures after shutdown")
 
     def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
         """Make the calls, and give their outcomes to their recipient."""

@@ -17,6 +17,19 @@ class WorkerTraceback(Exception):
     """The cause of a future's exception: its traceback in the worker, as text."""
 
 
+class BaseDispatcher:
+    """Takes the calls of an executor until it is closed or broken."""
+
+    is_open = True
+    _broken: futures.BrokenExecutor | None = None
+
+    def check_open(self) -> None:
+        if self._broken is not None:
+            raise type(self._broken)(*self._broken.args)
+        if not self.is_open:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+
+
 class Recipient(Protocol):
     """Whoever waits for some calls, which it has numbered.
 
