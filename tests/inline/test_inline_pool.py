@@ -6,6 +6,7 @@ import asyncio
 import gc
 import inspect
 import itertools
+import os
 import subprocess
 import threading
 import weakref
@@ -23,6 +24,9 @@ from waiting import eventually, take_time
 
 from map_reduce import Options, Retry, ServerInterface
 from map_reduce.errors import MapReduceError, MapReduceWarning
+from map_reduce.messages.identifiers import Address
+from map_reduce.mrjob import MRJob
+from map_reduce.mrjob.runner import MRJobRunner
 from map_reduce.server.discovery import find_cluster
 
 
@@ -38,6 +42,28 @@ def test_the_variable_chooses_it_and_no_process_starts(monkeypatch: pytest.Monke
         assert by_map(server, lambda _: threading.get_ident(), [0]) == [threading.get_ident()]
     start.assert_not_called()
     assert find_cluster(None) is None
+
+
+def test_a_host_can_be_named_inline() -> None:
+    by_variable = find_cluster(None, {"MAP_REDUCE_ADDRESS": "inline:9000"})
+    for found in (find_cluster("inline:9000", {}), by_variable):
+        assert found is not None
+        assert found.addresses == (Address("inline", 9000),)
+
+
+def test_a_program_for_mrjob_is_refused(server: ServerInterface, tmp_path: Path) -> None:
+    class Echo(MRJob):
+        def mapper(self, _: None, line: str) -> Iterator[tuple[str, int]]:
+            yield line, 1
+
+    (path := tmp_path / "lines.txt").write_text("a\n")
+    before = Path.cwd(), dict(os.environ)
+    with (
+        MRJobRunner(Echo(["--no-conf", str(path)]), server) as runner,
+        pytest.raises(Exception, match='cannot run with the address "inline"'),
+    ):
+        runner.run()
+    assert (Path.cwd(), dict(os.environ)) == before
 
 
 @each_way
@@ -234,3 +260,14 @@ def test_workers_share_the_cache(
             )
             assert [*results] == [Question(0), Question(-1), Question(-2)]
         assert Path(calls).read_text() == "..."
+
+
+def test_a_cached_function_can_record_its_calls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))
+    seen: list[int] = []
+    with ServerInterface("inline", quiet=True) as server:
+        results = server.map(lambda n: seen.append(n) or -n, [1, 2, 3], options=Options(cache=True))
+        assert [*results] == [-1, -2, -3]
+    assert seen == [1, 2, 3]
