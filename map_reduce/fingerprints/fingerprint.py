@@ -66,13 +66,14 @@ class Fingerprint(NamedTuple):
 
 
 def fingerprint_code(
-    functions: Mapping[str, Any], cache: Cache, *, is_of_step: bool = False
+    functions: Mapping[str, Any], cache: Cache, *, is_of_step: bool = False, is_inline: bool = False
 ) -> Fingerprint:
     """Return the fingerprint of all that decides the output of these functions, given by role.
 
     Args:
         is_of_step: whether the version is that of one step. It then also stands for the declared
             files and values, and holds only in this project.
+        is_inline: whether the functions run in the script itself.
 
     Raises:
         ConfigError: a file that ``cache`` names is missing or cannot be read.
@@ -82,7 +83,7 @@ def fingerprint_code(
     if not is_of_step:
         parts |= dependencies
     walk = Walk()
-    code = _digest_code(walk, functions)  # also with a version, for the tokens
+    code = _digest_code(walk, functions, is_inline)  # also with a version, for the tokens
     if cache.version is None:
         parts |= code | {"the version of map-reduce": digest_literal(WORK_VERSION)}
         return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
@@ -104,15 +105,17 @@ def fingerprint_code(
 
     exact, ignored = public, public_code = describe(code, ())
     if secrets := known_secrets():
-        public, public_code = describe(_digest_code(Walk(secrets=secrets), functions), secrets)
+        public, public_code = describe(
+            _digest_code(Walk(secrets=secrets), functions, is_inline), secrets
+        )
     digests = combine_parts(exact), combine_parts(public)
     name = name_functions(functions, digests, common, public_code, folder)
     return Fingerprint(digests[0], exact, walk.list_tokens(), ignored, name)
 
 
-def _digest_code(walk: Walk, functions: Mapping[str, Any]) -> dict[str, bytes]:
+def _digest_code(walk: Walk, functions: Mapping[str, Any], is_inline: bool) -> dict[str, bytes]:
     walk.add_roles(functions)
-    process.add_patches(walk)
+    process.add_patches(walk, is_inline=is_inline)
     return complete_parts(walk) | process.digest_settings()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 import time
@@ -48,12 +49,19 @@ _ENCODING_USERS = frozenset(
 )
 
 
-def add_patches(walk: Walk) -> None:
-    """Add what the script has changed in installed packages."""
+def add_patches(walk: Walk, *, is_inline: bool = False) -> None:
+    """Add what the script has changed in installed packages.
+
+    Args:
+        is_inline: whether the functions run in the script, and so see what workers do not get.
+    """
     patches = dict(monkeypatches.changed_by_script())
     patches.update(monkeypatches.added_frame_methods(walk.words))
     for command in script.running_commands():
-        patches.update(command.find_changes(walk.words | walk.installed_words))
+        names = walk.words | walk.installed_words
+        patches.update(command.find_changes(names))
+        unsent = command.find_unsent(names, is_inline=is_inline)
+        patches.update(unsent if is_inline else {})
     patches.update(_find_django_changes(walk))
     patches.pop(("socket", "setdefaulttimeout"), None)  # it changes no output
     for path in sorted(patches):
@@ -61,18 +69,39 @@ def add_patches(walk: Walk) -> None:
 
 
 def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
-    """Return the assigned settings that the code names, and the active language and time zone if it
+    """Return the changed settings that the code names, and the active language and time zone if it
     uses a part of Django that depends on them."""
     if not getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False):
         return {}
     from map_reduce.pickling import django_settings
 
-    assigned = django_settings.find_assigned()
-    named = assigned.keys() & walk.words
-    changes = {name: assigned[name] for name in named if not _is_read_from_copy(name, walk)}
+    def select(settings: dict[str, Any]) -> dict[str, Any]:
+        named = settings.keys() & walk.words
+        return {name: settings[name] for name in named if not _is_read_from_copy(name, walk)}
+
+    changes, containers = map(
+        select, (django_settings.find_assigned(), django_settings.find_containers())
+    )
+    module = django_settings.get_module_name()
+    # Django itself fills DATABASES with defaults, and the contents of a database never count.
+    if module and (in_doubt := containers.keys() - changes.keys() - {"DATABASES"}):
+        imported = _read_django_containers(module) or {}
+        changes |= {
+            name: containers[name]
+            for name in in_doubt
+            if repr(containers[name]) != repr(imported.get(name))  # the order and the types count
+        }
     if any(name.startswith(_LOCALIZED_MODULES) for name in walk.packages):
         changes |= django_settings.find_active()
     return {("django", name): value for name, value in changes.items()}
+
+
+@functools.cache
+def _read_django_containers(module: str) -> dict[str, Any] | None:
+    from map_reduce.pickling.django_settings import read_containers
+    from map_reduce.shipping.fresh_import import call_in_new_process
+
+    return call_in_new_process(functools.partial(read_containers, module), module)
 
 
 def _is_read_from_copy(setting: str, walk: Walk) -> bool:

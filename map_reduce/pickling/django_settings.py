@@ -53,13 +53,12 @@ def capture_setup(dumps: Dumps) -> tuple[str, dict[str, Any], bool] | None:
     settings = _get_settings()
     if settings is None:
         return None
-    holder, values = _split_overrides(settings)
+    values = _split_overrides(settings)[1]
     apps = sys.modules["django.apps"].apps
     if apps.ready:  # so that the user's own applications are sent
         own = [app.models_module or app.module for app in apps.get_app_configs()]
         dumps([module for module in own if is_user_module(module)])
-    module = getattr(holder, "SETTINGS_MODULE", None) or ""
-    return module, encode_options(values, dumps), apps.ready
+    return get_module_name(), encode_options(values, dumps), apps.ready
 
 
 def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
@@ -70,13 +69,7 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
     """
     settings, values = _get_settings(), find_assigned()
     if private:  # nothing shows whether a list or a dict was changed in place
-        holder, overrides = _split_overrides(settings)
-        values |= {
-            name: value
-            for name, value in vars(holder).items()
-            if name.isupper() and name not in overrides and type(value) in (list, dict)
-            if _is_data(value)
-        }
+        values |= find_containers()
     else:
         values = {name: value for name, value in values.items() if not _has_secret(name, value)}
     databases = settings.DATABASES if _is_testing() else {}
@@ -96,7 +89,7 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
 def find_assigned() -> dict[str, Any]:
     """Return the settings that were assigned after the settings module was read."""
     holder, overrides = _split_overrides(_get_settings())
-    module = sys.modules.get(getattr(holder, "SETTINGS_MODULE", None) or "")
+    module = sys.modules.get(get_module_name())
     if module is None:
         return {}
     original = vars(sys.modules["django.conf.global_settings"]) | vars(module)
@@ -106,6 +99,24 @@ def find_assigned() -> dict[str, Any]:
         if name.isupper() and name != "SETTINGS_MODULE" and name not in overrides
         if name not in original or not _is_same(value, original[name])
     }
+
+
+def find_containers() -> dict[str, Any]:
+    """Return the settings that are lists or dicts of plain data, without overridden ones."""
+    holder, overrides = _split_overrides(_get_settings())
+    return {
+        name: value
+        for name, value in vars(holder).items()
+        if name.isupper() and name not in overrides and type(value) in (list, dict)
+        if _is_data(value)
+    }
+
+
+def read_containers(module: str) -> dict[str, Any]:
+    """Read a settings module in a new process, and return its lists and dicts."""
+    os.environ["DJANGO_SETTINGS_MODULE"] = module
+    importlib.import_module("django.conf").settings._setup()
+    return find_containers()
 
 
 def find_active() -> dict[str, Any]:
@@ -120,6 +131,11 @@ def find_active() -> dict[str, Any]:
     if zone is not None and str(zone) != settings.TIME_ZONE:
         active["time zone"] = zone
     return active
+
+
+def get_module_name() -> str:
+    """Return the name of the settings module; "" after ``settings.configure``."""
+    return getattr(_split_overrides(_get_settings())[0], "SETTINGS_MODULE", None) or ""
 
 
 def _get_settings() -> Any:

@@ -10,6 +10,7 @@ in the cache stay as they are. Of the variables that a job's functions can reach
 - Those that the command has certainly changed are sent, and count for the cache. The command's code
   assigns to them, and their source gives them another constant.
 - All others are compared in the worker, which warns of differences (``pickling/comparison.py``).
+  A run with a cache may need no worker, so the script compares them too (``fresh_import.py``).
 """
 
 from __future__ import annotations
@@ -17,16 +18,19 @@ from __future__ import annotations
 import ast
 import contextlib
 import functools
+import importlib
 import inspect
 import itertools
+import os
 import sys
 import types
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.pickling.comparison import ENTRIES_MAX, digest_state
+from map_reduce.pickling.comparison import ENTRIES_MAX, digest_state, warn_of_difference
 from map_reduce.pickling.ownership import THIS_LIBRARY
+from map_reduce.shipping.fresh_import import call_in_new_process
 from map_reduce.shipping.used_names import AttributePath, names_and_strings_in
 from map_reduce.util.bytecode import find_filled_on_demand, find_rebound_names
 
@@ -71,6 +75,36 @@ class Command:
             if not issubclass(type(value), types.ModuleType)
         }
 
+    def find_unsent(self, names: Iterable[str], *, is_inline: bool) -> dict[AttributePath, Any]:
+        """Return the data that code with these names can reach, that differs from what an import
+        makes, and that workers do not get. Warn of each, unless the run is inline.
+
+        If the import fails, return all data that may differ.
+        """
+        names = {*names}
+        sent, reached = self.find_changes(names), self._reach(names)[0]
+        modules = {
+            path[0] for path, value in reached.items() if type(value) is not types.ModuleType
+        }
+        in_doubt = {
+            path: value
+            for path, value in reached.items()
+            if not (path in sent or callable(value) or issubclass(type(value), types.ModuleType))
+            if path[1:] not in _read_constants(sys.modules[path[0]])
+            or _differs_from_source(path, value)
+        }
+        imported = _import_afresh(self._package, tuple(sorted(modules))) if in_doubt else None
+        if imported is None:
+            return in_doubt
+        unsent = {
+            path: value
+            for path, value in in_doubt.items()
+            if imported.get(path) != digest_state(value, self._package)
+        }
+        for path in () if is_inline else sorted(unsent):
+            warn_of_difference(path)
+        return unsent
+
     def _reach(self, names: Iterable[str]) -> tuple[dict[AttributePath, Any], set[types.CodeType]]:
         """Return the variables and the code of the package that these names lead to."""
         todo, seen = [*names], set()
@@ -111,6 +145,26 @@ def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]
         if any(THIS_LIBRARY in _imported_roots(frame.f_code) for frame in frames)
         or any(map(_uses_this_library, _list_modules(package)))
     ]
+
+
+@functools.cache
+def _import_afresh(package: str, modules: tuple[str, ...]) -> dict[AttributePath, int] | None:
+    apps = getattr(sys.modules.get("django.apps"), "apps", None)
+    needs_django = getattr(apps, "ready", False) and "DJANGO_SETTINGS_MODULE" in os.environ
+    digest = functools.partial(_digest_imported, package, modules, needs_django)
+    return call_in_new_process(digest, package, *modules)
+
+
+def _digest_imported(
+    package: str, modules: tuple[str, ...], needs_django: bool
+) -> dict[AttributePath, int]:
+    if needs_django:  # models cannot be imported before that
+        importlib.import_module("django").setup()
+    return {
+        path: digest_state(value, package)
+        for module in [*map(importlib.import_module, modules)]
+        for path, value in _iter_variables(module)
+    }
 
 
 def _list_modules(package: str) -> list[types.ModuleType]:

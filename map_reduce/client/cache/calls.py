@@ -150,7 +150,7 @@ def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCall
     """Describe the calls of a job's map. Raises ConfigError for a missing dependency."""
 
     def describe() -> dict[int, CachedCalls]:
-        fingerprint = Fingerprinter(lookup.cache, lookup.names).take_functions([function])
+        fingerprint = Fingerprinter(lookup).take_functions([function])
         return {stage: CachedCalls(stage, "map", fingerprint, _key(fingerprint))}
 
     return _choose_names(describe, lookup)[stage]
@@ -186,7 +186,7 @@ def _choose_names(
 
 def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int, CachedCalls]:
     cache, store = lookup.cache, lookup.store
-    fingerprinter = Fingerprinter(cache, lookup.names)
+    fingerprinter = Fingerprinter(lookup)
     described: dict[int, CachedCalls] = {}
     first_by_digest: dict[bytes, Fingerprint] = {}
     for number, name, function, version, label in steps:

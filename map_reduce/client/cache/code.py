@@ -7,6 +7,7 @@ That counts even if a version replaces the code (``forms.py``).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec.structs import asdict, astuple, replace
@@ -15,7 +16,7 @@ from map_reduce import reducers
 from map_reduce.client.cache.combiners import Combining, describe_combining
 from map_reduce.client.cache.feeds import with_part
 from map_reduce.client.cache.forms import PlanPart, describe_form
-from map_reduce.client.cache.namesakes import Namesakes
+from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.seeding import SeededReduce
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
@@ -47,15 +48,14 @@ class StageCode(NamedTuple):
 def describe_stages(
     pipeline: plan.PipelinePlan,
     unread: Mapping[int, tuple[str, ...]],
-    cache: Cache,
-    names: Namesakes,
+    lookup: CacheLookup,
 ) -> list[StageCode]:
     """Return the code of each stage. Raises ConfigError for a missing dependency.
 
     Args:
         unread: by the numbers of sources, the columns that their rows lack.
     """
-    fingerprint = Fingerprinter(cache, names).take
+    fingerprint = Fingerprinter(lookup).take
 
     def describe_feed(feed: plan.Feed, output: plan.StageOutput) -> Fingerprint:
         code = fingerprint(feed.operations, _describe_end(output))
@@ -65,7 +65,7 @@ def describe_stages(
     codes = []
     for stage in pipeline.stages:
         output = stage.output
-        combining = _describe_combining(output, cache)
+        combining = _describe_combining(output, lookup)
         feeds = tuple(
             FeedCode(
                 describe_feed(feed, output),
@@ -92,9 +92,10 @@ def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
 class Fingerprinter:
     """Takes the fingerprints of one plan, in which the same functions can occur many times."""
 
-    def __init__(self, cache: Cache, names: Namesakes) -> None:
-        self._cache = cache
-        self._names = names
+    def __init__(self, lookup: CacheLookup) -> None:
+        self._cache = cache = lookup.cache
+        self._names = lookup.names
+        self._fingerprint = partial(fingerprint_code, is_inline=lookup.is_inline)
         self._version = cache.version
         self._declared = fingerprint_code({}, cache)
         self._known: dict[tuple[int, ...], Fingerprint] = {(): self._declared}  # by identities
@@ -135,9 +136,9 @@ class Fingerprinter:
         numbered = enumerate(map(_without_types, functions), 1)
         roles = {f"function {number}": function for number, function in numbered}
         if version is None:
-            code, declared = fingerprint_code(roles, Cache(version=self._version)), self._declared
+            code, declared = self._fingerprint(roles, Cache(version=self._version)), self._declared
         else:
-            code = fingerprint_code(roles, replace(self._cache, version=version), is_of_step=True)
+            code = self._fingerprint(roles, replace(self._cache, version=version), is_of_step=True)
             declared = Fingerprint(b"", {}, ())
         code = self._names.apply(code)
         # A class or marker that no module has is named by its place, which other feeds have too.
@@ -192,14 +193,17 @@ def _describe_end(output: plan.StageOutput) -> str:
     return "items"
 
 
-def _describe_combining(output: plan.StageOutput, cache: Cache) -> Combining:
+def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> Combining:
+    describe = partial(
+        describe_combining, cache=lookup.cache, sort_values=False, is_inline=lookup.is_inline
+    )
     match output:
         case plan.ReduceGroups():
-            return describe_combining(output.reduce, output.combine, cache, sort_values=False)
+            return describe(output.reduce, output.combine)
         case plan.CountGroups():
-            return describe_combining(reducers.sum, None, cache, sort_values=False)
+            return describe(reducers.sum, None)
         case plan.FirstOfGroups():
-            return describe_combining(reducers.first, None, cache, sort_values=False)
+            return describe(reducers.first, None)
     return Combining()
 
 

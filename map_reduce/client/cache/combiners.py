@@ -38,7 +38,9 @@ class Combining(NamedTuple):
         return self.accepted != ("",)
 
 
-def describe_combining(reduce: Any, combine: Any, cache: Cache, sort_values: Any) -> Combining:
+def describe_combining(
+    reduce: Any, combine: Any, cache: Cache, sort_values: Any, *, is_inline: bool
+) -> Combining:
     """Describe the combining of a job with these functions."""
     functions = assemble_functions(
         JobFunctions(None, recognise_sum(reduce), recognise_sum(combine), sort_values=sort_values)
@@ -51,7 +53,9 @@ def describe_combining(reduce: Any, combine: Any, cache: Cache, sort_values: Any
     combiner = reducers.count if counts else reduce if is_ready_made else combine
     if is_ready_made:  # the shell's checks change no value
         combiner = getattr(combiner, "unchecked", combiner)
-    fingerprint = fingerprint_code({"combine": combiner}, Cache(version=cache.version))
+    fingerprint = fingerprint_code(
+        {"combine": combiner}, Cache(version=cache.version), is_inline=is_inline
+    )
     fingerprint = fingerprint._replace(name=None)  # it names entries, and has no keys of its own
     tag = fingerprint.digest[:TAG_BYTES].hex()
     return Combining((tag, "", *sums) if is_ready_made else (tag,), fingerprint)

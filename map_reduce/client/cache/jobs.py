@@ -24,7 +24,7 @@ from map_reduce.session.cluster import Session
 
 def open_lookup(session: Session, job: Job) -> CacheLookup:
     """Return the cache for a job. Raises ConfigError if the session has none."""
-    return CacheLookup(session.cache, job.name, job.options)
+    return CacheLookup(session, job.name, job.options)
 
 
 def look_up_job(
@@ -37,10 +37,12 @@ def look_up_job(
     exact = CachedFeed(
         stage=0,
         input=0,
-        fingerprint=fingerprint_code(functions, cache),
+        fingerprint=fingerprint_code(functions, cache, is_inline=lookup.is_inline),
         splits=split_input.splits,
         contents=split_input.contents,
-        combining=describe_combining(job.reduce, job.combine, cache, job.sort_values),
+        combining=describe_combining(
+            job.reduce, job.combine, cache, job.sort_values, is_inline=lookup.is_inline
+        ),
         reading=digest_formats(sources),
     )
 

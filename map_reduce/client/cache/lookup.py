@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.code_warnings import (
     CachedCode,
     list_changed_parts,
@@ -29,6 +29,7 @@ from map_reduce.job import Options
 from map_reduce.jobs.scheduling.partitioning import CELLS_MAX, partitions_for
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
 from map_reduce.messages.entry_names import OutputName
+from map_reduce.session.cluster import Session
 
 FEWER_PARTITIONS_MAX = 4
 """A job keeps the partitions of its entries, unless it could use this many times more."""
@@ -106,8 +107,10 @@ class CacheUse(NamedTuple):
 class CacheLookup:
     """The cache, as one job sees it."""
 
-    def __init__(self, store: CacheStore, job_name: str, options: Options) -> None:
+    def __init__(self, session: Session, job_name: str, options: Options) -> None:
         assert options.caching is not None
+        store = session.cache
+        self.is_inline = session.inline is not None
         self.cache = options.caching
         self.names = Namesakes(store, options.caching)
         self.store = store

@@ -78,7 +78,7 @@ class PipelineCache:
         self._inputs = inputs
         self._names = names
         self._skip = options.skip
-        self._lookup = CacheLookup(session.cache, job_name, options)
+        self._lookup = CacheLookup(session, job_name, options)
         self._store = StageStore(session.cache)
         self._job_name = job_name
         self._calls = describe_steps(pipeline, self._lookup)
@@ -87,9 +87,7 @@ class PipelineCache:
             for number, data in enumerate(inputs)
             if isinstance(data, FileInput)
         }
-        self._codes = describe_stages(
-            pipeline, self._unread, self._lookup.cache, self._lookup.names
-        )
+        self._codes = describe_stages(pipeline, self._unread, self._lookup)
 
     def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
         """Yield the stages, those with managed calls with the key for their results."""
@@ -194,7 +192,7 @@ class PipelineCache:
             code for feed in self._look_up(lineage, sources) for code in feed.found.list_code()
         )
         if names.choose((*codes, *self._list_code(lineage))):
-            self._codes = describe_stages(self._plan, self._unread, cache, names)
+            self._codes = describe_stages(self._plan, self._unread, self._lookup)
 
     def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
         """Yield the code of the calls, and of the stages that are stored as a whole."""

@@ -43,7 +43,7 @@ class LoopCache:
 
     def __init__(self, session: Session, job: Job, loop: LoopFunction, policy: CallPolicy) -> None:
         store, run_id = session.cache, os.urandom(32).hex()
-        lookup = CacheLookup(store, job.name, job.options)
+        lookup = CacheLookup(session, job.name, job.options)
         calls = describe_loop(loop, policy.version, lookup)
         self.evictions = EvictionWatch(store)
         lookup.note_run(lookup.look_up([]), run_id, [calls.code])

@@ -120,7 +120,7 @@ def _offer_stored_answers(runner: PipelineRunner, planned: Planned, options: Opt
 
     runner.session.check_usable()
     name = name_plan(planned.plan, cast("PipelineSource", planned.sources[0]).name)
-    lookup = CacheLookup(runner.session.cache, name, options)
+    lookup = CacheLookup(runner.session, name, options)
     describe_steps(planned.plan, lookup)
     return lookup.names.offer()
 

@@ -59,7 +59,7 @@ class StateGuard:
     def _take_parts(self) -> dict[str, bytes]:
         """Leave out source files, whose edits do not reach loaded code, and what cannot be
         compared: no later run finds the answers of such functions."""
-        parts = fingerprint_code({"functions": self._functions}, Cache()).parts
+        parts = fingerprint_code({"functions": self._functions}, Cache(), is_inline=True).parts
         return {
             name: part
             for name, part in parts.items()

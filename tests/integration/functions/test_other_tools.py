@@ -1,14 +1,18 @@
 """Jobs run inside installed commands and Django's tests, and with mocks and numba."""
 
+import importlib
 import os
 import sqlite3
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import map_reduce
+from map_reduce.errors import MapReduceWarning
+from map_reduce.shipping.fresh_import import call_in_new_process
 from map_reduce.shipping.script import running_commands
 
 pytestmark = pytest.mark.long
@@ -91,6 +95,43 @@ def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, "bin/shop", "1", "7", "0")
     assert "shop.config.options has another value in the workers" in done.stderr
+
+
+TABLE = SHOP | {
+    "lib/shop/prices.py": """
+RATES = {"eur": 1}
+def price(n):
+    open("calls", "a").write("x")
+    return n * RATES["eur"]
+""",
+    "lib/shop/cli.py": """
+import sys, warnings
+from map_reduce import Options, ServerInterface
+from shop import prices
+def main():
+    for address in sys.argv[1:]:
+        with ServerInterface(address, slots=1, quiet=True) as server:
+            for rate in (5, 1, 7) if address == "inline" else (1, 5):
+                prices.RATES["eur"] = rate
+                with warnings.catch_warnings(record=True) as caught:
+                    warnings.simplefilter("always")
+                    [price] = server.map(prices.price, [2], options=Options(cache=True))
+                print(price, any("RATES has another value" in str(one.message) for one in caught))
+""",
+}
+
+
+@pytest.mark.slow
+def test_a_change_in_place_counts_inline_and_causes_a_warning_without_a_worker(tmp_path):
+    write(tmp_path, TABLE)
+    lines = run(tmp_path, "bin/shop", "inline", "embedded").stdout.splitlines()
+    assert lines == ["10 False", "2 False", "14 False", "2 False", "2 True"]
+    assert (tmp_path / "calls").read_text() == "xxx"  # the workers had nothing left to do
+
+
+def test_a_module_that_a_new_process_cannot_import_causes_a_warning():
+    with pytest.warns(MapReduceWarning, match="variables of absent.*No module named 'absent'"):
+        assert call_in_new_process(partial(importlib.import_module, "absent"), "absent") is None
 
 
 def test_a_tool_that_runs_the_users_code_is_no_command():
@@ -280,3 +321,37 @@ def test_a_setting_in_the_scripts_copy_adds_nothing_to_the_key(tmp_path):
     pytest.importorskip("django")
     write(tmp_path, ASSIGNED)
     assert run(tmp_path, "job.py").stdout.split() == ["False", "True", "True"]
+
+
+IN_PLACE = {
+    "site_settings.py": "RATES = {'eur': 1}\nRATES['usd'] = 2\nprint('read')",
+    "rates.py": """
+from django.conf import settings
+def convert(n): return n * settings.RATES["eur"], settings.LANGUAGES, settings.DATABASES
+""",
+    "job.py": """
+import os
+os.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
+from django.conf import settings
+from django.db import connections
+from map_reduce import Cache
+from map_reduce.fingerprints import fingerprint_code
+import rates
+
+connections.all()
+for rate in (1, 5, 7, 1):
+    settings.RATES["eur"] = rate
+    parts = fingerprint_code({"map": rates.convert}, Cache()).parts
+    print([part.hex() for name, part in parts.items() if name.startswith("`django.")])
+""",
+}
+
+
+def test_a_setting_counts_for_the_key_only_while_it_differs_from_its_module(tmp_path):
+    pytest.importorskip("django")
+    write(tmp_path, IN_PLACE)
+    done = run(tmp_path, "job.py")
+    _, first, five, seven, last = done.stdout.splitlines()
+    assert first == last == "[]"
+    assert len({first, five, seven}) == 3
+    assert not done.stderr

@@ -1,0 +1,73 @@
+"""Finds out what an import makes of some variables, by importing in a new process.
+
+Nothing in the script shows whether a list or a dict was changed in place after its import. A worker
+could tell, but keys of the cache are made before any worker runs, and often none does.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import TypeVar
+
+from map_reduce.errors import ConfigError
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.system import find_python, refuse_frozen_program
+from map_reduce.util.user_warnings import warn
+
+T = TypeVar("T")
+
+IMPORT_S_MAX = 120
+
+_PROGRAM = f"""
+import pickle, sys
+sys.path[:], sys.argv[:] = pickle.load(sys.stdin.buffer)
+from {__name__} import answer_script
+answer_script()
+"""
+
+
+def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
+    """Return the result of a function that imports modules. If it fails, warn and return None."""
+    specs = (getattr(sys.modules.get(name), "__spec__", None) for name in modules)
+    if any(getattr(spec, "_initializing", False) for spec in specs):
+        reason = "its import starts this run"  # and would start it in the new process too
+    else:
+        try:
+            refuse_frozen_program()
+            done = subprocess.run(
+                [find_python(), "-c", _PROGRAM],
+                input=pickle.dumps((sys.path, sys.argv)) + pickle.dumps(function),
+                capture_output=True,
+                timeout=IMPORT_S_MAX,
+                check=False,
+            )
+        except ConfigError:
+            reason = "the program is frozen"
+        except (OSError, subprocess.TimeoutExpired) as error:
+            reason = type(error).__name__
+        else:
+            if done.returncode == 0 and done.stdout:
+                result: T = pickle.loads(bytes.fromhex(done.stdout.split()[-1].decode()))
+                return result
+            last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            reason = last_line or f"exit status {done.returncode}"
+    warn(
+        f"the cache cannot tell whether your program has changed variables of {modules[0]}, "
+        f"because a new process cannot import it ({reason}). If your function reads such a "
+        "variable, pass its value as an argument, for example with functools.partial"
+    )
+    return None
+
+
+def answer_script() -> None:
+    """Call the function on the standard input, and write its result to the standard output."""
+    function, output = pickle.load(sys.stdin.buffer), os.dup(1)
+    os.dup2(2, 1)
+    PROCESS.is_worker = True  # so a ServerInterface at the top of a module starts no node
+    with open(output, "w", encoding="ascii") as file:
+        file.write(f"\n{pickle.dumps(function()).hex()}")
+    os._exit(0)  # the import may have started threads
