@@ -54,8 +54,9 @@ def write_part(items, format, path, batch):
 
 
 def link(ref, path):
-    path.unlink()
+    path.unlink(missing_ok=True)
     path.hardlink_to(ref.name)
+    return path
 
 
 @pytest.fixture
