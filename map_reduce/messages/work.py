@@ -15,6 +15,9 @@ from map_reduce.messages.tally import Skipping, Suspect, Tally
 HEAVY_S = 0.001
 """A record that takes less than this on average is not heavy."""
 
+MANY_RECORDS = 256
+"""If a task has this many records, they are assumed to be light until they prove to be heavy."""
+
 SAMPLE_SPLITS_MAX = 64
 
 SAMPLE_RANGES_MAX = 4096

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start, Stop
 from map_reduce.jobs.scheduling.events import Committed, Event, TakenOver
+from map_reduce.jobs.scheduling.node_limit import NODES_MIN
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.speculation import backups_max
 from map_reduce.jobs.scheduling.states import JobPhase, TaskState
@@ -191,8 +192,10 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
         return
     if scheduler.calls is not None and scheduler.calls.shares.is_limited:
         return  # tasks also wait for shares of the limits
+    is_limited = ledger.maps_missing and not scheduler.node_limit.is_lifted
+    can_stay_idle = is_limited and sum(bool(n.attempts) for n in scheduler.nodes) >= NODES_MIN
     for node in scheduler.nodes.awake():
-        if node.queued < 0:
+        if node.queued < 0 and (node.attempts or not can_stay_idle):
             for task in queue:
                 needs = NodeConstraints.of(task)
                 assert not needs.met_by(node, scheduler.nodes), (

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.items import chunking
-from map_reduce.client.inputs.items.chunking import item_chunks
+from map_reduce.client.inputs.items.chunking import chunk_sizes, item_chunks
 from map_reduce.errors import InputTypeError
 
 
@@ -139,3 +139,20 @@ def test_an_item_that_does_not_pickle_is_named():
 
 def iter_forever():
     yield 1
+
+
+@pytest.mark.parametrize(
+    ("length", "slots", "chunks"),
+    [
+        (200_000, 5, 25),
+        (200_000, 10, 50),
+        (200_000, 30, 30),
+        (200_000, 300, 300),
+        (2_000_000, 30, 150),
+        (6_000, 30, 120),
+    ],
+)
+def test_many_slots_get_several_chunks_each_only_if_that_can_pay(length, slots, chunks):
+    sizes = chunk_sizes(length, slots, items_per_chunk=16)
+    assert len(sizes) == chunks
+    assert sum(sizes[:-1]) < length <= sum(sizes)

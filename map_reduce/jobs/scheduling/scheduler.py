@@ -24,7 +24,8 @@ The rules:
     (rule 8), only after their node has confirmed that they have not begun. Jobs do not know each
     other: each starts with its master's node if that has a free slot, otherwise with any node, and
     a node says if other jobs have its slots. Reduce tasks wait until no map output is missing,
-    since each needs all of them.
+    since each needs all of them. A stage with many small records begins on a few nodes, and gets
+    more if its tasks would wait long (``node_limit.py``).
 3.  **Divide.** If input records are slow, or its node preempts it, an attempt gives back those that
     it has not begun. Its task keeps the others, and the rest waits as a new task. Of slow records,
     each node is given only as many as let all nodes end at about the same time (``task_sizer.py``).
@@ -80,6 +81,7 @@ output).
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
@@ -104,6 +106,7 @@ from map_reduce.jobs.scheduling.events import (
 )
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.losses import LossTracker
+from map_reduce.jobs.scheduling.node_limit import NodeLimit
 from map_reduce.jobs.scheduling.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.progress import ProgressCounter
@@ -246,6 +249,9 @@ class JobScheduler:
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
         self.divider = TaskDivider(self.ledger)
+        self.node_limit = NodeLimit(spec.splits)
+        if stage.calls is not None or not stage.records_at_a_time:
+            self.node_limit.lift()  # its attempts would not report slow records
         self.stream = PartStream(self.ledger, self.divider) if stage.streams else None
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = timeline or TimelineRecorder(now_s)
@@ -509,8 +515,13 @@ class JobScheduler:
         self.phase = next_state(JOB_TRANSITIONS, self.phase, step)
 
     def _assign(self) -> None:
-        maps = self.ledger.maps_total
-        assigned = assign_tasks(self._queue, self.nodes, maps, self.limits.sources_per_event_max)
+        maps, sources_max = self.ledger.maps_total, self.limits.sources_per_event_max
+        idle_nodes_max = math.inf
+        if self.ledger.maps_missing:
+            idle_nodes_max = self.node_limit.count_openings(
+                self.nodes, self.attempts.values(), len(self.map_queue), self._now_s
+            )
+        assigned = assign_tasks(self._queue, self.nodes, maps, sources_max, idle_nodes_max)
         if self.calls is None or not self.calls.shares.is_limited:
             for task, node in assigned:
                 self.divider.trim(task, self.map_queue, self.nodes.slots_total)
@@ -630,6 +641,7 @@ class JobScheduler:
             if other is not attempt:
                 self._drop(other, stop=True)
         self.divider.take_back(task, rest, self.map_queue)
+        self.node_limit.lift()
         attempt.size_bytes = task.size_bytes
         return True
 
@@ -660,6 +672,7 @@ class JobScheduler:
         self._note_alive(attempt.node)
         if event.behind_others and not attempt.waits:
             self._running.behind_others(attempt, self._now_s)
+            self.node_limit.lift()  # other nodes may be idle
 
     def _waits_behind_others(self, member: Member) -> bool:
         """Whether the node has just said that an attempt waits behind other jobs."""
@@ -803,6 +816,7 @@ class JobScheduler:
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):
+            self.node_limit.note_task(attempt.node, output.counts)
             attempt.node.outputs[done] = None
             self.divider.sizer.mapped(output.counts.records_in, output.counts.wall_s)
             if self.stream is not None:
@@ -918,6 +932,7 @@ class JobScheduler:
             return
         task.step(TaskStep.ALL_ATTEMPTS_GONE)
         task.is_repeat = True
+        self.node_limit.lift()  # the task may need a node that has not taken part yet
         queue = self.map_queue if isinstance(task, MapTask) else self.final_queue
         queue.put_back(task, in_order=self.stream is not None)
 

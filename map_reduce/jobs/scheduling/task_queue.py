@@ -9,6 +9,7 @@ a few queues, never at all tasks.
 from __future__ import annotations
 
 import heapq
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain, takewhile
@@ -121,18 +122,25 @@ class TaskQueue:
 
 
 def assign_tasks(
-    queue: TaskQueue, nodes: NodeTable, sources_each: int, sources_max: int
+    queue: TaskQueue,
+    nodes: NodeTable,
+    sources_each: int,
+    sources_max: int,
+    idle_nodes_max: float = math.inf,
 ) -> Iterator[tuple[Task, NodeState]]:
     """Take tasks from the queue, and yield each with its node. The caller starts each at once.
 
     Args:
         sources_each: how many map outputs a reduce task names.
         sources_max: stop after tasks that name this many map outputs.
+        idle_nodes_max: how many of the nodes without attempts can be given tasks.
     """
     if not queue:
         return  # looking at all nodes with room at each event would be slow
     slots = nodes.slots_total
     candidates = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
+    # Nodes that have mapped for the job already have a worker with its functions.
+    candidates.sort(key=lambda node: not node.outputs)
     rooms = [(node.is_slow, node.load, order, node) for order, node in enumerate(candidates)]
     heapq.heapify(rooms)
     sources = 0
@@ -140,9 +148,13 @@ def assign_tasks(
         slow, _, order, node = heapq.heappop(rooms)
         if node.queued >= 0 and (slow or len(queue) <= slots):
             continue  # no task waits behind a slow node, or if tasks are few
+        is_idle = not node.attempts
+        if is_idle and idle_nodes_max <= 0:
+            continue
         task = queue.take(node, nodes)
         if task is None:
             continue
+        idle_nodes_max -= is_idle
         yield task, node
         if isinstance(task, ReduceTask):
             sources += sources_each

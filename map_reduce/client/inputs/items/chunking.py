@@ -1,7 +1,7 @@
 """Cuts the items of a list or iterator into chunks that are each worth a task.
 
 The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
-``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets a handful of tasks. If the
+``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets one to five tasks. If the
 input's length is known, the chunks have equal sizes, except for the last ones (``LAST_SHARES``);
 otherwise each has twice the items of the previous one. The cut never changes the result, only
 the time.
@@ -20,12 +20,20 @@ from typing import Any
 
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.messages import InlineItems
+from map_reduce.messages.work import MANY_RECORDS
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.shipping.items import pickle_items
 
 TASKS_PER_SLOT = 4
 """Tasks for each slot if the input's length is known and its size allows it."""
+
+FEW_CHUNKS = 40
+"""This many chunks cost little, although each is a block and a task."""
+
+WORTHWHILE_CHUNK_ITEMS = 8192
+"""If there would be more than ``FEW_CHUNKS``, a slot gets only one chunk for this many items. They
+take a few seconds at most, or else they are heavy and are divided while the job runs."""
 
 SINGLE_TASK_CHUNKS = 8
 """Up to this many of the smallest chunks are one task if the items are small."""
@@ -95,7 +103,11 @@ def tapered_shares(pieces: int, slots: int) -> list[int]:
 def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
     """Return the number of items in each chunk, if their bytes are no limit. The last chunk can
     have fewer."""
-    chunks = max(1, min(slots * TASKS_PER_SLOT, length // items_per_chunk))
+    per_slot, share = TASKS_PER_SLOT, length // slots
+    if share >= MANY_RECORDS:
+        worthwhile = max(FEW_CHUNKS // slots, -(-share // WORTHWHILE_CHUNK_ITEMS))
+        per_slot = min(per_slot, worthwhile)
+    chunks = max(1, min(slots * per_slot, length // items_per_chunk))
     shares = tapered_shares(chunks, slots)
     total = sum(shares)
     if len(shares) == chunks or length < items_per_chunk * total:
