@@ -20,7 +20,7 @@ def owners(loads, count):
     record = SimpleNamespace(choose_odd_members=lambda line: (Replica(MEMBERS[0].address, 1),))
     peers = SimpleNamespace(is_silent=lambda address: False)
     where = {"is_private": False, "is_embedded": False, "last_members": MEMBERS}
-    access = SimpleNamespace(blocks=blocks, records=record, peers=peers, **where)
+    access = SimpleNamespace(inline=None, blocks=blocks, records=record, peers=peers, **where)
     submission = _Submission(access, Job(len, len), 2, loads)
     put = [submission.put_input(b"a" * 100).name for _ in range(count)]
     assert len(set(put)) == count
