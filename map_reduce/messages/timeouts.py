@@ -15,6 +15,7 @@ the longer it waits, and different nodes can decide differently:
     master of a job       watchers of the job     LEASE_S (silent)          a needless takeover:
                                                   at once (refused)         only one can write
     a job, by nodes       nodes with its tasks    JOB_UNKNOWN_S             its tasks run again
+                          whose master is slow    SLOW_S_MAX
     a job, by its client  the client              JOB_LOST_S                an error; it goes on
                           that is cut off         CUT_OFF_S_MAX
     a cluster             a client                CLUSTER_SILENT_S          an error; trying again
@@ -22,6 +23,9 @@ the longer it waits, and different nodes can decide differently:
     script of a loop      nodes with its tasks    SCRIPT_ABSENT_S (closed)  its running calls are
                                                   CUT_OFF_S_MAX (silent)    repeated
     a waiting client      the node it asked       SIGN_OF_LIFE_S            it asks again
+
+These times hold for nodes that are not overloaded. A wrong decision adds work, which could cause
+the next one, so leases and the patience with silent nodes grow when they have proved too short.
 
 ``ring/detector.py`` explains how the times of the ring work together. Four of the times are
 defaults of settings in ``server/configs.py``.
@@ -69,6 +73,9 @@ TASKS_SILENT_S = 10.0
 """Seconds without a sign of life after which a master gives a node's attempts to others. Half of
 ``SILENT_AFTER_S``, because running a task twice costs less than removing a member from the ring."""
 
+TASKS_SILENT_TIMES_MAX = 16
+"""If such a node was only slow, the master waits longer from then on, up to this multiple."""
+
 ALLOWANCE_LEASE_S = TASKS_SILENT_S / 2
 """An attempt begins no call if its master has not renewed its share of a job's concurrency and rate
 for so long. That is longer than a takeover, and ends before the master gives the attempt up."""
@@ -101,7 +108,11 @@ LEASE_S = 1.5
 stands still meanwhile. A mistake is harmless, because the record lets only one master write."""
 
 LEASE_TIMES_MAX = 20
-"""Longest lease, as a multiple of the lease of a master that is not busy."""
+"""Longest lease of a node that has many masters or runs late, as a multiple of ``LEASE_S``."""
+
+STRETCHED_LEASE_TIMES_MAX = 200
+"""The same for a job whose masters have shown that they need longer (``jobs/master/leases.py``).
+With the defaults that is half of ``SLOW_S_MAX``, so its client outwaits a frozen master."""
 
 RENEWALS_PER_LEASE = 3
 """Two of them can be late or lost."""

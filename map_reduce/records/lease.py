@@ -68,13 +68,19 @@ def _changing(change: Callable[[Lease], Lease | None]) -> ValueChange:
     return change_value
 
 
-def take_over_lease(seen_epoch: int, me: Member, lease_s: float) -> ValueChange:
-    """Become the master of epoch ``seen_epoch + 1``, unless the epoch has changed."""
-    return _changing(
-        lambda lease: (
-            Lease(seen_epoch + 1, me, lease_s, lease.payload) if lease.epoch == seen_epoch else None
-        )
-    )
+def take_over_lease(seen_epoch: int, me: Member, lease_s: Callable[[float], float]) -> ValueChange:
+    """Become the master of epoch ``seen_epoch + 1``, unless the epoch has changed.
+
+    Args:
+        lease_s: returns the length of the new lease, given that of the previous one.
+    """
+
+    def change(lease: Lease) -> Lease | None:
+        if lease.epoch != seen_epoch:
+            return None
+        return Lease(seen_epoch + 1, me, lease_s(lease.lease_s), lease.payload)
+
+    return _changing(change)
 
 
 def fenced(

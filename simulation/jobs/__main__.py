@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 
-from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan, with_overload, with_restarts
 from simulation import command
 from simulation.command import Case
 from simulation.jobs.mutants import MUTANTS, mutated
@@ -22,6 +22,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     description = "Run jobs in virtual time under faults. One seed decides everything."
     parser = command.parser(COMMAND, description, MUTANTS)
     parser.add_argument("--restarts", action="store_true", help="nodes return with their disks")
+    parser.add_argument("--overload", action="store_true", help="every step of a node is slow")
     flags = parser.parse_args(arguments)
     return command.run_command(flags, _case, MUTANTS)
 
@@ -39,6 +40,8 @@ def _case(seed: int, flags: argparse.Namespace) -> Case[JobPlan]:
     replay, plan = f"{COMMAND} --seed {seed}{mutant}", draw_plan(seed, cancels=True)
     if flags.restarts:
         return Case(f"{replay} --restarts", with_restarts(plan), run)
+    if flags.overload:
+        return Case(f"{replay} --overload", with_overload(plan), run)
     return Case(replay, plan, run)
 
 

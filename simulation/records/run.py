@@ -303,7 +303,7 @@ class RecordRun:
         if act.kind == "read":
             settling = process.driver.settle(proposer.read(record))
         elif act.kind == "take over":
-            change = take_over_lease(epoch, me, 0.0)
+            change = take_over_lease(epoch, me, lambda _: 0.0)
             settling = process.driver.settle(proposer.compare_and_set(record, change))
         else:
             payload = _bytes(STEP * act.number)

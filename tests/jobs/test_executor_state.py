@@ -19,7 +19,7 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.timeouts import TASKS_SILENT_S
+from map_reduce.messages.timeouts import SLOW_S_MAX, TASKS_SILENT_S
 
 ME = Member(Address("me", 1), 1)
 FIRST, SECOND = Address("first", 1), Address("second", 1)
@@ -158,3 +158,14 @@ def test_an_attempt_waits_behind_other_jobs_only_if_their_attempts_use_the_slots
     assert node.is_behind_others(order(job="another"), slots=2)
     assert not node.is_behind_others(order(3), slots=2)
     assert not node.is_behind_others(order(job="another"), slots=3)
+
+
+def test_a_job_whose_master_is_only_slow_is_given_up_much_later():
+    now = [0.0]
+    here = services(lambda: now[0])
+    here.take(order())
+    now[0] = SLOW_S_MAX / 2
+    assert here.note_lookup("job", None)
+    assert not here.note_lookup("job", None, is_slow=True)
+    now[0] = SLOW_S_MAX
+    assert here.note_lookup("job", None, is_slow=True)

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
+from map_reduce.messages.timeouts import STRETCHED_LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease
 
 LEASE_S = 3.0
@@ -69,7 +69,7 @@ def test_no_lease_is_longer_than_the_bound_whatever_a_record_says():
     lease = Lease(1, A, lease_s=1e9)
     watch.note_record(lease, 6, 0.0)
     watch.note_silence(denied=False)
-    longest_s = LEASE_TIMES_MAX * LEASE_S
+    longest_s = STRETCHED_LEASE_TIMES_MAX * LEASE_S
     assert longest_s <= run(watch, 999, version=6, lease=lease) <= longest_s + 0.2
 
 

@@ -16,6 +16,7 @@ from map_reduce.jobs.master.journal import (
     Fenced,
     Journal,
 )
+from map_reduce.jobs.master.leases import JobLease, LeasePolicy
 from map_reduce.jobs.scheduling.effects import Commit
 from map_reduce.jobs.scheduling.stored import JobEnd, Shard, shard_labels
 from map_reduce.messages import BlockRef, Functions, InlineItems, JobSpec, Progress
@@ -55,7 +56,7 @@ class Writer:
 
     def __init__(self, records, birth, me):
         self.clock = Clock()
-        self.journal = Journal(self.clock, birth, me, lease_s=lambda: 1.5)
+        self.journal = Journal(self.clock, birth, me, JobLease(LeasePolicy(1.5)))
         self.blocks = mock.Mock()
         self._driver = ThreadDriver(None, records, self.blocks, None)
 

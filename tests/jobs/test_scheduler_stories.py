@@ -716,6 +716,28 @@ def test_attempts_of_a_silent_node_are_given_up():
     assert cluster.starts[-1].node == A
 
 
+def test_a_job_waits_longer_after_a_silent_node_was_only_slow():
+    cluster = of_items(2)
+    cluster.join(A, B, slots=1)
+
+    def count_stops_while_silent(seconds):
+        cluster.take_all()
+        before = len(cluster.stops)
+        for _ in range(int(seconds)):
+            cluster.now_s += 1
+            cluster.feed(cluster.sign_of(B))
+            cluster.feed(Tick())
+        return len(cluster.stops) - before
+
+    assert count_stops_while_silent(SILENCE_S_MAX + 2) == 1
+    cluster.feed(cluster.sign_of(A))
+    cluster.wait(SILENCE_S_MAX, signs=True)
+    cluster.crash(B)
+    assert A in [at for at, _ in cluster.running()]
+    assert count_stops_while_silent(2 * SILENCE_S_MAX) == 0
+    assert count_stops_while_silent(SILENCE_S_MAX) > 0
+
+
 def test_a_node_that_had_nothing_to_do_was_not_silent():
     cluster = of_items(1)
     cluster.join(A, B)

@@ -103,7 +103,7 @@ class World:
             self,
             result_ttl_s=TTL_S,
             is_mine=lambda job_id: False,
-            take_over=lambda job_id, spec, epoch: self.taken.append(epoch),
+            take_over=lambda job_id, spec, lease: self.taken.append(lease.epoch),
         )
 
     def now_s(self) -> float:
@@ -295,3 +295,10 @@ def test_a_pipeline_without_a_master_has_its_stages():
     world.rounds(LEASE_S)
     stages = world.watcher.status(GetJob(JOB)).progress.stages
     assert [stage.name for stage in stages] == ["count", "sort"]
+
+
+def test_a_slow_master_is_not_asked_again_before_it_has_answered(world):
+    world.rounds(LEASE_S)
+    for _ in range(5):
+        world.watcher.step()
+    assert len(world._steps) == 1

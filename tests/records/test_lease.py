@@ -19,18 +19,22 @@ A, B = member(1), member(2)
 
 def test_of_two_candidates_one_becomes_master():
     cluster = Cluster()
-    first = cluster.run(proposer(1).compare_and_set(cluster.record, take_over_lease(0, A, 9.0)))
-    second = cluster.run(proposer(2).compare_and_set(cluster.record, take_over_lease(0, B, 9.0)))
+    first = cluster.run(
+        proposer(1).compare_and_set(cluster.record, take_over_lease(0, A, lambda _: 9.0))
+    )
+    second = cluster.run(
+        proposer(2).compare_and_set(cluster.record, take_over_lease(0, B, lambda _: 9.0))
+    )
     assert first.changed
     assert not second.changed
     assert Lease.decode(second.state.value) == Lease(1, A, 9.0)
 
 
 def test_an_old_master_commits_nothing():
-    value = take_over_lease(0, A, 1.0)(None)
+    value = take_over_lease(0, A, lambda _: 1.0)(None)
     value = fenced(1, lambda old: old + b"a", 2.0)(value)
     assert Lease.decode(value) == Lease(1, A, 2.0, b"a")
-    value = take_over_lease(1, B, 5.0)(value)
+    value = take_over_lease(1, B, lambda _: 5.0)(value)
     assert fenced(1, lambda old: b"late")(value) is None
     assert Lease.decode(fenced(2, lambda old: old + b"b")(value)) == Lease(2, B, 5.0, b"ab")
 
@@ -60,16 +64,16 @@ def test_a_further_record_is_written_by_its_master_and_not_by_one_before():
 
 
 def test_a_master_that_resigns_frees_the_job_and_keeps_its_epoch():
-    value = take_over_lease(0, A, 1.0)(None)
+    value = take_over_lease(0, A, lambda _: 1.0)(None)
     left = resign_lease(1, A)(value)
     assert Lease.decode(left) == Lease(1, None)
     assert resign_lease(1, A)(left) is None
     assert resign_lease(1, B)(value) is None
-    assert Lease.decode(take_over_lease(1, B, 1.0)(left)).master == B
+    assert Lease.decode(take_over_lease(1, B, lambda _: 1.0)(left)).master == B
 
 
 def test_a_payload_change_keeps_master_and_epoch():
-    value = take_over_lease(0, A, 1.0)(None)
+    value = take_over_lease(0, A, lambda _: 1.0)(None)
     remarked_on = change_payload(lambda payload: payload + b"stop")(value)
     assert Lease.decode(remarked_on) == Lease(1, A, 1.0, b"stop")
     assert change_payload(lambda payload: None)(value) is None

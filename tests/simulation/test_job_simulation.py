@@ -2,7 +2,13 @@
 
 import pytest
 
-from map_reduce.testing.virtual_cluster.plan import JobFault, JobPlan, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster.plan import (
+    JobFault,
+    JobPlan,
+    draw_plan,
+    with_overload,
+    with_restarts,
+)
 from map_reduce.testing.virtual_cluster.run import JobRun
 from simulation.jobs.__main__ import main
 from simulation.jobs.checks import CheckedCluster
@@ -40,6 +46,21 @@ def test_jobs_are_right_whoever_dies():
 def test_jobs_are_right_if_nodes_return_with_their_disks():
     outcomes = [carry_out(with_restarts(draw_plan(seed))) for seed in range(8)]
     assert [outcome.violation for outcome in outcomes] == [None] * 8
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3])
+def test_a_job_ends_on_nodes_whose_every_step_is_slow(seed):
+    assert carry_out(with_overload(draw_plan(seed))).violation is None
+
+
+def test_each_silent_master_of_a_ring_that_is_not_overloaded_is_replaced_as_quickly():
+    acts = tuple(JobFault(at_s * 1_000_000, "vanish", (-1,)) for at_s in (2, 6))
+    run = JobRun(JobPlan(1, True, 5, 1, 60, True, 0.0, 0.0, acts), SyntheticWork())
+    epochs = []
+    for act in acts:
+        run.world.at(act.at_us + 3_000_000, None, lambda: epochs.append(run.cluster.last_epoch))
+    assert run.run().violation is None
+    assert epochs == [2, 3]
 
 
 @pytest.mark.parametrize("heavy", [False, True])

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from map_reduce.errors import ClusterError
+from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.jobs.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.jobs.executor.state import ExecutorState
 from map_reduce.jobs.master.context import LocalPeer
@@ -194,7 +194,7 @@ class MasterReporter:
         self._send_rests(with_rests)
         self.report_pieces(with_pieces)
         self.invite(again=True)
-        silent: set[Address] = set()  # wait for each master only once in a round
+        silent: dict[Address, ClusterError] = {}  # wait for each master only once in a round
         by_job: dict[str, list[Running]] = {}
         for order in orders:
             running = progress.get(order.attempt, Running(order.attempt, 0, 0))
@@ -202,22 +202,20 @@ class MasterReporter:
                 running = replace(running, calls=link.status)
             by_job.setdefault(order.attempt.job_id, []).append(running)
         for job_id, master in due.items():
-            if master in silent:
-                yield from self._look_up_master(job_id, "")
-            elif not (
-                yield from self._send_heartbeat(job_id, master, tuple(by_job.get(job_id, ())))
-            ):
-                silent.add(master)
+            if master not in silent:
+                try:
+                    yield from self._send_heartbeat(job_id, master, tuple(by_job.get(job_id, ())))
+                except ClusterError as failure:
+                    silent[master] = failure
+            if (error := silent.get(master)) is not None:
+                is_slow = isinstance(error, Unreachable) and error.is_overdue
+                yield from self._look_up_master(job_id, str(error), is_slow=is_slow)
 
     def _send_heartbeat(
         self, job_id: str, master: Address, running: tuple[Running, ...]
-    ) -> Steps[bool]:
+    ) -> Steps[None]:
         message = AttemptsRunning(job_id, self._me.member, running)
-        try:
-            reply = yield Ask(master, message, (Done, JobOver, NoJob))
-        except ClusterError as error:
-            yield from self._look_up_master(job_id, str(error))
-            return False
+        reply = yield Ask(master, message, (Done, JobOver, NoJob))
         if isinstance(reply, JobOver):
             self._end_job(job_id)
         elif isinstance(reply, NoJob):
@@ -225,16 +223,15 @@ class MasterReporter:
         else:
             with self._lock:
                 self._state.note_answer(job_id)
-        return True
 
-    def _look_up_master(self, job_id: str, problem: str) -> Steps[None]:
+    def _look_up_master(self, job_id: str, problem: str, *, is_slow: bool = False) -> Steps[None]:
         """Ask the watchers for the current master of a job. Give up after a long silence."""
         with self._lock:
             if not self._state.is_lookup_due(job_id):
                 return
         known = yield from self._find_master(job_id)
         with self._lock:
-            given_up = self._state.note_lookup(job_id, known)
+            given_up = self._state.note_lookup(job_id, known, is_slow=is_slow)
         if given_up:
             if known is None:
                 log.warning("job %s has no master any more: %s", job_id, problem)

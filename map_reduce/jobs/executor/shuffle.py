@@ -195,7 +195,7 @@ class ShuffleClient:
                 plan.message_for(run),
                 Ranges,
                 NoBlock,
-                timeout_s=timeout_s(length_bytes),
+                timeout_s=timeout_s(length_bytes) + self._peers.allowance_s,
             )
             if isinstance(reply, NoBlock):
                 lost = plan.source_named(run, reply.name)

@@ -64,7 +64,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.timeouts import INQUIRE_S, TASKS_SILENT_S
+from map_reduce.messages.timeouts import INQUIRE_S, SLOW_S_MAX, TASKS_SILENT_S
 
 if TYPE_CHECKING:
     from map_reduce.jobs.executor import kept_pieces
@@ -387,13 +387,18 @@ class ExecutorState:
         job.looked_up_s = self._now_s()
         return True
 
-    def note_lookup(self, job_id: str, known: JobStatus | JobOver | None) -> bool:
-        """Note the watchers' answer. Returns whether the job is over or must be given up."""
+    def note_lookup(
+        self, job_id: str, known: JobStatus | JobOver | None, *, is_slow: bool = False
+    ) -> bool:
+        """Note the watchers' answer. Returns whether the job is over or must be given up.
+
+        ``is_slow``: its master accepts connections, so it probably still has the job.
+        """
         job = self._jobs.get(job_id)
         if job is None or isinstance(known, JobOver):
             return job is not None
         if known is None:
-            return self._now_s() - job.known_s >= self._give_up_s
+            return self._now_s() - job.known_s >= (SLOW_S_MAX if is_slow else self._give_up_s)
         job.known_s = self._now_s()
         if known.master is not None and known.epoch > job.epoch:
             job.epoch, job.master = known.epoch, known.master.address

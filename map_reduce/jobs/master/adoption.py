@@ -28,7 +28,8 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.transport.effects import AskAll
 
 ADOPTION_S = 0.5
-"""How long a new master waits for the nodes' answers. Later answers are ignored."""
+"""How long a new master waits for the nodes' answers, unless it runs late itself. Later answers are
+ignored, so the attempts of those nodes run again."""
 
 SILENCES_MAX = 10
 """A node that has not answered so often is no longer asked for its restored work."""
@@ -64,7 +65,7 @@ def collect_holdings(
         )
         for node in nodes
     }
-    replies: dict[Member, Message] = yield AskAll(messages, ADOPTION_S)
+    replies: dict[Member, Message] = yield AskAll(messages, ADOPTION_S + context.me.allowance_s)
     holdings = {node: reply for node, reply in replies.items() if isinstance(reply, JobAdopted)}
     return TakenOver(nodes, written, holdings)
 

@@ -19,14 +19,15 @@
 - A watcher does not wait for a master that has resigned, that was restarted and does not know the
   job, or whose address refuses connections.
 - The record contains the length of the lease: a master of many jobs renews each lease less often. A
-  watcher that runs late itself waits longer, since it may be the slow one.
+  watcher that runs late itself waits longer, since it may be the slow one. With a longer lease,
+  watchers are staggered further and read less often, because a read can make a slow write fail.
 """
 
 from __future__ import annotations
 
 from enum import Enum
 
-from map_reduce.messages.timeouts import LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
+from map_reduce.messages.timeouts import STRETCHED_LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
 from map_reduce.records.lease import Lease
 
 
@@ -95,11 +96,12 @@ class JobWatch:
         """
         if self.has_live_master:
             return WatchStep.REST
-        due_s = self._changed_s + rank * TAKEOVER_STAGGER_S
+        lease_s, wait_s = self._lease_s, 0.0
         if self.lease.epoch == 0 or (self.lease.master is not None and not self._denied):
-            recorded_s = min(self.lease.lease_s, LEASE_TIMES_MAX * self._lease_s)
-            due_s += max(self._lease_s, recorded_s) + late_s
+            recorded_s = min(self.lease.lease_s, STRETCHED_LEASE_TIMES_MAX * self._lease_s)
+            lease_s = wait_s = max(self._lease_s, recorded_s) + late_s
+        due_s = self._changed_s + wait_s + rank * TAKEOVER_STAGGER_S * lease_s / self._lease_s
         if now_s < due_s:
-            read_lately = now_s - self._read_s < self._lease_s / 3
+            read_lately = now_s - self._read_s < lease_s / 3
             return WatchStep.REST if read_lately or not self._silent else WatchStep.READ
         return WatchStep.TAKE if self._read_s >= due_s else WatchStep.READ

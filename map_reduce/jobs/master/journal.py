@@ -26,6 +26,7 @@ import msgspec
 
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.effects import AcquireLock, FetchBlock, Steps, StoreBlock
+from map_reduce.jobs.master.leases import JobLease
 from map_reduce.jobs.scheduling.effects import Commit
 from map_reduce.jobs.scheduling.events import LedgerContents
 from map_reduce.jobs.scheduling.stored import (
@@ -67,6 +68,9 @@ P = ParamSpec("P")
 WITHIN_S = 2.0
 """The time limit for a call about a record. If it is exceeded, the master tries again later."""
 
+REQUESTS_PER_CALL = 4
+"""So many requests in a row fit into that limit, also if each gets more time on a busy node."""
+
 RESIGN_WITHIN_S = 0.5
 """A master that leaves is in a hurry, and perhaps all other nodes leave too."""
 
@@ -91,6 +95,12 @@ class Fenced(ClusterError):
         self.lease = lease
 
 
+def call_limit_s(allowance_s: float) -> float:
+    """Return the time limit for a call about a record, on a node that gives each request so much
+    extra time. A call that is given up too early is repeated from its start, for ever."""
+    return WITHIN_S + REQUESTS_PER_CALL * allowance_s
+
+
 def with_journal_lock(
     method: Callable[Concatenate[Journal, P], Steps[T]],
 ) -> Callable[Concatenate[Journal, P], Steps[T]]:
@@ -110,7 +120,8 @@ class Journal:
     """Reads and writes the records of one job, for one thread at a time.
 
     Args:
-        lease_s: the length of a lease that is written now.
+        lease: chooses the length of the leases that are written.
+        allowance_s: how much extra time this node gives each request now.
     """
 
     def __init__(
@@ -118,11 +129,13 @@ class Journal:
         clock: Clock,
         birth: Birth,
         me: Member,
-        lease_s: Callable[[], float],
+        lease: JobLease,
+        allowance_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.wrote_s = clock.now_s()  # when a record last accepted a write
         self.renewed_s = self.wrote_s  # when the job's own record, with the lease, last did
-        self.lease_s = lease_s()  # as last written
+        self.lease = lease
+        self.lease_s = lease.length_s  # as last written
         self.epoch = 0
         self.state = JobState()
         self.stage = 0  # whose ledger is read and written
@@ -131,7 +144,7 @@ class Journal:
         self._birth = birth
         self._members = birth.members  # of the job's own record, at its last change
         self._me = me
-        self._lease_now_s = lease_s
+        self._allowance_s = allowance_s
         self.lock = threading.Lock()
         self._is_in_stage = False  # otherwise the next shards are not known yet
         self._create_at_s = 0.0
@@ -165,11 +178,13 @@ class Journal:
             Fenced: another node did.
             Unreachable: no majority of the record's members answers.
         """
-        lease_s = self._lease_now_s()
-        lease = yield from self._change("", take_over_lease(seen_epoch, self._me, lease_s))
+        take_over = take_over_lease(seen_epoch, self._me, self.lease.length_after_s)
+        lease = yield from self._change("", take_over)
         if (lease.epoch, lease.master) != (seen_epoch + 1, self._me):
             raise Fenced(self.job_id, lease)
-        self.epoch, self.lease_s = lease.epoch, lease_s
+        self.epoch, self.lease_s = lease.epoch, lease.lease_s
+        if seen_epoch:
+            self.lease.note_claim(lease.lease_s)
         self.state = JobState.decode(lease.payload)
         return self.state
 
@@ -235,6 +250,7 @@ class Journal:
     def renew(self) -> Steps[JobState]:
         """Renew the lease. Returns the record's state, in which other nodes can leave messages."""
         yield from self._write_state(self.state)
+        self.lease.note_renewal()
         yield from self._create_shards()
         return self.state
 
@@ -251,7 +267,7 @@ class Journal:
         addresses: tuple[Address, ...] = yield FindSilentMembers(self._birth.record())
         return addresses
 
-    def _create_shards(self, within_s: float = WITHIN_S) -> Steps[None]:
+    def _create_shards(self, within_s: float | None = None) -> Steps[None]:
         """Write some of the shards that were never written, if that is due.
 
         If one cannot be written, the job goes on: it may never be needed.
@@ -286,7 +302,7 @@ class Journal:
             cancel = JobState.decode(stored).cancel
             return msgspec.structs.replace(state, cancel=cancel).encode()
 
-        lease_s = self._lease_now_s()
+        lease_s = self.lease.length_s
         lease = yield from self._change("", fenced(self.epoch, payload, lease_s))
         self._check(lease)
         self.lease_s = lease_s
@@ -306,9 +322,13 @@ class Journal:
         ref: BlockRef = yield StoreBlock(name, encode_parts(ending.parts))
         return msgspec.structs.replace(ending, parts=(), parts_ref=ref)
 
-    def _change(self, label: str, change: ValueChange, within_s: float = WITHIN_S) -> Steps[Lease]:
+    def _change(
+        self, label: str, change: ValueChange, within_s: float | None = None
+    ) -> Steps[Lease]:
+        within_s, began_s = within_s or call_limit_s(self._allowance_s()), self._clock.now_s()
         settled: ChangeOutcome = yield ChangeRecord(self._record(label), change, within_s)
         self.wrote_s = self._clock.now_s()
+        self.lease.note_write(self.wrote_s - began_s)
         if not label:
             self.renewed_s, self._members = self.wrote_s, settled.state.configs[-1]
         return Lease.decode(settled.state.value)

@@ -46,6 +46,7 @@ from map_reduce.jobs.history.entries import build_entry
 from map_reduce.jobs.master.adoption import RestoredWorkSearch, collect_holdings
 from map_reduce.jobs.master.context import EndedStage, MasterContext
 from map_reduce.jobs.master.journal import Fenced, Journal
+from map_reduce.jobs.master.leases import JobLease
 from map_reduce.jobs.master.mailbox import Mailbox, MailboxFull
 from map_reduce.jobs.master.orders import Orders, without_lease
 from map_reduce.jobs.master.specification import read_specification
@@ -147,7 +148,7 @@ class JobMaster:
     """The master of one job: handles its events in order.
 
     Args:
-        seen_epoch: the previous master's epoch, or 0 if there was none.
+        seen: the previous master's lease, with epoch 0 if there was none.
         on_leave: called when this node is not the job's master, or no longer is.
     """
 
@@ -156,16 +157,16 @@ class JobMaster:
         context: MasterContext,
         job_id: str,
         spec: BlockRef,
-        seen_epoch: int,
+        seen: Lease,
         on_leave: Callable[[JobMaster, Lease | None], None],
     ) -> None:
         self.job_id = job_id
         self.spec_ref = spec
-        self.state = MasterState(context, job_id, spec, is_takeover=seen_epoch > 0)
+        self.state = MasterState(context, job_id, spec, is_takeover=seen.epoch > 0)
         self.ended_s: float | None = None
         self.result_ttl_s = 0.0  # 0: the node's setting
         self._context = context
-        self._seen_epoch = seen_epoch
+        self._seen_epoch, self._seen_master = seen.epoch, seen.master
         self._on_leave = on_leave
         self._mailbox: Mailbox[_Mail] = Mailbox(Tick(), EVENTS_MAX)
         self._stopped = threading.Event()
@@ -326,7 +327,9 @@ class JobMaster:
         spec = yield from read_specification(self.spec_ref)
         birth = Birth.decode(spec.birth, self.job_id)
         me = context.me.member
-        journal = Journal(context.clock, birth, me, lambda: context.leases.lease_s)
+        journal = Journal(
+            context.clock, birth, me, JobLease(context.leases), lambda: context.me.allowance_s
+        )
         with self._lock:
             self.state.name, self.state.journal = spec.name, journal
             self.state.owner, self.state.title = spec.owner, spec.title
@@ -363,7 +366,9 @@ class JobMaster:
             )
             if written is None:
                 return False
-            first = yield from collect_holdings(context, journal, written)
+            first = taken_over = yield from collect_holdings(context, journal, written)
+            if self._seen_master not in taken_over.holdings:
+                journal.lease.note_predecessor_gone()
         elapsed_s = max(0.0, self.state.elapsed_s(journal.epoch > 1) - stages.elapsed_s)
         scheduler = self._create_scheduler(spec, stage, elapsed_s)
         with self._lock:
@@ -636,7 +641,7 @@ class JobMaster:
         with self._lock:
             journal = self.state.journal
             assert journal is not None
-            renew_s = journal.lease_s / RENEWALS_PER_LEASE
+            renew_s = min(journal.lease_s, journal.lease.length_s) / RENEWALS_PER_LEASE
             due = self._context.clock.now_s() - journal.renewed_s >= renew_s
             if self._writing or not (due or self._pending_batch):
                 return

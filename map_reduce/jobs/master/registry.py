@@ -75,14 +75,14 @@ class MasterRegistry:
         if self._closed:
             return No("this node is leaving")
         if not self.watcher.has_ended(job_id):
-            self._begin(job_id, spec, 0)
+            self._begin(job_id, spec, Lease())
         return Done()
 
-    def _begin(self, job_id: str, spec: BlockRef, seen_epoch: int) -> None:
+    def _begin(self, job_id: str, spec: BlockRef, seen: Lease) -> None:
         with self._lock:
             if job_id in self._jobs or self._closed:
                 return
-            job = JobMaster(self._context, job_id, spec, seen_epoch, self._on_master_left)
+            job = JobMaster(self._context, job_id, spec, seen, self._on_master_left)
             self._jobs[job_id] = job
         job.begin()
 

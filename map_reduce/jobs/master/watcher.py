@@ -16,6 +16,7 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
+from itertools import chain, repeat
 from typing import Protocol
 
 import msgspec
@@ -25,7 +26,7 @@ from map_reduce.jobs.effects import FetchBlock, Steps, ThreadGroup
 from map_reduce.jobs.history.entries import entry_from_record
 from map_reduce.jobs.master.context import MasterContext, send_end_job
 from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
-from map_reduce.jobs.master.journal import WITHIN_S
+from map_reduce.jobs.master.journal import call_limit_s
 from map_reduce.jobs.master.master import reported_job_id
 from map_reduce.jobs.master.specification import read_specification
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
@@ -85,8 +86,8 @@ AGE_S_MIN = 60.0
 """A job that ended longer ago did so before this node started or learnt of it."""
 
 
-TakeOver = Callable[[str, BlockRef, int], None]
-"""Become the master of a job, after the master of the given epoch."""
+TakeOver = Callable[[str, BlockRef, Lease], None]
+"""Become the master of a job, after the master of the given lease."""
 
 
 class SpecificationStore(Protocol):
@@ -108,6 +109,7 @@ class _WatchedJob(msgspec.Struct):
     result_ttl_s: float = 0.0  # 0: the node's setting
     birth: Birth | None = None  # known once the specification is read
     busy: bool = False  # a thread is working on it
+    asked: Member | None = None  # the master whose answer is awaited
     ended_s: float | None = None  # when this node learnt of its end
     cancel: str = ""  # the reason to write to the record
     release: bool = False  # release it when it has ended
@@ -280,7 +282,9 @@ class Watcher:
                     continue
                 self._check_master(job_id, job, now_s)
                 master = job.watch.lease.master
-                if master is not None and not job.busy:
+                # Questions to a slow master must not pile up.
+                if master is not None and not job.busy and job.asked != master:
+                    job.asked = master
                     by_master.setdefault(master, []).append(job_id)
         for master, job_ids in by_master.items():
             for start in range(0, len(job_ids), JOBS_PER_REQUEST_MAX):
@@ -297,7 +301,7 @@ class Watcher:
         elif step is WatchStep.TAKE:
             master, epoch = job.watch.lease.master, job.watch.lease.epoch
             log.info("job %s: its master %s does not answer, epoch %d", job_id, master, epoch)
-            self._take_over(job_id, job.spec, epoch)
+            self._take_over(job_id, job.spec, job.watch.lease)
 
     def _check_ended(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
         assert job.ended_s is not None
@@ -404,11 +408,15 @@ class Watcher:
             while len(self._endings) > ENDINGS_KEPT_MAX:
                 self._endings.popitem(last=False)
 
+    @property
+    def _call_limit_s(self) -> float:
+        return call_limit_s(self._context.me.allowance_s)
+
     def _read_state(self, record: Record) -> Steps[RecordState]:
         """The record's state. An ended job's is final, so this node's copy will do if too few
         members answer."""
         try:
-            state: RecordState = yield ReadRecord(record, WITHIN_S)
+            state: RecordState = yield ReadRecord(record, self._call_limit_s)
         except ClusterError:
             value = self._context.final_value(record.name)
             if value is None:
@@ -432,7 +440,7 @@ class Watcher:
                 return None
             return msgspec.structs.replace(state, cancel=reason).encode()
 
-        yield ChangeRecord(birth.record(), change_payload(payload), WITHIN_S)
+        yield ChangeRecord(birth.record(), change_payload(payload), self._call_limit_s)
         with self._lock:
             job.cancel = ""
 
@@ -448,8 +456,10 @@ class Watcher:
             epochs = [None] * len(job_ids)
         now_s = self._context.clock.now_s()
         with self._lock:
-            for job_id, epoch in zip(job_ids, epochs, strict=False):
+            for job_id, epoch in zip(job_ids, chain(epochs, repeat(None)), strict=False):
                 job = self._jobs.get(job_id)
+                if job is not None and job.asked == master:
+                    job.asked = None
                 if job is None or job.watch.lease.master != master:
                     continue
                 if epoch == OVER:

@@ -106,6 +106,7 @@ class RunningAttempts:
         for node in self._nodes:
             if node.attempts and now_s - node.heard_s > silence_s_max:
                 self._nodes.rest(node, REST_S_MAX, now_s)
+                node.silent_since_s = node.heard_s
                 why = f"{node.member} did not answer for {silence_s_max:g} s"
                 for attempt in list(node.attempts.values()):
                     yield attempt, why

@@ -55,6 +55,7 @@ The rules:
 7.  **End.** Every wait has a limit. A silent node's attempts are lost after ``node_silence_s_max``,
     and an attempt that its node does not mention after ``unlisted_s_max``. A job fails after
     ``no_node_s_max`` if no node accepts its tasks or can read its input. Busy nodes are waited for.
+    If a silent node turns out to be only slow, the job allows twice its silence from then on.
 8.  **Speculate.** If slots are free and no task waits for them, a task that is much slower than
     expected is started a second time on another node, if the job and the cluster allow it
     (``backups``). The first success counts, and the other attempt is stopped.
@@ -171,6 +172,7 @@ from map_reduce.messages.timeouts import (
     NO_NODE_S_MAX,
     TASK_UNLISTED_S,
     TASKS_SILENT_S,
+    TASKS_SILENT_TIMES_MAX,
 )
 from map_reduce.messages.work import Outcome, Probed
 
@@ -287,6 +289,7 @@ class JobScheduler:
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[SchedulerEffect] = []
         self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s)
+        self._silence_s_max = limits.node_silence_s_max
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
 
@@ -683,7 +686,7 @@ class JobScheduler:
     def _on_heartbeat(self, member: Member, running: tuple[Running, ...]) -> None:
         node = self.nodes.get(member)
         if node is not None:
-            node.heard_s = self._now_s
+            self._note_heard(node)
             node.memory_bytes = sum(status.memory_bytes for status in running)
         for status in running:
             attempt = self._running.find(status.attempt, member)
@@ -870,7 +873,7 @@ class JobScheduler:
         if self.calls is not None:
             self.calls.sample(now_s)
         for attempt, why in self._running.overdue(
-            now_s, self.limits.node_silence_s_max, self.limits.unlisted_s_max
+            now_s, self._silence_s_max, self.limits.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
         # A batch that cannot be written is a problem of the ledger, not of a node.
@@ -910,9 +913,17 @@ class JobScheduler:
 
     def _note_alive(self, node: NodeState) -> None:
         """Note that a node accepted or ended an attempt, or would accept one, so it works."""
-        node.heard_s = self._now_s
+        self._note_heard(node)
         self._stall_timeout.served(self._now_s)
         node.refusals = 0
+
+    def _note_heard(self, node: NodeState) -> None:
+        """Rule 7. If the node was given up for its silence, wait longer for all from now on."""
+        if node.silent_since_s is not None:
+            longest_s = TASKS_SILENT_TIMES_MAX * self.limits.node_silence_s_max
+            needed_s = min(2 * (self._now_s - node.silent_since_s), longest_s)
+            self._silence_s_max = max(self._silence_s_max, needed_s)
+        node.heard_s, node.silent_since_s = self._now_s, None
 
     def _drop(
         self, attempt: Attempt, stop: bool = False, kind: str = "stopped", is_over: bool = False

@@ -320,6 +320,7 @@ class NodeState(msgspec.Struct, eq=False):
     outputs: dict[MapTask, None] = msgspec.field(default_factory=dict)
     # Names of the map outputs from before its start; False for those that have counted since
     restored: dict[str, bool] = msgspec.field(default_factory=dict)
+    silent_since_s: float | None = None  # if its attempts were given up, until it is heard again
     rest_until_s: float = 0.0
     refusals: int = 0  # since it last accepted or ended an attempt
     fetches_failed: int = 0  # how often an output could not be fetched from it

@@ -84,6 +84,7 @@ class SimulatedCluster:
     last_epoch: int = 0  # of any scheduler
     heavy: bool = False  # attempts give back records that they have not begun
     backups: bool = False  # slow tasks get a second attempt
+    allowance_s: float = 0.0  # that nodes add to their timeouts, because they run late
 
     def scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
         scheduler = self.create_scheduler(spec, **settings)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.errors import ClusterError, MapReduceError
+from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.jobs.effects import Steps
 from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
 from map_reduce.jobs.executor.output_store import OutputStore
@@ -54,7 +54,7 @@ from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 from map_reduce.testing.virtual_cluster.driver import VirtualDriver
 from map_reduce.testing.virtual_cluster.pool import SimulatedPool
-from map_reduce.testing.virtual_cluster.world import Host, RandomStream, VirtualProcess
+from map_reduce.testing.virtual_cluster.world import TIMEOUT_S, Host, RandomStream, VirtualProcess
 from map_reduce.transport import Ask
 from map_reduce.transport.batching import AnswerCallback, Outbox
 from map_reduce.transport.effects import Sleep
@@ -67,6 +67,9 @@ ITEMS_MAX = 3
 
 SENDERS_MAX = 3
 
+FETCH_TRIES = 4
+"""With an overloaded node. They stand for the time limit of a real fetch, which is much longer."""
+
 
 class SimulatedFetcher:
     """Checks that the map outputs exist; here they have no bytes."""
@@ -75,10 +78,13 @@ class SimulatedFetcher:
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
         for source in order.work.sources if isinstance(order.work, ReduceWork) else ():
-            try:
-                yield Ask(source.node, GetPiece(source.name, 0, 0), (Piece,))
-            except MapReduceError as error:
-                raise LostSource(source, error) from error
+            for tries_left in reversed(range(FETCH_TRIES)):
+                try:
+                    yield Ask(source.node, GetPiece(source.name, 0, 0), (Piece,))
+                    break
+                except MapReduceError as error:
+                    if not (tries_left and isinstance(error, Unreachable) and error.is_overdue):
+                        raise LostSource(source, error) from error
         return LocalInput()
 
     def forget(self, attempt: AttemptId) -> None: ...
@@ -149,7 +155,7 @@ class SimulatedJobService:
         self._has_ended = False
         self.folder = folder = folder or SimulatedDataFolder()
         self._store = folder.store
-        me, clock = _Me(host.sender), host.world
+        me, clock = _Me(host.sender, cluster.allowance_s), host.world
         attempts = Executor(
             me=me,
             driver=driver,
@@ -173,7 +179,7 @@ class SimulatedJobService:
             orders=SimulatedBatchSender(host, OrderAttempts),
             driver=driver,
             lease_s=LEASE_S,
-            leases=LeasePolicy(LEASE_S),
+            leases=LeasePolicy(LEASE_S, lambda: me.allowance_s),
             limits=SchedulerLimits(attempts_max=3, timeout_s=60.0, backups=cluster.backups),
             changes=ChangeListeners(),
             scheduler=cluster.scheduler,
@@ -248,7 +254,9 @@ class SimulatedNode(Host):
         super().__init__(cluster.world, number, self.member)
         self.replica = Replica(self.member.address, 100 + number)
         self._acceptor: Acceptor = Acceptor(self.replica) if before is None else before._acceptor
-        self.driver = VirtualDriver(self, Proposer(self.member), cluster, draws)
+        self.driver = VirtualDriver(
+            self, Proposer(self.member), cluster, draws, timeout_s=TIMEOUT_S + cluster.allowance_s
+        )
         folder = None if before is None else before.jobs.folder
         self.jobs: SimulatedJobService = SimulatedJobService(
             cluster, self, self.driver, draws, slots, lambda: cluster.listed(), cluster, folder

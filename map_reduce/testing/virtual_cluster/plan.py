@@ -122,6 +122,8 @@ class JobPlan(EventPlan):
     acts: tuple[JobFault, ...]
     mixed: bool = False  # the first outputs of some maps are useless to reduce
     heavy: bool = False  # map attempts give back records that they have not begun
+    step_s_max: float = 0.0  # the longest time that any step of a node waits for a processor
+    allowance_s: float = 0.0  # that nodes add to their timeouts, because they notice this
 
 
 def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
@@ -179,6 +181,22 @@ def with_restarts(plan: JobPlan) -> JobPlan:
         for node in range(plan.nodes) if draws.chance(0.5) else [draws.below(plan.nodes)]:
             acts.append(JobFault(at_us, "restart", (node,), draws.within(10, 300) * CENTISECOND_US))
     return replace(plan, calm=False, acts=tuple(sorted(acts, key=lambda act: act.at_us)))
+
+
+def with_overload(plan: JobPlan) -> JobPlan:
+    """Return the plan on nodes whose every step is slow, for ever. Of its faults, only the deaths
+    remain. Nodes notice only a part of the delays, as real ones do."""
+    draws = RandomStream(plan.seed, "job overload")
+    step_s_max = draws.one_of((2.0, 4.0, 8.0))
+    deaths = (act for act in plan.acts if act.kind in ("crash", "vanish"))
+    return replace(
+        plan,
+        calm=False,
+        loss=0.0,
+        acts=tuple(replace(act, at_us=int(act.at_us * step_s_max)) for act in deaths),
+        step_s_max=step_s_max,
+        allowance_s=step_s_max * draws.one_of((0.25, 0.5)),
+    )
 
 
 def spread_over_stages(plan: JobPlan, stages: int) -> JobPlan:

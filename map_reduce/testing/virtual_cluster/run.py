@@ -8,7 +8,7 @@ J1  The scheduler's invariants hold, after each event of each master. Among them
 J2  The result is right: it has each piece of map output once, in the order of the splits. The
     result of a user's job equals that of the sequential run.
 J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over; a pipeline has this
-    time for each stage.
+    time for each stage. On overloaded nodes it has more time, and few takeovers.
 J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
     their output or attempt was lost with its node or for reduce attempts that cannot use sums: once
     for each master that has started such an attempt. A master that has adopted one can also map
@@ -24,6 +24,7 @@ J7  If a node was asked to cancel the job, and lives, soon no more attempts begi
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -42,6 +43,7 @@ from map_reduce.testing.virtual_cluster.plan import FAULTS_END_S, JobFault, JobP
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
+    TIMEOUT_S,
     Network,
     RandomStream,
     World,
@@ -49,6 +51,12 @@ from map_reduce.testing.virtual_cluster.world import (
 )
 
 JOB_END_S_MAX = 60.0
+
+SLOW_STEPS_MAX = 300
+"""On overloaded nodes, a stage can take this many of the slowest steps longer."""
+
+NEEDLESS_TAKEOVERS_MAX = 4
+"""Of overloaded masters. After these the lease is longer than the slowest step."""
 
 CANCEL_S_MAX = 1.5
 """After this time the master knows that the job must end, if no fault happens."""
@@ -93,7 +101,14 @@ class JobRun:
         draws = RandomStream(plan.seed, "job network")
         self.network = Network(draws, delay_us=LATENCY_US, loss=plan.loss, doubling=plan.doubling)
         addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
-        self.world = World(addresses, self.network, readable=readable)
+        wait_us = partial(draws.heavy_tailed, 0, int(plan.step_s_max * SECOND_US))
+        self.world = World(
+            addresses,
+            self.network,
+            timeout_s=TIMEOUT_S + plan.allowance_s,
+            readable=readable,
+            overload=wait_us if plan.step_s_max else None,
+        )
         self.cluster = cluster(
             self.world,
             work,
@@ -102,6 +117,7 @@ class JobRun:
             on_store=self._on_store,
             heavy=plan.heavy,
             backups=not plan.calm,
+            allowance_s=plan.allowance_s,
         )
         self.nodes = [
             SimulatedNode(
@@ -141,8 +157,9 @@ class JobRun:
         if plan.submitted:
             self.nodes[0].masters.submit(self.cluster.spec.job_id, self.specification)
         stages = 1 if self.cluster.spec.plan is None else len(self.cluster.spec.plan.stages)
-        world.run((FAULTS_END_S + 7 + stages * JOB_END_S_MAX) * SECOND_US, self._is_over)
-        self.judged = True
+        stage_s_max = JOB_END_S_MAX + SLOW_STEPS_MAX * plan.step_s_max
+        world.run((FAULTS_END_S + 7 + stages * stage_s_max) * SECOND_US, self._is_over)
+        self.judged, world.overload = True, None
         self.network.heal()
         return JobVerdict(
             self._violation(),
@@ -219,6 +236,9 @@ class JobRun:
         ending = self._ending()
         if ending is None:
             return f"J3: the job has not ended after {self.world.now_s():.0f} s"
+        takeovers = self.cluster.last_epoch - 1
+        if self.plan.step_s_max and takeovers > len(self.plan.acts) + NEEDLESS_TAKEOVERS_MAX:
+            return f"J3: the job was taken over {takeovers} times"
         if (problem := self._check_cancellation()) is not None:
             return f"J7: {problem}"
         if self.cancelled_s is not None and ending.progress.phase == "cancelled":

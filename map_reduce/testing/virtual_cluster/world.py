@@ -1,7 +1,8 @@
 """Simulate hosts on a network, in virtual time: the world of all simulators.
 
-**Time.** A step of a process, or the handling of one message, is atomic and takes no time. All
-other events wait in one queue, ordered by time and then by age, so a run depends only on its seed.
+**Time.** A step of a process, or the handling of one message, is atomic and takes no time, though
+in an overloaded world it first waits for a processor. All events wait in one queue, ordered by time
+and then by age, so a run depends only on its seed.
 
 **Randomness.** Each purpose (workload, faults, network, a node) has its own stream, so that
 removing one fault from a plan does not change the other draws. Only ``Random.random`` is used,
@@ -283,6 +284,7 @@ class World(VirtualTime):
     Args:
         addresses: the nodes' addresses, in the order of their numbers.
         timeout_s: limit for an Ask.
+        overload: returns how many microseconds a step waits for a processor; None if none waits.
     """
 
     def __init__(
@@ -292,8 +294,10 @@ class World(VirtualTime):
         *,
         timeout_s: float = TIMEOUT_S,
         readable: bool = False,
+        overload: Callable[[], int] | None = None,
     ) -> None:
         super().__init__()
+        self.overload = overload
         self.addresses = addresses
         self.network = network
         self.trace = Trace(readable)
@@ -325,7 +329,12 @@ class World(VirtualTime):
 
     def begin(self, host: Host, process: VirtualProcess[Any]) -> None:
         """Start a process after the current step."""
-        self.at(0, host, self.resume, host, process)
+        self._step_after(0, host, self.resume, host, process)
+
+    def _step_after(
+        self, delay_us: int, host: Host | None, step: Callable[..., object], *arguments: Any
+    ) -> None:
+        self.at(delay_us + (self.overload() if self.overload else 0), host, step, *arguments)
 
     def resume(self, host: Host, process: VirtualProcess[Any], answer: object = None) -> None:
         """Run a process until its next request."""
@@ -345,7 +354,7 @@ class World(VirtualTime):
             self._ask(host, process, effect)
         elif isinstance(effect, Sleep):
             delay_us = round(effect.seconds * SECOND_US)
-            self.at(delay_us, host, self.resume, host, process)
+            self._step_after(delay_us, host, self.resume, host, process)
         else:
             self._ask_all(host, process, effect)
 
@@ -370,7 +379,7 @@ class World(VirtualTime):
         if self.meter is not None:
             self.meter.request(request.host.sender, message)
         for delay_us in self.network.draw_delays(request.host.number, number):
-            self.at(delay_us, None, self._arrive, request, number, message, key)
+            self._step_after(delay_us, None, self._arrive, request, number, message, key)
 
     def _arrive(self, request: OpenRequest, number: int, message: Message, key: Any) -> None:
         target, asker = self._hosts[number], request.host
@@ -414,7 +423,9 @@ class World(VirtualTime):
             if self.follows is not None and isinstance(reply, self.follows):
                 token = next(self._age)
                 self.replies_in_flight[token] = request, reply
-            self.at(delay_us, request.host, self._receive_reply, request, reply, key, token)
+            self._step_after(
+                delay_us, request.host, self._receive_reply, request, reply, key, token
+            )
 
     def _receive_reply(
         self, request: OpenRequest, reply: Message | ClusterError, key: Any, token: int
@@ -479,7 +490,9 @@ class World(VirtualTime):
         self.trace.note(self.now_us, TIMED_OUT, request.host.number, request.peer)
         if request.replies is None:
             address = self.addresses[request.peer]
-            self._resume_asker(request, Unreachable(f"{address} gave no answer in time"))
+            error = Unreachable(f"{address} gave no answer in time")
+            error.is_overdue = bool(self.overload and self.host(request.peer))
+            self._resume_asker(request, error)
         else:
             self._resume_asker(request, request.replies)
 
