@@ -15,6 +15,7 @@ from typing import TypeVar
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member
+from map_reduce.messages.timeouts import GREETING_S_MAX
 from map_reduce.ring.member import RingMember
 from map_reduce.transport import Clock, Procedure
 from map_reduce.transport.peers import Peers, perform
@@ -25,6 +26,9 @@ T = TypeVar("T")
 
 JOIN_S_MAX = 10.0
 JOIN_RETRY_S = 0.3
+
+SLOW_JOIN_S_MAX = 60.0
+"""The limit if members accept connections but answer too late, as when many nodes start at once."""
 
 
 class RingService:
@@ -86,19 +90,25 @@ class RingService:
     def join(self, seeds: Sequence[Address]) -> None:
         """Join the ring of one of ``seeds``; failures that can pass are retried for 10 seconds.
 
+        If members are slow, each try waits twice as long for them, and the node tries for a minute.
+
         Raises:
             ClusterError: why the node could not join.
         """
-        give_up_s = self._clock.now_s() + JOIN_S_MAX
+        began_s, limit_s, timeout_s = self._clock.now_s(), JOIN_S_MAX, self._peers.timeout_s
         while True:
+            overdue_at_s = self._peers.overdue_at_s
             try:
-                self._run_procedure(self._member.join(seeds))
+                self._run_procedure(self._member.join(seeds), timeout_s)
                 self._run_procedure(
                     self._member.stabilize()
                 )  # so that others see this node at once
                 return
             except ClusterError as error:
-                if self._clock.now_s() > give_up_s or self._closing.is_set():
+                if self._peers.overdue_at_s > overdue_at_s:
+                    limit_s = SLOW_JOIN_S_MAX
+                    timeout_s = max(timeout_s, min(2 * timeout_s, GREETING_S_MAX))
+                if self._clock.now_s() - began_s > limit_s or self._closing.is_set():
                     raise
                 log.info("not joined yet: %s", error)
             self._closing.wait(JOIN_RETRY_S)
@@ -128,9 +138,8 @@ class RingService:
         with self._lock:
             return self._member.pause_s(self._interval_s)
 
-    def _run_procedure(self, procedure: Procedure[T]) -> T:
+    def _run_procedure(self, procedure: Procedure[T], timeout_s: float = 0.0) -> T:
         """Run a procedure. Its requests get the usual timeout even if this node is busy: the loop
         must go on, and a slow peer shows life by its own requests."""
-        return perform(
-            procedure, lambda ask: self._peers.ask(ask, self._peers.timeout_s), self._lock
-        )
+        timeout_s = timeout_s or self._peers.timeout_s
+        return perform(procedure, lambda ask: self._peers.ask(ask, timeout_s), self._lock)

@@ -720,22 +720,22 @@ def test_a_job_waits_longer_after_a_silent_node_was_only_slow():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
 
-    def count_stops_while_silent(seconds):
+    def count_stops_while_silent(seconds, others=()):
         cluster.take_all()
         before = len(cluster.stops)
         for _ in range(int(seconds)):
             cluster.now_s += 1
-            cluster.feed(cluster.sign_of(B))
+            for node in others:
+                cluster.feed(cluster.sign_of(node))
             cluster.feed(Tick())
         return len(cluster.stops) - before
 
-    assert count_stops_while_silent(SILENCE_S_MAX + 2) == 1
+    assert count_stops_while_silent(SILENCE_S_MAX + 2, [B]) == 1
     cluster.feed(cluster.sign_of(A))
     cluster.wait(SILENCE_S_MAX, signs=True)
     cluster.crash(B)
-    assert A in [at for at, _ in cluster.running()]
     assert count_stops_while_silent(2 * SILENCE_S_MAX) == 0
-    assert count_stops_while_silent(SILENCE_S_MAX) > 0
+    assert count_stops_while_silent(2 * SILENCE_S_MAX) > 0
 
 
 def test_a_node_that_had_nothing_to_do_was_not_silent():

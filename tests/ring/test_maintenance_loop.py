@@ -19,7 +19,9 @@ A, B = Address("a", 1), Address("b", 1)
 
 def driven(ring: SmallRing, address: Address) -> RingService:
     """A new member in the hands of the real loop."""
-    peers: Any = SimpleNamespace(ask=lambda ask, timeout_s=None: ring.ask(ask), timeout_s=0.5)
+    peers: Any = SimpleNamespace(
+        ask=lambda ask, timeout_s=None: ring.ask(ask), timeout_s=0.5, overdue_at_s=-1.0
+    )
     clock = SimpleNamespace(now_s=lambda: ring.now)
     return RingService(ring.new(address), peers, clock, interval_s=0.5)
 
@@ -39,6 +41,24 @@ def test_rings_that_begin_together_soon_become_one() -> None:
     second.create()
     rounds(ring, [first, second], 10)
     assert {member.address for member in first.members() or ()} == {A, B}
+
+
+def test_a_node_joins_a_ring_whose_members_answer_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("map_reduce.ring.service.JOIN_RETRY_S", 0.0)
+    ring = SmallRing()
+    first, second = driven(ring, A), driven(ring, B)
+    first.create()
+
+    def ask_slow_member(ask: Any, timeout_s: float) -> Any:
+        if timeout_s >= 6.0:
+            return ring.ask(ask)
+        ring.now += timeout_s
+        second._peers.overdue_at_s = ring.now
+        raise Unreachable("no answer in time")
+
+    monkeypatch.setattr(second._peers, "ask", ask_slow_member)
+    second.join([A])
+    assert [member.address for member in second.view()[1]] == [A]
 
 
 def test_members_of_one_ring_seldom_look_for_another() -> None:
