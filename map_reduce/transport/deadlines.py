@@ -11,6 +11,10 @@ has no such loops, and asks nodes that can be busier than itself. So it measures
 (:class:`ResponseTimeAllowance`), as TCP does for its packets (RFC 6298): silences in a row double
 the next deadline, and answers bring it down again. A single silence among answers changes nothing,
 because one node may have frozen.
+
+A job's master hears from all nodes, so it can be overloaded while they are not. A request that is
+given up costs it a new connection and the same request again. So nodes also lengthen the timeout
+for each master that answers late (:class:`SlowPeerAllowance`).
 """
 
 from __future__ import annotations
@@ -18,6 +22,8 @@ from __future__ import annotations
 import threading
 from typing import Protocol
 
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import TASKS_SILENT_S
 from map_reduce.transport import Clock
 
 ALLOWANCE_S_MAX = 10.0
@@ -84,6 +90,37 @@ class LoadAllowance:
 
     def silent(self, waited_s: float) -> None:
         """Do nothing: one frozen node must not slow down the rest."""
+
+
+class SlowPeerAllowance:
+    """Lengthens the timeouts for single peers that answer late. Safe to use from many threads."""
+
+    EXTRA_S_MAX = TASKS_SILENT_S / 2
+    """A node that waits for one master must still be heard by the others in time."""
+
+    PEERS_MAX = 100
+
+    def __init__(self) -> None:
+        self._extra_s: dict[Address, float] = {}
+
+    def allowance_s(self, peer: Address) -> float:
+        return self._extra_s.get(peer, 0.0)
+
+    def answered(self, peer: Address, took_s: float) -> None:
+        """Allow four times as long as this answer took, or nearly as long as before."""
+        extra_s = min(max(4 * took_s, 0.9 * self.allowance_s(peer)), self.EXTRA_S_MAX)
+        if extra_s < 4 * LoadAllowance.DELAY_S_MIN:
+            self._extra_s.pop(peer, None)
+        else:
+            self._set(peer, extra_s)
+
+    def silent(self, peer: Address, waited_s: float) -> None:
+        self._set(peer, min(2 * waited_s, self.EXTRA_S_MAX))
+
+    def _set(self, peer: Address, extra_s: float) -> None:
+        if len(self._extra_s) >= self.PEERS_MAX:  # most of them have ended long ago
+            self._extra_s.clear()
+        self._extra_s[peer] = extra_s
 
 
 class ResponseTimeAllowance:

@@ -9,10 +9,18 @@ from contextlib import AbstractContextManager
 from typing import Any, TypeVar, overload
 
 from map_reduce.errors import NotListening, NotTrusted, Refused, Unreachable
-from map_reduce.messages import BULK, HELD, Message, Request, WrongCluster
+from map_reduce.messages import (
+    BULK,
+    HELD,
+    AttemptsRunning,
+    Message,
+    ReportAttempts,
+    Request,
+    WrongCluster,
+)
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.transport import NOT_SHARED, Ask, Handler, Posted, Transport, refusal
-from map_reduce.transport.deadlines import TimeoutAllowance
+from map_reduce.transport.deadlines import SlowPeerAllowance, TimeoutAllowance
 from map_reduce.util.deferred_signals import deferred_signals
 
 E = TypeVar("E")
@@ -24,6 +32,9 @@ C = TypeVar("C", bound=Message)
 
 _SLOW_REQUESTS: tuple[type[Message], ...] = (*BULK, *HELD)
 """The time for their answers does not show how busy a node is."""
+
+_TO_MASTERS = (ReportAttempts, AttemptsRunning)
+"""All nodes of a job send these to its master, and repeat them until it answers."""
 
 SLOW_ANSWER_S = 1.0
 """No network explains an answer that takes longer."""
@@ -70,6 +81,7 @@ class Peers:
         self.slow_answer_at_s = -math.inf
         """When a simple request was last answered after more than ``SLOW_ANSWER_S``."""
         self._silent: set[Address] = set()
+        self._slow_masters = SlowPeerAllowance()
 
     def for_cluster(self, cluster_id: str) -> Peers:
         """A client's Peers with the same transport, for nodes of one cluster only."""
@@ -127,7 +139,8 @@ class Peers:
             with deferred_signals:
                 return self._handler(request)
         timeout_s = timeout_s or self.timeout_s + self.allowance_s
-        return self._receive_reply(peer, lambda: self._call(peer, request, timeout_s))
+        call = self._call_master if isinstance(message, _TO_MASTERS) else self._call
+        return self._receive_reply(peer, lambda: call(peer, request, timeout_s))
 
     def send_series(
         self,
@@ -172,6 +185,17 @@ class Peers:
     def read(self, posted: Posted) -> Message:
         """The reply to a posted message. Raises as :meth:`send`."""
         return self._receive_reply(posted.peer, posted.read)
+
+    def _call_master(self, peer: Address, request: Request, timeout_s: float) -> Message:
+        timeout_s, start_s = timeout_s + self._slow_masters.allowance_s(peer), time.monotonic()
+        try:
+            reply = self._call(peer, request, timeout_s)
+        except Unreachable as error:
+            if error.is_overdue:
+                self._slow_masters.silent(peer, timeout_s)
+            raise
+        self._slow_masters.answered(peer, time.monotonic() - start_s)
+        return reply
 
     def _call(self, peer: Address, request: Request, timeout_s: float) -> Message:
         if self._deadlines is None or isinstance(request.body, _SLOW_REQUESTS):

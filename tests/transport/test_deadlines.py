@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from map_reduce.errors import Unreachable
 from map_reduce.jobs.master.leases import LeasePolicy
+from map_reduce.messages import AttemptsRunning, Done, Ping
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
 from map_reduce.transport.deadlines import ALLOWANCE_S_MAX, LoadAllowance, ResponseTimeAllowance
+from map_reduce.transport.peers import Peers
 
 TIMEOUT_S = 0.5
 LEASE_S = 1.5
@@ -85,3 +91,24 @@ def test_few_masters_have_the_lease_of_the_cluster_and_many_renew_theirs_less_of
 
 def test_the_lease_of_a_node_that_runs_late_is_longer() -> None:
     assert LeasePolicy(LEASE_S, lambda: 2.0).lease_s == LEASE_S + 2.0
+
+
+def test_a_node_waits_longer_for_a_slow_master_until_that_is_quick_again() -> None:
+    master, timeouts_s = Address("master", 1), []
+
+    def call(peer: Address, request: Any, timeout_s: float) -> Done:
+        timeouts_s.append(timeout_s)
+        if len(timeouts_s) > 4:
+            return Done()
+        error = Unreachable("no reply in time")
+        error.is_overdue = True
+        raise error
+
+    transport: Any = SimpleNamespace(call=call)
+    peers = Peers(transport, timeout_s=0.5)
+    heartbeat = AttemptsRunning("job", Member(Address("me", 1), 1), ())
+    for message in (*[heartbeat] * 4, Ping(), *[heartbeat] * 99):
+        with suppress(Unreachable):
+            peers.send(master, message)
+    assert timeouts_s[:6] == [0.5, 1.5, 3.5, 5.5, 0.5, 5.5]
+    assert min(timeouts_s[6:]) == 0.5

@@ -227,7 +227,7 @@ class MasterReporter:
     def _look_up_master(self, job_id: str, problem: str, *, is_slow: bool = False) -> Steps[None]:
         """Ask the watchers for the current master of a job. Give up after a long silence."""
         with self._lock:
-            if not self._state.is_lookup_due(job_id):
+            if not self._state.is_lookup_due(job_id, is_slow=is_slow):
                 return
         known = yield from self._find_master(job_id)
         with self._lock:

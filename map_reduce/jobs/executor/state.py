@@ -379,10 +379,11 @@ class ExecutorState:
         if (job := self._jobs.get(job_id)) is not None:
             job.known_s = job.looked_up_s = self._now_s()
 
-    def is_lookup_due(self, job_id: str) -> bool:
-        """Whether to ask the watchers now for the current master of a job."""
-        job = self._jobs.get(job_id)
-        if job is None or self._now_s() - job.looked_up_s < INQUIRE_S:
+    def is_lookup_due(self, job_id: str, *, is_slow: bool = False) -> bool:
+        """Whether to ask the watchers now for the current master of a job. If the master is only
+        slow they are asked seldom, because they must answer its writes."""
+        job, pause_s = self._jobs.get(job_id), TASKS_SILENT_S if is_slow else INQUIRE_S
+        if job is None or self._now_s() - job.looked_up_s < pause_s:
             return False
         job.looked_up_s = self._now_s()
         return True
