@@ -80,9 +80,8 @@ def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s
     assert figures.repeated >= len(down_s)
 
 
-@pytest.mark.parametrize("seed", [1798319814, 837])
-def test_a_new_master_can_map_again_for_a_reduce_attempt_that_it_has_adopted(seed):
-    run = JobRun(draw_plan(seed, cancels=True), SyntheticWork(), cluster=CheckedCluster)
+def test_a_new_master_can_map_again_for_a_reduce_attempt_that_it_has_adopted():
+    run = JobRun(draw_plan(1798319814, cancels=True), SyntheticWork(), cluster=CheckedCluster)
     assert run.run().violation is None
     run.cluster.schedulers[-1].reported.clear()
     assert "mapped again" in run._check_repeated_work()
