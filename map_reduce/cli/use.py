@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from map_reduce.cli.ssh_flags import read_ssh_flags
 from map_reduce.client.cluster.ring_report import collect_ring_report
@@ -16,12 +20,17 @@ from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session, connect
 from map_reduce.session.tunnel import Tunnel
 from map_reduce.ssh_setup.hosts import parse_host
-from map_reduce.transport.credentials import Certificates
+from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.user_folders import cluster_file_path
 
 COMPLETE_S_MAX = 90.0
 RING_POLL_S = 0.2
+
+
+class _Ring(NamedTuple):
+    cluster_id: str
+    members: Sequence[Member]
 
 
 def choose_cluster(options: argparse.Namespace) -> int:
@@ -65,54 +74,78 @@ def _remember(
     identity = credentials(certs)
     if route is not None and not isinstance(identity, Certificates):
         raise ConfigError("--through needs a client's certificates; add --certs FOLDER")
-    until_s = time.monotonic() + (COMPLETE_S_MAX if nodes else 0.0)
-    while True:
-        tunnel = None if route is None else Tunnel(route, entries)
-        transport = PyroTransport(identity, dialer=tunnel)
-        try:
-            if tunnel is not None:
-                tunnel.open()
-            session = connect(entries, transport)
-        except NoNodeError as error:
-            transport.close()
-            if time.monotonic() >= until_s or (error.ssh_problems and error.untrusted):
-                raise
-            missing = str(error)
-        else:
-            try:
-                members, missing = _inspect_ring(session, nodes)
-            except ClusterError as error:
-                missing = str(error)
-            finally:
-                session.close()
-            if not missing:
-                break
-        if time.monotonic() >= until_s:
-            raise ClusterError(f"the ring is not complete after {COMPLETE_S_MAX:g} s: {missing}")
-        time.sleep(RING_POLL_S)
+    if nodes:
+        ask = partial(_ask_ring, entries, identity, route, nodes)
+        cluster_id, members = _await_ring(ask)
+    else:
+        cluster_id, members = _ask_ring(entries, identity, route, None, None)
     path = cluster_file_path()
     folder = "" if certs is None else str(certs.resolve())
     node_addresses = tuple(str(member.address) for member in members)
-    content = ClusterFile(session.cluster_id, node_addresses, 0, "", folder, source, route)
+    content = ClusterFile(cluster_id, node_addresses, 0, "", folder, source, route)
     write_cluster_file(content, path)
     return f"ServerInterface() finds the ring of {len(members)} nodes through {path}"
 
 
-def _inspect_ring(session: Session, nodes: int | None) -> tuple[Sequence[Member], str]:
-    """Return the ring's members, and what is missing until it is whole and has ``nodes`` nodes.
+def _await_ring(ask: Callable[[float], _Ring]) -> _Ring:
+    """Call ``ask`` with the deadline until it returns a ring. Raises as :func:`_remember`."""
+    until_s = time.monotonic() + COMPLETE_S_MAX
+    problem = ClusterError("its nodes are too slow to answer")
+    while time.monotonic() < until_s:
+        try:
+            return ask(until_s)
+        except ClusterError as error:
+            if isinstance(error, NoNodeError) and error.ssh_problems and error.untrusted:
+                raise
+            if time.monotonic() < until_s:  # a later error only says that the try was cut short
+                problem = error
+        time.sleep(RING_POLL_S)
+    if isinstance(problem, NoNodeError):
+        raise problem
+    raise ClusterError(f"the ring is not complete after {COMPLETE_S_MAX:g} s: {problem}")
 
-    With ``nodes``, each member of the result has answered itself: what a single node knows of the
-    ring can be older.
+
+def _ask_ring(
+    entries: Sequence[Address],
+    identity: Credentials,
+    route: SshRoute | None,
+    nodes: int | None,
+    until_s: float | None,
+) -> _Ring:
+    """Connect and list the members once. At ``until_s`` the transport is closed, which makes all
+    remaining requests fail at once."""
+    tunnel = None if route is None else Tunnel(route, entries)
+    transport = PyroTransport(identity, dialer=tunnel)
+    with ExitStack() as closers:
+        closers.callback(transport.close)
+        if until_s is not None:
+            timer = threading.Timer(until_s - time.monotonic(), transport.close)
+            timer.daemon = True
+            timer.start()
+            closers.callback(timer.join)
+            closers.callback(timer.cancel)
+        if tunnel is not None:
+            tunnel.open()
+        session = closers.enter_context(connect(entries, transport))
+        return _Ring(session.cluster_id, _list_members(session, nodes))
+
+
+def _list_members(session: Session, nodes: int | None) -> Sequence[Member]:
+    """Return the ring's members. With ``nodes``, each of them has answered itself: what a single
+    node knows of the ring can be older.
+
+    Raises:
+        ClusterError: the ring is not whole, or does not have ``nodes`` nodes.
     """
     members = session.members()
     if nodes is None:
-        return members, ""
+        return members
     report = collect_ring_report(session, [member.address for member in members])
     if (size := len(report.census.places)) != nodes:
-        return members, f"it has {size} of {nodes} nodes"
-    return [place.member for place in report.census.places], "; ".join(
-        [*report.wrong, *report.flaws][:3]
-    )
+        raise ClusterError(f"it has {size} of {nodes} nodes")
+    if not report.whole:
+        raise ClusterError("; ".join([*report.wrong, *report.flaws][:3]))
+    return [place.member for place in report.census.places]
 
 
 def _forget(source: str) -> str:

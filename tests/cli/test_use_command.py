@@ -1,0 +1,58 @@
+"""``map-reduce use --nodes`` waits for a whole ring, but not beyond its time limit."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from map_reduce.cli import use
+from map_reduce.errors import ClusterError
+from map_reduce.messages import GetPlace, Message, Request
+from map_reduce.server.configs import NodeConfig
+from map_reduce.server.node import Node
+from map_reduce.server.tokens import credentials
+from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.user_folders import FILE_VARIABLE
+
+pytestmark = pytest.mark.long
+
+
+class StallingNode(Node):
+    """While ``answers`` is not set, it holds all questions about its place in the ring."""
+
+    answers = threading.Event()
+    held = 0
+
+    def handle(self, request: Request) -> Message:
+        if isinstance(request.body, GetPlace) and not self.answers.is_set():
+            self.held += 1
+            self.answers.wait()
+        return super().handle(request)
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StallingNode]:
+    monkeypatch.setenv(FILE_VARIABLE, str(tmp_path / "cluster.json"))
+    StallingNode.answers.set()
+    made = StallingNode(PyroTransport(credentials()), config=NodeConfig(port=0, slots=1))
+    yield made
+    made.answers.set()
+    made.close()
+
+
+def test_a_whole_ring_is_remembered(node: StallingNode) -> None:
+    assert "the ring of 1 nodes" in use._remember([str(node.address)], None, None, 1, "")
+
+
+def test_the_time_limit_ends_a_round_of_questions(
+    node: StallingNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(use, "COMPLETE_S_MAX", 0.3)  # less than the timeout of one request
+    node.answers.clear()
+    with pytest.raises(ClusterError, match=r"not complete after 0\.3 s: its nodes are too slow"):
+        use._remember([str(node.address)], None, None, 1, "")
+    assert node.held <= 1  # a round that went on would ask a second time, with more patience
+    assert not (tmp_path / "cluster.json").exists()
