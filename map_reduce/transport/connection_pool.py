@@ -5,6 +5,10 @@ One caller uses a connection at a time, and then it is kept for the next one. At
 which is shorter than the answering side waits. A kept connection is checked before it is used
 again: one system call shows whether the peer has ended it.
 
+Each kept connection holds a thread of the peer. If every node kept one to every other, threads
+would grow with the ring. So a node keeps only ``lasting_max`` of them for the full time, and the
+rest for ``SURPLUS_IDLE_S_MAX``.
+
 A peer that accepts a connection but does not greet in time is overloaded or frozen. More
 connections would only add to its load, and each would be given up before it is of use. So one
 thread makes a *patient greeting*, which can take ``GREETING_S_MAX``, and its connection is kept.
@@ -52,6 +56,9 @@ _REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
 _CALL_HEAD = call_head(OBJECT_ID, METHOD)
 PEERS_REMEMBERED_MAX = 4096
 CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates are used
+
+SURPLUS_IDLE_S_MAX = 10.0
+"""Long enough that the stages of a job, or jobs in a row, do not repeat their TLS handshakes."""
 
 PATIENT_CONNECT_S_MAX = 1.0
 """The time to connect for a patient greeting. The system of a slow peer accepts at once."""
@@ -181,6 +188,7 @@ class ConnectionPool:
         self._dialer = dialer or DirectDialer()
         self._idle_max = idle_connections_max
         self._idle_s_max = idle_s_max
+        self.lasting_max = idle_connections_max
         self._reset()
         _POOLS.add(self)
 
@@ -352,10 +360,12 @@ class ConnectionPool:
                 thread.join(GREETING_S_MAX)
 
     def _evict_idle(self) -> None:
-        expired_before = time.monotonic() - self._idle_s_max
+        now = time.monotonic()
         while self._idle:
             oldest = next(iter(self._idle))
-            if len(self._idle) <= self._idle_max and self._idle[oldest].used_at > expired_before:
+            idle_s = now - self._idle[oldest].used_at
+            count_max = self._idle_max if idle_s < SURPLUS_IDLE_S_MAX else self.lasting_max
+            if len(self._idle) <= count_max and idle_s < self._idle_s_max:
                 return
             self._idle.pop(oldest).close()
 

@@ -83,6 +83,10 @@ LOOKUP_S_MAX = 5.0  # for the own host's name
 
 CONNECT_AHEAD_S_MAX = 3.0
 
+LASTING_CONNECTIONS_MAX = 12
+"""Idle connections that a node keeps for the full time: enough for both planes of its neighbours. A
+client keeps all, since it holds only a few threads of each node."""
+
 
 class PyroTransport:
     """The ``Transport`` over Pyro4. That protocol documents the methods in full.
@@ -184,6 +188,7 @@ class PyroTransport:
         with self._lock:
             if not self._daemons or self._loops or self._closed:
                 raise ConfigError("call serve() once, after listen() and before close()")
+            self._pool.lasting_max = min(self._pool.lasting_max, LASTING_CONNECTIONS_MAX)
             for daemon in self._daemons:
                 sock = daemon.transportServer.sock
                 _accept_connections(sock, self._released.get(sock), self._address)

@@ -208,6 +208,29 @@ def test_only_so_many_connections_are_kept(node: Node, transport: Transports) ->
     eventually(lambda: [*map(connection_threads, addresses)] == [0, 0, 1, 1])
 
 
+@pytest.mark.parametrize(("serves", "kept"), [(True, [0, 0, 1, 1]), (False, [1, 1, 1, 1])])
+def test_a_node_soon_closes_all_but_a_few_idle_connections(
+    node: Node,
+    transport: Transports,
+    monkeypatch: pytest.MonkeyPatch,
+    serves: bool,
+    kept: list[int],
+) -> None:
+    monkeypatch.setattr("map_reduce.transport.pyro.LASTING_CONNECTIONS_MAX", 2)
+    caller = transport()
+    if serves:
+        caller.listen(ANYWHERE)
+        caller.serve(lambda request: Done())
+    addresses = [node("here") for _ in range(4)]
+    for address in addresses:
+        caller.call(address, PING, PATIENCE_S)
+    assert len(caller._pool._idle) == 4
+    monkeypatch.setattr("map_reduce.transport.connection_pool.SURPLUS_IDLE_S_MAX", 0.0)
+    caller.call(addresses[-1], PING, PATIENCE_S)
+    eventually(lambda: [*map(connection_threads, addresses)] == kept)
+    assert caller.call(addresses[0], PING, PATIENCE_S) == No("here")
+
+
 def test_a_connection_that_is_idle_for_too_long_is_closed(
     node: Node, transport: Transports
 ) -> None:
