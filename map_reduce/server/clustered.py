@@ -144,10 +144,19 @@ class ClusterServices:
             nodes_expected=lambda: self.node_counter.last.wanted,
         )
 
-    def start_repair(self, closers: ExitStack) -> None:
-        """Start the threads that repair blocks and records, and add their ends to ``closers``."""
+    def start_repair(self, closers: ExitStack, after_blocks: Callable[[], None]) -> None:
+        """Start the threads that repair blocks and records, and add their ends to ``closers``.
+
+        Args:
+            after_blocks: called after each step, which can have fetched the blocks of a job.
+        """
         blocks, records = self.repair, self.record_repair
-        block_loop = PeriodicThread("map-reduce-repair", (blocks.step, self.ring.pause_s))
+
+        def repair_blocks() -> None:
+            blocks.step()
+            after_blocks()
+
+        block_loop = PeriodicThread("map-reduce-repair", (repair_blocks, self.ring.pause_s))
         record_loop = PeriodicThread(
             "map-reduce-record-care", (records.step, lambda: records.interval_s)
         )

@@ -86,6 +86,10 @@ class JobHandlers(NamedTuple):
             GetCheck: lambda m: attempts.verdict(m.check_id),
         }
 
+    def has_jobs(self) -> bool:
+        """Whether :meth:`rounds` can have anything to do."""
+        return self.masters.has_jobs or self.masters.watcher.has_jobs or self.attempts.has_jobs
+
     def rounds(self) -> Mapping[str, PeriodicWork]:
         """Return the periodic work for jobs, by name."""
         masters, watcher = self.masters, self.masters.watcher

@@ -93,6 +93,7 @@ log = logging.getLogger(__name__)
 
 DIRECTORY_INTERVAL_S = 1.0
 CACHE_INTERVAL_S = 1.0
+LOAD_INTERVAL_S = 10.0  # a reported load is the average over this time at most
 
 
 class Node:
@@ -107,6 +108,7 @@ class Node:
         alone: whether no other node can ever join, as in a user's own process.
         expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
         log_lines: returns the last lines of its log, for its status.
+        stop_requested: set when a client asks the node to stop.
 
     Raises:
         ConfigError: an address or setting cannot be used, or differs from the ring's.
@@ -126,10 +128,11 @@ class Node:
         alone: bool = False,
         expires_at_s: Callable[[], float | None] = lambda: None,
         log_lines: Callable[[], tuple[tuple[float, str], ...]] = tuple,
+        stop_requested: threading.Event | None = None,
     ) -> None:
         self._log_lines = log_lines
         self.cluster = cluster or ClusterConfig()
-        self.stop_requested = threading.Event()
+        self.stop_requested = stop_requested or threading.Event()
         self.changes = ChangeListeners() if lending is None else lending.changes
         self._clock = MonotonicClock()
         self._started_s = self._clock.now_s()
@@ -140,6 +143,7 @@ class Node:
         self._alone = alone
         self._expires_at_s = expires_at_s
         self._loops: list[PeriodicThread] = []
+        self._job_loops: Sequence[PeriodicThread] = ()  # they sleep while the node has no job
         self._answers_requests = False
         self._holds: LongPolls | None = None  # only clients elsewhere need it
         links = ShuffleLinks()
@@ -199,7 +203,7 @@ class Node:
         joiner.enter(join, services.node_counter.last, found=found)
         self._closers.callback(services.ring.leave)
         self._start_loops(services, join, holds)
-        services.start_repair(self._closers)
+        services.start_repair(self._closers, self._wake_job_loops)
         self._closers.callback(holds.close)
 
     def _start_loops(
@@ -215,17 +219,22 @@ class Node:
         tasks: Mapping[str, LoopTask] = {
             "ring": (ring.maintain, ring.pause_s),
             "nodes": (partial(self._count_nodes, services), lambda: DIRECTORY_INTERVAL_S),
-            **self._job_tasks(),
         }
         loops += [
             PeriodicThread(f"map-reduce-{name}", task, on_late_wakeup=late)
             for name, task in tasks.items()
         ]
+        has_jobs = self._parts.jobs.has_jobs
+        self._job_loops = [
+            PeriodicThread(f"map-reduce-{name}", task, on_late_wakeup=late, has_work=has_jobs)
+            for name, task in self._job_tasks().items()
+        ]
+        loops += self._job_loops
         loops.append(
             PeriodicThread(
                 "map-reduce-health",
                 (services.health.step, lambda: HEALTH_INTERVAL_S),
-                (self._load.measure, lambda: HEALTH_INTERVAL_S),
+                (self._load.measure, lambda: LOAD_INTERVAL_S),
                 (partial(self._lender.clear_absent, holds.is_held), lambda: HEALTH_INTERVAL_S),
             )
         )
@@ -299,6 +308,8 @@ class Node:
         except Exception as error:  # a defect, which must not end the calling thread
             log.exception("could not answer %s", type(body).__name__)
             return No(f"internal error ({type(error).__name__})")
+        if answer is not None:  # the request can have brought a job
+            self._wake_job_loops()
         return reply if reply is not None else No(f"{type(body).__name__} is not a request")
 
     def _answer_table(self) -> RequestTable:
@@ -430,6 +441,10 @@ class Node:
     def _request_stop(self) -> Message:
         self.stop_requested.set()
         return Done()
+
+    def _wake_job_loops(self) -> None:
+        for loop in self._job_loops:
+            loop.wake()
 
     def _count_nodes(self, services: ClusterServices) -> None:
         self._parts.ring.directory.refresh()

@@ -47,6 +47,9 @@ LOGGERS_OF_LOSSES = (
 )
 """These warn of lost workers and nodes, which is no news when a whole Slurm job ends."""
 
+SIGNAL_CHECK_S = 0.5
+"""If the system gives a signal to another thread, its handler runs when the main thread wakes."""
+
 
 def serve(
     cluster: ClusterConfig,
@@ -105,6 +108,7 @@ def serve(
             join=seeds,
             found=found,
             log_lines=log_tail.lines,
+            stop_requested=stop,
             expires_at_s=lambda: (
                 own_credentials.loaded.ends_at_s
                 if isinstance(own_credentials, Certificates)
@@ -135,10 +139,8 @@ def serve(
                 0, signal.SIGCONT, os.getpid()
             )  # else it cannot stop while it is paused
             threading.Thread(target=_wait_for_lifeline, args=(stop,), daemon=True).start()
-        # One wait for three causes: handlers only set events, and a signal wakes a main thread that
-        # waits with a timeout.
         allocator = Allocator()
-        while not (stop.wait(0.1) or node.stop_requested.is_set()):
+        while not stop.wait(SIGNAL_CHECK_S):
             allocator.trim_if_due(time.monotonic())
         if own_origin() == "slurm":
             for name in LOGGERS_OF_LOSSES:

@@ -89,6 +89,8 @@ class PeriodicThread:
     Args:
         after_s: the pause before the first steps.
         on_late_wakeup: called with how much longer than intended each pause was.
+        has_work: while it returns False, the thread sleeps until :meth:`wake` is called. It must
+            not wait.
     """
 
     def __init__(
@@ -97,7 +99,10 @@ class PeriodicThread:
         *tasks: LoopTask,
         after_s: float = 0.0,
         on_late_wakeup: Callable[[float], object] = lambda late_s: None,
+        has_work: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_work = has_work
+        self._awake = threading.Event()
         self._tasks = tasks
         self._after_s = after_s
         self._woke_late = on_late_wakeup
@@ -119,9 +124,15 @@ class PeriodicThread:
         started_s = self._step_started_s
         return 0.0 if started_s is None else time.monotonic() - started_s
 
+    def wake(self) -> None:
+        """Resume the steps if the thread sleeps and has work. The next one follows a pause."""
+        if not self._awake.is_set() and self._has_work():
+            self._awake.set()
+
     def close(self) -> None:
         """Return when the running step has ended, or at once in the loop's own thread."""
         self._stop.set()
+        self._awake.set()
         if self._thread.ident is not None:
             _join(self._thread)
 
@@ -137,8 +148,15 @@ class PeriodicThread:
             self._step_started_s = time.monotonic()
             run_logging_errors(step, self._thread.name)
             self._step_started_s = None
+            self._await_work()
             jitter = self._random.uniform(1 - JITTER, 1 + JITTER)
             due_s[number] = time.monotonic() + pause_s() * jitter
+
+    def _await_work(self) -> None:
+        self._awake.clear()  # first, so that no call of wake() or close() is lost
+        if self._stop.is_set() or self._has_work():
+            self._awake.set()
+        self._awake.wait()
 
 
 def run_logging_errors(call: Callable[[], object], name: str) -> None:

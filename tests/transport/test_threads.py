@@ -106,6 +106,30 @@ def test_a_loop_goes_on_after_an_error_and_ends_when_closed():
     assert not [t for t in threading.enumerate() if t.name == "loop-z"]
 
 
+def test_a_loop_without_work_sleeps_until_it_is_woken_or_closed():
+    work, steps, looks = [], [], threading.Semaphore(0)
+
+    def step() -> None:
+        steps.append(work.pop() if work else None)
+
+    def has_work() -> bool:
+        found = bool(work)
+        if threading.current_thread().name == "loop-w" and not found:
+            looks.release()
+        return found
+
+    loop = PeriodicThread("loop-w", (step, lambda: 0.0), has_work=has_work)
+    loop.start()
+    assert looks.acquire(timeout=10)
+    loop.wake()  # there is still nothing to do
+    work += ["second", "first"]
+    loop.wake()
+    assert looks.acquire(timeout=10)
+    loop.close()
+    assert steps == [None, "first", "second"]
+    assert not [t for t in threading.enumerate() if t.name == "loop-w"]
+
+
 def test_a_loop_can_be_closed_before_it_is_started():
     PeriodicThread("never", (lambda: None, lambda: 1.0)).close()
 

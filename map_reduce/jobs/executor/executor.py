@@ -222,6 +222,10 @@ class Executor:
         return self._restored.describe(message.job_id, message.stage)
 
     @property
+    def has_jobs(self) -> bool:
+        return self._state.has_jobs or self.has_restored_jobs
+
+    @property
     def has_restored_jobs(self) -> bool:
         return self._restored is not None and not self._restored.is_empty
 

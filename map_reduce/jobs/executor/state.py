@@ -370,6 +370,10 @@ class ExecutorState:
                 due[job_id] = job.master
         return due
 
+    @property
+    def has_jobs(self) -> bool:
+        return bool(self._jobs)
+
     def masters(self) -> dict[str, Address]:
         """The master of each job that this node works for, with attempts or not."""
         return {job_id: job.master for job_id, job in self._jobs.items()}

@@ -217,6 +217,10 @@ class MasterRegistry:
         finally:
             self._is_ticking = False
 
+    @property
+    def has_jobs(self) -> bool:
+        return bool(self._jobs)
+
     def announce_ends(self) -> None:
         """Announce the jobs that have ended since the last call and are still kept."""
         with self._lock:

@@ -227,6 +227,10 @@ class Watcher:
             job.release = job.release or release
             return True
 
+    @property
+    def has_jobs(self) -> bool:
+        return bool(self._changed or self._jobs)
+
     def has_begun(self, job_id: str) -> bool:
         """Whether this node knows that the job has, or had, a master."""
         with self._lock:
