@@ -64,6 +64,11 @@ class Acquaintances:
     def remembered(self) -> tuple[Address, ...]:
         return tuple(dict.fromkeys((*self._dropped, *self._seeds)))
 
+    def are_remembered_in_view(self) -> bool:
+        """Whether all remembered addresses are of living members, so that none leads to a ring that
+        candidate injection would not find."""
+        return set(self.remembered()) <= {member.address for member in self.view()}
+
     def next_remembered(self) -> Address | None:
         if not (remembered := self.remembered()):
             return None

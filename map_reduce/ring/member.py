@@ -8,7 +8,8 @@ Chord correct", arXiv 1610.01140). This is Zave's corrected protocol, with its o
 
 - **join**: find the place, take the predecessor's list (``join.py``);
 - **stabilize**: ask the successor for its predecessor and list, and take over the list. If that
-  predecessor is nearer, ask it too and make it the successor (**adopt**). Notify the successor;
+  predecessor is nearer, ask it too and make it the successor (**adopt**). Notify the successor,
+  unless it has just named this member as its predecessor;
 - **rectify** (on notify): make the notifier the predecessor if it is nearer than the current one,
   or if the current one is dead;
 - **fail**: drop a dead successor from the head of the list.
@@ -28,8 +29,8 @@ Real clusters begin with one node and sometimes judge wrongly, so this differs f
   between itself and the successor, and adopts it if it answers. So every member that was dropped by
   mistake comes back, and two rings that learn of each other (:meth:`RingMember.reunite`) become
   one;
-- rectify does not ping, because handlers never wait. Instead, :meth:`RingMember.probe` pings the
-  predecessor; the notifier repeats itself every round and is accepted once the predecessor is dead.
+- rectify does not ping, because handlers never wait. Instead, :meth:`RingMember.probe` pings a
+  silent predecessor; the notifier repeats itself every round and is accepted once that one is dead.
 
 The life of one incarnation::
 
@@ -47,13 +48,18 @@ without the other.
 **Failure detection.** One round of :meth:`PeerMaintenance.probe`, besides stabilize's requests to
 the successor::
 
-    ping      the predecessor; suspects of other members; while the successor is suspected, the
-              next ones of the list, so that all deaths of a mass failure are found together
+    ping      the predecessor, if it has been silent since the last round; suspects of other
+              members; while the successor is suspected, the next ones of the list, so that all
+              deaths of a mass failure are found together
     gossip    with one member of the view in turn, with more while there is fresh news (``view.py``)
     inquire   ask the members behind each suspect when they last heard from it (``detector.py``)
 
 All members ask the same witnesses about one suspect. So only a few ping it, and they soon have
 evidence. They are asked as long as the suspicion lasts.
+
+A member is *quiet* while it has no news and no suspects, and the last views that it compared were
+equal. It then gossips only every ``QUIET_ROUNDS`` rounds, and only with its nearest successors. So
+in an idle ring of any size, a round is one request and a member needs only a few connections.
 """
 
 from __future__ import annotations
@@ -128,6 +134,13 @@ PROBES_MAX = 3
 PARTNERS_MAX = 3
 """Members that one round gossips with while there is fresh news."""
 
+QUIET_ROUNDS = 8
+"""Rounds between two exchanges of a quiet member."""
+
+QUIET_PARTNERS = 4
+"""Successors with which a quiet member gossips in turn. By default these hold the copies of its
+blocks, and each is asked often enough to keep its connection open."""
+
 WITNESSES = 3
 """Members that one round asks about one suspect (SWIM's k)."""
 
@@ -196,6 +209,7 @@ class RingState:
         self._successors_max = successors_max
         self._stabilizing = False
         self._failed_this_round: set[Member] = set()
+        self._views_differ = True  # whether the last exchange of gossip found a difference
         self.on_death: Callable[[Member], None] = lambda member: None
         """Called when the detector has declared a member dead."""
 
@@ -409,6 +423,7 @@ class RingState:
         now_s = self._now_s()
         members = self.acquaintances.members
         rest = members.differing(message.digests, asker, now_s)
+        self._views_differ = self._views_differ or bool(rest)
         self._merge(message.news, news=True)
         return Gossiped(members.news(now_s), rest)
 
@@ -454,6 +469,16 @@ class PeerMaintenance(RingState):
     """Adds the requests that detect failures: pings, gossip, and inquiries about suspects."""
 
     _suspect_rotation = 0
+    _quiet_rounds = 0
+    _predecessor_heard_s: float | None = None  # its last sign of life, as of the last round
+
+    @property
+    def _is_quiet(self) -> bool:
+        return not (
+            self._views_differ
+            or self.acquaintances.members.has_news
+            or self.detector.list_suspects()
+        )
 
     def probe(self) -> Procedure[None]:
         """Run one round of failure detection."""
@@ -462,8 +487,8 @@ class PeerMaintenance(RingState):
         asked_about = list(self._asked_about)[:PROBES_MAX]
         for peer in asked_about:
             del self._asked_about[peer]
-        wanted = [self.predecessor] if self.predecessor else []
-        for peer in [*wanted, *asked_about]:
+        yield from self._ping_silent_predecessor()
+        for peer in asked_about:
             yield from self._ping_unless_failed(peer)
         for peer in self.successors[:PROBES_MAX]:
             if not self.suspects(peer):
@@ -472,25 +497,41 @@ class PeerMaintenance(RingState):
         yield from self._gossip()
         yield from self._inquire()
 
+    def _ping_silent_predecessor(self) -> Procedure[None]:
+        """A live predecessor asks this member in each of its rounds, so it seldom needs a ping."""
+        if (peer := self.predecessor) is None:
+            return
+        if self.detector.heard_s(peer) in (None, self._predecessor_heard_s):
+            yield from self._ping_unless_failed(peer)
+        self._predecessor_heard_s = self.detector.heard_s(peer)
+
     def _ping_unless_failed(self, peer: Member) -> Procedure[None]:
         """Ping the peer unless it failed in this round: each failure costs a timeout."""
         if peer not in self._failed_this_round:
             yield from self._ping(peer)
 
     def _gossip(self) -> Procedure[None]:
-        members = self.acquaintances.members
+        if self._is_quiet:
+            self._quiet_rounds += 1
+            turn, waited = divmod(self._quiet_rounds, QUIET_ROUNDS)
+            if not waited and (near := self.acquaintances.view()[:QUIET_PARTNERS]):
+                yield from self._exchange(near[turn % len(near)])
+            return
         for index in range(PARTNERS_MAX):
             partner = self.acquaintances.next_partner()
-            if partner is None or (index and not members.has_fresh_news):
+            if partner is None or (index and not self.acquaintances.members.has_fresh_news):
                 return
-            if partner in self._failed_this_round:
-                continue
-            reply = yield from self._ask(
-                partner, Gossip(members.news(self._now_s()), members.digests())
-            )
-            if isinstance(reply, Gossiped):
-                self._merge(reply.news, news=True)
-                self._merge(reply.rest, news=False)
+            if partner not in self._failed_this_round:
+                yield from self._exchange(partner)
+
+    def _exchange(self, partner: Member) -> Procedure[None]:
+        members = self.acquaintances.members
+        gossip = Gossip(members.news(self._now_s()), members.digests())
+        reply = yield from self._ask(partner, gossip)
+        if isinstance(reply, Gossiped):
+            self._views_differ = bool(reply.rest)
+            self._merge(reply.news, news=True)
+            self._merge(reply.rest, news=False)
 
     def _inquire(self) -> Procedure[None]:
         """Ask the witnesses of each suspect, with one message for all suspects of one witness."""
@@ -651,7 +692,8 @@ class RingMember(PeerMaintenance):
         elif self._now_s() >= self._next_reunion_s:
             self._reunite_s = min(REUNITE_S_MAX, REUNITE_GROWTH * self._reunite_s)
             self._next_reunion_s = self._now_s() + self._reunite_s
-            yield from self.reunite()
+            if not (self._is_quiet and self.acquaintances.are_remembered_in_view()):
+                yield from self.reunite()
 
     def pause_s(self, interval_s: float) -> float:
         """Seconds to wait until the next round: fewer while the neighbours change."""
@@ -697,7 +739,8 @@ class RingMember(PeerMaintenance):
         nearer = view.predecessor
         if nearer is not None and self._is_nearer(nearer) and (yield from self._adopt(nearer)):
             return
-        yield from self._notify_successor()
+        if nearer != self.me:
+            yield from self._notify_successor()
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
         """Make the member the successor if it answers; return whether it did."""

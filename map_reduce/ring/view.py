@@ -19,7 +19,7 @@ at most about 3 log2 N times, and a digest for each sixteenth of the circle. The
 answers with its own news and all that it knows of the sixteenths whose digests differ. So a change
 spreads as an epidemic in a few rounds, and digests find what the epidemic misses. Beyond
 ``members_max``, views differ by nature and there are no digests. Then the answer has the nearest
-members, which are near the asker, too.
+members, which are near the asker, too. While nothing changes, exchanges are rare (``member.py``).
 
     a ──news, digests──▶ b        a ◀──news, what differs── b
 
@@ -109,6 +109,10 @@ class MembershipView:
     def is_full(self) -> bool:
         """Whether the ring can be larger than the view."""
         return len(self._living) >= self.members_max
+
+    @property
+    def has_news(self) -> bool:
+        return bool(self._news)
 
     @property
     def has_fresh_news(self) -> bool:

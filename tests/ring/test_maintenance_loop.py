@@ -61,7 +61,7 @@ def test_a_node_joins_a_ring_whose_members_answer_slowly(monkeypatch: pytest.Mon
     assert [member.address for member in second.view()[1]] == [A]
 
 
-def test_members_of_one_ring_seldom_look_for_another() -> None:
+def test_members_seldom_look_for_another_ring_and_only_outside_their_own() -> None:
     ring = SmallRing()
     first, second = driven(ring, A), driven(ring, B)
     first.create()
@@ -72,8 +72,11 @@ def test_members_of_one_ring_seldom_look_for_another() -> None:
     assert {member.address for member in first.members() or ()} == {A, B}
     ring.asked.clear()
     rounds(ring, [first, second], 2 * REUNITE_S_MAX)
-    looked_up = [ask for ask in ring.asked if isinstance(ask.message, FindSuccessor)]
-    assert 2 <= len(looked_up) <= 4  # about twice by each
+    assert not any(isinstance(ask.message, FindSuccessor) for ask in ring.asked)
+    gone = Address("gone", 1)
+    second.remember_seeds([gone])
+    rounds(ring, [first, second], 2 * REUNITE_S_MAX)
+    assert sum(ask.address == gone for ask in ring.asked) == 2
 
 
 def test_a_node_that_leaves_is_missed_at_once() -> None:

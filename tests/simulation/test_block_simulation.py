@@ -15,7 +15,7 @@ from simulation.blocks.run import run_plan
 
 pytestmark = pytest.mark.long
 
-DIGEST = "a2a442e228d3cd8d94304e2f7d8d382d"
+DIGEST = "e7f4f2c8b040b6318222bb6085818216"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 
 SEEDS_MAX = 100

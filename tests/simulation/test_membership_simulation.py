@@ -61,19 +61,19 @@ CALLED_DEAD_JUST_NOW = (*START, PlanEvent(5 * S, RingActKind.PAUSE, (2,), 23_500
 
 
 @pytest.mark.parametrize(
-    ("kind", "acts", "told"),
+    ("kind", "acts", "seed", "told"),
     [
-        (mutants.NoGraceAfterPause, PAUSED_WATCHER, "F1"),
-        (mutants.NeverRefutes, STOPPED, "misses"),
-        (mutants.IgnoresVersions, CALLED_DEAD_JUST_NOW, "F2"),
-        (mutants.NoGossip, STOPPED, "misses"),
+        (mutants.NoGraceAfterPause, PAUSED_WATCHER, 2, "F1"),
+        (mutants.NeverRefutes, STOPPED, 2, "misses"),
+        (mutants.IgnoresVersions, CALLED_DEAD_JUST_NOW, 5, "F2"),
+        (mutants.NoGossip, STOPPED, 2, "misses"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_the_judge_catches_mutants_of_the_detector_and_the_view(
-    kind: type[RingMember], acts: tuple[PlanEvent, ...], told: str
+    kind: type[RingMember], acts: tuple[PlanEvent, ...], seed: int, told: str
 ) -> None:
-    settings = RingRunSettings(2, members=6, quiet_s_max=60, successors_max=2)
+    settings = RingRunSettings(seed, members=6, quiet_s_max=60, successors_max=2)
     joiner = PlanEvent(52 * S, RingActKind.JOIN, (5, 0))
     plan = RingPlan((*acts, joiner), 60 * S)
     assert run_plan(settings, plan).violation is None

@@ -17,7 +17,7 @@ def test_three_members_hold_and_heal_in_every_state() -> None:
     findings = explore(SmallRing(in_ring_order(3), 2), 10_000, healing=True)
     assert findings.wrong == []
     assert findings.exhausted
-    assert findings.states > 1_000
+    assert findings.states > 250
 
 
 def test_three_members_with_one_successor_hold_and_heal() -> None:

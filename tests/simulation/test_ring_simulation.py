@@ -17,7 +17,7 @@ from simulation.verdict import Verdict
 
 pytestmark = pytest.mark.long
 
-TRACES = {True: "9d670ff4f1ee267e8957f5eb4dd7c5e4", False: "d015c2054393e25abfbf97f169ef4ee2"}
+TRACES = {True: "19f229b42b70c9ae43b5dda92d9eaa38", False: "018a8f0942b347c2a2df661ba293c5bd"}
 """Of seed 7: equal on every version of Python."""
 
 REGRESSIONS = [

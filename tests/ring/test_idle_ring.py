@@ -1,0 +1,68 @@
+"""What members send while nothing changes, and how a change ends that."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from small_ring import SmallRing, settled
+
+from map_reduce.messages import GetNeighbours, Gossip, Message, Ping
+from map_reduce.messages.identifiers import Address
+from map_reduce.ring.member import QUIET_PARTNERS, QUIET_ROUNDS, RingMember
+from map_reduce.transport import Ask
+from map_reduce.transport.peers import perform
+
+
+def run_round(ring: SmallRing) -> dict[RingMember, list[Ask]]:
+    """Run a round in which members know who asks them, and return the requests of each."""
+    sent = {}
+    for member in ring.up.values():
+        ring.now += 0.5 / len(ring.up)
+
+        def ask(request: Ask, sender: RingMember = member) -> Message:
+            if (peer := ring.up.get(request.address)) is not None:
+                peer.heard_from(sender.me)
+            return ring.ask(request)
+
+        ring.asked.clear()
+        perform(member.maintain(), ask)
+        sent[member] = list(ring.asked)
+    return sent
+
+
+def idle_ring(size: int) -> SmallRing:
+    ring = settled(Address("node", port) for port in range(1, size + 1))
+    for _ in range(20):
+        run_round(ring)
+    return ring
+
+
+@pytest.mark.parametrize("size", [5, 20])
+def test_an_idle_member_asks_little_and_only_its_nearest_successors(size: int) -> None:
+    ring = idle_ring(size)
+    rounds = [run_round(ring) for _ in range(QUIET_ROUNDS * QUIET_PARTNERS)]
+    for member in ring.up.values():
+        asks = [ask for sent in rounds for ask in sent[member]]
+        kinds = Counter(type(ask.message) for ask in asks)
+        assert kinds == {GetNeighbours: len(rounds), Gossip: QUIET_PARTNERS}
+        assert {ask.peer for ask in asks} == set(member.successors)
+
+
+def test_a_predecessor_that_falls_silent_is_pinged() -> None:
+    ring = idle_ring(5)
+    member = list(ring.up.values())[-1]
+    assert member.predecessor is not None
+    del ring.up[member.predecessor.address]
+    assert Ask(member.predecessor, Ping()) in run_round(ring)[member]
+    assert member.suspects(member.predecessor)
+
+
+def test_a_gap_in_an_idle_view_is_filled() -> None:
+    ring = idle_ring(20)
+    member = next(iter(ring.up.values()))
+    far = member.acquaintances.view()[10]
+    member.acquaintances.forget(far)
+    for _ in range(QUIET_ROUNDS):
+        run_round(ring)
+    assert far in member.acquaintances.view()
