@@ -22,6 +22,7 @@ set -euo pipefail
 # With these variables, srun would give a node the processors of one task, and not all of its host.
 TASK_VARIABLES=(SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK)
 PATIENCE_S=20 # how long the other hosts wait for a slow one
+PROLOG_S_MAX=600 # the same if most hosts are slow, as when Slurm runs its prolog before their first step
 
 say() {
     printf 'slurm.sh: %s\n' "$*" >&2
@@ -61,8 +62,9 @@ describe_host() {
     if [ -n "$wanted" ]; then
         address=$(ip -o -4 addr show dev "$wanted" 2>/dev/null |
             sed -n '1s/.* inet \([0-9.]*\).*/\1/p') || true
-        if [ -z "$address" ] && address=$(look_up "$wanted") && [ "$2" -gt 1 ]; then
-            [[ $(ip route get "$address") = local* ]] || address= # it belongs to another host
+        if [ -z "$address" ] && address=$(look_up "$wanted") && [[ $address != 127.* ]]; then
+            # It can belong to another host, such as the one from which the job was submitted.
+            [[ $address != 0.0.0.0 && $(ip route get "$address") = local* ]] || address=
         fi
     fi
     echo "host $SLURM_NODEID $can_write $address"
@@ -71,12 +73,16 @@ describe_host() {
 # Fill `addresses` with where the hosts reach each other, by the number of the host. A host that cannot be
 # used has none. Have the ring keep its cache in the user's cache folder, if all other hosts can write to that.
 survey_hosts() {
-    local cache probe= is_shared=yes known word number can_write address given
+    local cache probe= is_shared=yes answers patience_s known word number can_write address given
     cache=${MR_SHARED_CACHE_FOLDER-${MR_CACHE_FOLDER:-${XDG_CACHE_HOME:-~/.cache}/map-reduce}}
     if [ -n "$cache" ]; then
         cache=$(realpath -ms -- "${cache/#\~\//~/}")
         (umask 077 && mkdir -p "$cache") && probe=$(mktemp "$cache/.slurm-XXXXXXXX") || true
     fi
+    for patience_s in $PATIENCE_S $PROLOG_S_MAX; do
+        answers=$(become_srun "$patience_s" describe_host "$probe" </dev/null | grep '^host ' | sort -k2n) || true
+        [ "$(grep -c . <<<"$answers")" -lt $hosts_min ] || break
+    done
     known=$(scontrol --oneliner show node "$SLURM_JOB_NODELIST" || true)
     while read -r word number can_write address; do
         [ "$word" = host ] || continue
@@ -94,7 +100,7 @@ survey_hosts() {
                 "${hosts[number]} alone can be reached, so that host uses $address"
         fi
         addresses[number]=$address
-    done < <(become_srun $PATIENCE_S describe_host "$probe" ${#hosts[@]} </dev/null | sort -k2n)
+    done <<<"$answers"
     rm -f "$probe"
 
     # Many hosts know their own name as an address that the others can't use.

@@ -134,3 +134,42 @@ def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) ->
     assert result.returncode == 3
     assert "node 127.0.0.1:" in result.stderr
     assert "node 127.0.0.2:" in result.stderr
+
+
+SURVEYING_SRUN = """
+[[ $* != *run_node* ]] || { echo "nodes: ${*##*run_node*}" >&2; exit; }
+[[ $* != *--wait=20\\ * ]] || HOSTS=${QUICK_HOSTS:-$HOSTS}
+while [ "$1" != bash ]; do shift; done
+for number in $HOSTS; do SLURM_NODEID=$number "$@"; done
+"""
+
+
+def choose_addresses(commands: Path, hosts: int, **environ: str) -> list[str]:
+    """Return NUMBER=ADDRESS for each node that the script would start. No node is started."""
+    names = " ".join(f"127.0.0.{number + 2}" for number in range(hosts))
+    command(commands, "scontrol", f'[ "$1" != show ] || printf "%s\\n" {names}')
+    command(commands, "srun", SURVEYING_SRUN)
+    routes = '[ "$3" != 0.0.0.0 ] && echo "$3 dev eth0 src 127.0.0.2" || echo "local 127.0.0.1"'
+    command(commands, "ip", f'[ "$1" = route ] || exit 1; {routes}')
+    command(commands, "map-reduce", '[ "$2" != init ] || mkdir "$4"')
+    job = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "here", "MR_SHARED_CACHE_FOLDER": ""}
+    job["HOSTS"] = " ".join(map(str, range(hosts)))
+    result = run(commands, "bash", ROOT / "map_reduce/cli/slurm.sh", "true", **job, **environ)
+    return re.findall(r" (\d+=[\d.]+)", result.stderr)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "used"),
+    [("192.0.2.1", "127.0.0.2"), ("0.0.0.0", "127.0.0.2"), ("127.0.0.9", "127.0.0.9")],
+)
+def test_a_single_host_uses_mr_host_only_if_it_has_that_address(
+    commands: Path, wanted: str, used: str
+) -> None:
+    assert choose_addresses(commands, 1, MR_HOST=wanted) == [f"0={used}"]
+
+
+@pytest.mark.parametrize(("quick", "used"), [("0", 3), ("0 1", 2)])
+def test_slow_hosts_are_awaited_unless_a_majority_is_ready(
+    commands: Path, quick: str, used: int
+) -> None:
+    assert len(choose_addresses(commands, 3, QUICK_HOSTS=quick)) == used
