@@ -6,8 +6,8 @@ could clean up; the next process that makes a folder deletes it.
 
 On a shared disk, a lock may hold only within one machine. So the file is named after the machine,
 and a machine tests only its own locks. On a local disk it also tests those from before its last
-reboot, and those of releases that named no machine. On a disk without locks, the folder has no such
-file, and only its owner deletes it.
+reboot, also if containers had other host names then, and those of releases that named no machine.
+On a disk without locks, the folder has no such file, and only its owner deletes it.
 
 tempfile and shutil are imported only if they are needed, because that takes longer than what a
 small job does with files.
@@ -92,7 +92,7 @@ class ScratchFolder:
         except OSError:  # this disk has no locks
             return
         # Under its final name, others would have found the file unlocked, and deleted the folder.
-        self._lock_path = self.path / _name_own_lock()
+        self._lock_path = self.path / _name_own_lock(self.path)
         replace_file(unlocked, self._lock_path)
 
     def folder(self, name: str) -> Path:
@@ -120,18 +120,21 @@ def _remove_or_abandon(folder: Path) -> None:
     """Delete a folder. If a program holds one of its files, leave it to a later process."""
     remove_tree(folder)
     with contextlib.suppress(OSError):  # usually it is gone
-        (folder / _name_own_lock()).touch()
+        (folder / _name_own_lock(folder)).touch()
 
 
-def _name_own_lock() -> str:
-    """Return the name of this machine's lock files: HOST.IDENTITY.owner.lock."""
-    host, identity = ("".join(filter(str.isalnum, n)) for n in (host_name(), machine.identity()))
+def _name_own_lock(folder: str | Path) -> str:
+    """Return the name of this machine's lock file: HOST.IDENTITY.owner.lock. HOST is empty on a
+    disk that is known to be local."""
+    is_local = sys.platform == "linux" and not machine.may_be_shared(os.stat(folder).st_dev)
+    names = "" if is_local else host_name(), machine.identity()
+    host, identity = ("".join(filter(str.isalnum, name)) for name in names)
     return f"{host}.{identity}.{LOCK_NAME}"
 
 
 def _find_reliable_lock(folder: str) -> str | None:
     """Return the folder's lock file, if this machine can tell whether its owner holds the lock."""
-    own_host, own_identity, _ = _name_own_lock().split(".", 2)
+    own_host, own_identity, _ = _name_own_lock(folder).split(".", 2)
     for name in os.listdir(folder):
         if name.endswith(LOCK_NAME):
             host, _, identity = name.removesuffix(LOCK_NAME).rstrip(".").partition(".")

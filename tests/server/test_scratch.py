@@ -95,7 +95,7 @@ def imitate_machine(monkeypatch, host, boot, file_system):
         ("a.example", "2", "ext4", True),
         ("a.example", "2", "lustre", False),
         ("b.example", "2", "nfs", False),
-        ("b.example", "2", "ext4", False),  # the file server itself
+        ("container", "2", "ext4", sys.platform == "linux"),
     ],
 )
 def test_a_machine_trusts_only_its_own_locks(
@@ -106,6 +106,15 @@ def test_a_machine_trusts_only_its_own_locks(
     imitate_machine(monkeypatch, host, boot, file_system)
     remove_abandoned()
     assert scratch.path.exists() != is_removed
+    scratch.close()
+
+
+def test_a_file_server_keeps_the_folders_of_its_clients(temporary, monkeypatch):
+    imitate_machine(monkeypatch, "client", "1", "nfs")
+    scratch = ScratchFolder()
+    imitate_machine(monkeypatch, "server", "2", "ext4")
+    remove_abandoned()
+    assert scratch.path.exists()
     scratch.close()
 
 
