@@ -1,13 +1,17 @@
-"""MapReduce on a ring of equal nodes, from a laptop to many machines.
+"""Run plain Python functions in parallel, on one machine or on a cluster.
+
+``server.map`` is the built-in ``map``, on all cores:
 
 >>> from map_reduce import ServerInterface
->>> with ServerInterface() as server:                             # doctest: +SKIP
-...     job = server.startup(["a b", "b"], lambda n, line: [(w, 1) for w in line.split()],
-...                          lambda word, counts: sum(counts))
-...     job.result()
-{'a': 1, 'b': 2}
+>>> server = ServerInterface()                                    # doctest: +SKIP
+>>> list(server.map(lambda n: n * n, [1, 2, 3]))                  # doctest: +SKIP
+[1, 4, 9]
 
-``docs/architecture.md`` describes the packages and the ways through them.
+``server.read`` starts a pipeline, which can filter, group, join and sort data that is larger than
+memory. ``server.startup`` runs a classic job with a map and a reduce function. If a worker or a
+machine dies, its work is repeated. With ``Options(cache=True)``, a second run does only new work.
+
+Start with ``help(ServerInterface)``. ``docs/README.md`` lists the pages of the manual.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     python benchmarks/run.py speed/start_up [--rounds 3] [--runs 50] [--peers-python PATH]
 
-The first table is about readme_example.py, the README's first example, in its own process: the time
+The first table is about readme_example.py, the README's classic job, in its own process: the time
 until its result is printed, and until it has ended. The second is about the same three lines as one
 of many jobs of a connected client. If Dask is installed, its LocalCluster does the same for
 comparison.

@@ -46,7 +46,11 @@ class _PrintVersion(argparse.Action):
 
 def build_parser() -> Parser:
     """Return the parser of all commands. The option ``command`` is the function to run."""
-    parser = Parser(prog="map-reduce", description="MapReduce on a ring of equal nodes.")
+    parser = Parser(
+        prog="map-reduce",
+        description="Run plain Python functions in parallel, on one machine or on a cluster.\n"
+        "In a script, use server.map(function, items). In the shell, use a command.",
+    )
     parser.add_argument(
         "--version",
         action=_PrintVersion,

@@ -1,4 +1,4 @@
-"""The README's first example, as a script."""
+"""The README's program with ``startup``, as a script."""
 
 from map_reduce.client.server_interface import ServerInterface
 
