@@ -302,7 +302,7 @@ def is_twin(path: Path) -> bool:
 
 
 def test_no_two_types_share_a_name():
-    """A name that is taken has a meaning already: docs/architecture.md has the words."""
+    """A name that is taken has a meaning already: docs/internals/glossary.md has the words."""
     places: dict[str, list[str]] = {}
     for path in MODULES:
         for node in () if is_twin(path) else nodes_of(path):
