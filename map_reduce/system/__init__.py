@@ -1,6 +1,7 @@
-"""What differs between Linux, macOS and Windows. Nothing outside this package asks for the system.
+"""What differs between Linux, macOS and Windows.
 
-Each topic has one interface, and a module for each kind of system.
+Each topic has one interface, and a module for each kind of system. A few modules outside this
+package also check the system, most of them with the constants below.
 """
 
 from __future__ import annotations
