@@ -19,7 +19,7 @@ from map_reduce.errors import ConfigError, shown
 CONCURRENCY_MAX = 10_000
 
 ASYNC_CONCURRENCY = 16
-"""For an ``async def`` function, if the job does not say."""
+"""The default concurrency of an ``async def`` function."""
 
 _SECONDS = {
     **dict.fromkeys(("s", "sec", "second"), 1),
@@ -33,17 +33,23 @@ ErrorTypes = type[BaseException] | tuple[type[BaseException], ...]
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """Call a function again for a record if it raises.
+    """Retry a call that raises an exception.
+
+    For example::
+
+        retry = Retry(attempts=5, on=OSError)
+        pages = list(server.map(download, urls, retry=retry))
 
     Args:
-        attempts: the most calls for one record, the first one included.
-        on: the exceptions that are worth another call: a class, a tuple of classes, or a function
-            that takes the exception and returns True or False. By default all are, except those
-            that name no wait and have ``x-should-retry: false``, or a status 4xx other than 408,
-            409, 425 and 429.
-        backoff_s: the wait before the second call. Each further one is twice as long, and all vary
-            by a quarter. An exception with ``Retry-After`` gets at least the wait that it names.
-        backoff_s_max: the longest wait, even if an exception names a longer one.
+        attempts: the maximum number of calls for one record, including the first.
+        on: the exceptions to retry: a class, a tuple of classes, or a function that takes the
+            exception and returns True or False. By default, every exception is retried unless it
+            has ``x-should-retry: false`` or a 4xx status other than 408, 409, 425 and 429. An
+            exception that specifies a delay or has ``x-should-retry: true`` is retried even then.
+        backoff_s: the delay before the first retry, in seconds. It doubles with each further retry,
+            and varies randomly by up to 25%. If an exception has ``Retry-After``, the delay is at
+            least that long.
+        backoff_s_max: the maximum delay, even if an exception asks for a longer one.
 
     Raises:
         ConfigError: an argument is out of range.
@@ -72,7 +78,7 @@ class Retry(msgspec.Struct, frozen=True):
                 raise ConfigError(f"Retry({name}={shown(seconds)}): give seconds, at least 0")
 
     def covers(self, error: BaseException) -> bool:
-        """Whether this error is worth another call."""
+        """Return whether a call that raised this error should be retried."""
         on: Any = self.on
         if on is None:
             from map_reduce.util.retry_after import is_lasting  # late: it imports ``email``

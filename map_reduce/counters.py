@@ -11,9 +11,9 @@
 ...     counter("words").add(int(count))
 ...     return [(word, int(count))]
 
-A job's counters are exact: they add up the attempts whose outputs count, each once, even if tasks
-ran again (see ``docs/reference/following-a-run.md``). Outside a task, counting does nothing. To see
-what a function counts, for example in a test:
+A job's counters are exact: they include each attempt whose output is used exactly once, even if
+tasks were retried (see ``docs/reference/following-a-run.md``). Outside a task, counting does
+nothing. To see what a function counts, for example in a test:
 
 >>> with counting() as counted:
 ...     parse(0, "apple 3") + parse(1, "pear")
@@ -22,7 +22,7 @@ what a function counts, for example in a test:
 {'words': 3, 'lines without a count': 1}
 
 **The origin** of a record costs nothing for jobs that do not ask: nothing is stored for each
-record, and a call looks up the present one.
+record, and a call looks up the current one.
 
 >>> def link(line_number, line):
 ...     return [(line, origin().file)]
@@ -67,7 +67,7 @@ _counts: AttemptLocal[dict[str, int]] = AttemptLocal(
 
 
 class Counter:
-    """A counter with a name. Two counters of the same name are the same one."""
+    """A counter with a name. Counters with the same name share one total."""
 
     __slots__ = ("name",)
 
@@ -81,8 +81,8 @@ class Counter:
         """Add ``amount``, which can be negative.
 
         Raises:
-            CounterError: the amount is no whole number, the job has too many counters, or the count
-                leaves the range of 62 bits.
+            CounterError: the amount is not an integer, the job has too many counters, or the count
+                no longer fits in 62 bits.
         """
         try:
             amount = operator.index(amount)
@@ -103,13 +103,18 @@ class Counter:
 
 
 def counter(name: str) -> Counter:
-    """Return the counter of that name, for map, reduce and combine: ``counter("x").add(2)``.
+    """Return the counter with this name, for use in map, reduce and combine functions.
+
+    For example::
+
+        counter("empty lines").add()
+        counter("words").add(2)
 
     Args:
-        name: of at most 100 characters; a job has at most 100 counters.
+        name: at most 100 characters. A job can have at most 100 counters.
 
     Raises:
-        CounterError: the name is empty, too long, or no str.
+        CounterError: the name is empty, too long, or not a string.
     """
     if type(name) is not str or not 0 < len(name) <= NAME_CHARACTERS_MAX:
         raise CounterError(
@@ -134,11 +139,11 @@ def counting() -> AbstractContextManager[dict[str, int]]:
 
 
 class Origin(NamedTuple):
-    """The place from which a record comes.
+    """The file and position that a record comes from.
 
     Attributes:
-        file: the file's path, as in error messages; "" if the input is no file.
-        number: number of the record's first line, of its row or of the item, from 0; None for
+        file: the file's path, as in error messages; "" if the input is not a file.
+        number: the record's first line number, row number or item index, counted from 0; None for
             results of another job, which have no numbers.
     """
 
@@ -162,13 +167,18 @@ _origin_sources: AttemptLocal[OriginSource] = AttemptLocal(
 
 
 def origin() -> Origin:
-    """Return the origin of the record for which ``map`` is called.
+    """Return the origin of the record that is currently being mapped.
 
     Outside a job, for example in a test of a map function, it is ``Origin(file="", number=0)``.
 
+    For example::
+
+        def with_file(line_number, line):
+            return [(line, origin().file)]
+
     Raises:
-        UserCodeError: no record is being mapped, as in ``reduce``; or another thread that user code
-            has started calls this while several records are mapped in this process.
+        UserCodeError: no record is being mapped, as in ``reduce``, or the caller is a thread
+            started by user code and this process is mapping several records at once.
     """
     with _origin_sources.lock:
         source = _origin_sources.find()

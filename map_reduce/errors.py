@@ -11,7 +11,7 @@
     │   ├── CounterError               a counter's name or amount, or too many counters
     │   ├── FunctionError              not callable, or cannot be sent to another process
     │   ├── TaskTimeoutError           a record or key took too long
-    │   └── WorkerDiedError            a task ended its worker process
+    │   └── WorkerDiedError            a task killed its worker process
     ├── InputError                 your input
     │   ├── InputMissingError          no such file, or the pattern matches none
     │   ├── InputUnreadableError       a directory, no permission, a broken archive
@@ -25,7 +25,7 @@
     │   ├── CallLimitError             a step needs more calls than its calls_max
     │   ├── JobCancelledError
     │   ├── JobLostError               no node knows the job any more
-    │   └── JobTimeoutError            await_results(timeout_s=...) ran out; the job goes on
+    │   └── JobTimeoutError            the wait for results timed out; the job keeps running
     └── ClusterError               another node, or the ring
         ├── NoNodeError                no node answers at the given address
         ├── Unreachable                no answer in time: the request may have been carried out
@@ -37,14 +37,15 @@
         ├── BlockMissingError          no live node holds a copy of a block
         └── BlockCorruptError          bytes that do not match their digest
 
-    MapReduceWarning               the run goes on, but its answer may not be the one that you meant
+    MapReduceWarning               the run continues, but its result may not be what you intended
 
-Inner code raises exactly one of these, and the client passes it on. An exception of user code gets
-a class that inherits from both types, so that ``except MapError`` and ``except ZeroDivisionError``
-both catch it (see :func:`with_type_of`).
+Internal code raises exactly one of these, and the client passes it on. An exception from user code
+gets a class that inherits from both the library's type and the original type, so that
+``except MapError`` and ``except ZeroDivisionError`` both catch it (see :func:`with_type_of`).
 
-The functions at the end build messages and exceptions. They are public names of this module, and
-pickled exceptions refer to :func:`made`, :func:`give_attributes` and ``_again``, so they stay here.
+The functions at the end build messages and exceptions. They must stay in this module, because they
+are public and because pickled exceptions refer to :func:`made`, :func:`give_attributes` and
+``_again``.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ OF_PYTHON = 1 << 9
 
 
 class MapReduceError(Exception):
-    """The base class of all exceptions that this library raises on purpose."""
+    """The base class of all exceptions that this library raises deliberately."""
 
 
 class UserCodeError(MapReduceError):
@@ -71,15 +72,18 @@ class UserCodeError(MapReduceError):
 
 
 class MapError(UserCodeError):
-    """The map function raised; the message names input, record, node and attempt."""
+    """The map function raised an exception.
+
+    The message names the input, record, node and attempt.
+    """
 
 
 class ReduceError(UserCodeError):
-    """The reduce function raised; the message names key, node and attempt."""
+    """The reduce function raised an exception. The message names the key, node and attempt."""
 
 
 class CombineError(UserCodeError):
-    """The combine function raised; the message names key, node and attempt."""
+    """The combine function raised an exception. The message names the key, node and attempt."""
 
 
 class BadPairError(UserCodeError):
@@ -87,19 +91,19 @@ class BadPairError(UserCodeError):
 
 
 class BadKeyError(UserCodeError):
-    """A key is unhashable, or is hashed by its identity, so that equal keys would not meet."""
+    """A key is unhashable, or is hashed by identity, so that equal keys would not be grouped."""
 
 
 class BadRecordsError(UserCodeError):
-    """More records or keys failed than ``on_bad_record`` allows; the message names some."""
+    """More records or keys failed than ``on_bad_record`` allows. The message lists some."""
 
 
 class CounterError(UserCodeError):
-    """A counter's name or amount cannot be used, or the job has too many counters."""
+    """A counter's name or amount is invalid, or the job has too many counters."""
 
 
 class FunctionError(UserCodeError):
-    """A function is not callable, does not pickle, or does not unpickle on a node."""
+    """A function is not callable, cannot be pickled, or cannot be unpickled on a node."""
 
 
 class TaskTimeoutError(UserCodeError):
@@ -107,7 +111,7 @@ class TaskTimeoutError(UserCodeError):
 
 
 class WorkerDiedError(UserCodeError):
-    """In each attempt, the task ended its worker process (os._exit, a crash, out of memory)."""
+    """A task killed its worker on every attempt (``os._exit``, a crash, or out of memory)."""
 
 
 class InputError(MapReduceError):
@@ -123,24 +127,26 @@ class InputUnreadableError(InputError):
 
 
 class InputChangedError(InputError):
-    """A file's size or time changed between submission and reading."""
+    """A file's size or modification time changed after the job was submitted."""
 
 
 class InputEncodingError(InputError):
-    """Bytes that are not valid in the encoding; the message names file, position and what to
-    pass."""
+    """The input has bytes that are invalid in its encoding.
+
+    The message names the file, the position, and the argument to pass.
+    """
 
 
 class InputTypeError(InputError):
-    """The input is neither items, nor a mapping, nor files."""
+    """The input is not an iterable, a mapping or a description of files."""
 
 
 class OutputError(MapReduceError):
-    """Results cannot be saved there, or a result cannot be written in that format."""
+    """Results cannot be saved to the destination, or cannot be written in the chosen format."""
 
 
 class ConfigError(MapReduceError):
-    """A setting, flag or address is wrong; the message names it and the possible values."""
+    """A setting, flag or address is invalid. The message names it and the allowed values."""
 
 
 class PortTakenError(ConfigError):
@@ -152,7 +158,10 @@ class JobError(MapReduceError):
 
 
 class CallLimitError(JobError):
-    """A step needs more calls than ``calls_max`` allows. With the cache, the next run goes on."""
+    """A step needs more calls than ``calls_max`` allows.
+
+    With the cache, the next run continues where this one stopped.
+    """
 
 
 class JobCancelledError(JobError):
@@ -164,7 +173,7 @@ class JobLostError(JobError):
 
 
 class JobTimeoutError(JobError):
-    """The caller's own timeout has passed; the job goes on."""
+    """The wait for a job timed out. The job keeps running."""
 
 
 class ClusterError(MapReduceError):
@@ -175,26 +184,26 @@ class NoNodeError(ClusterError):
     """No node answers at the address."""
 
     untrusted = False
-    """Whether a node is running there, but the credentials or the versions do not fit."""
+    """Whether a node is running there, but the credentials or the versions do not match."""
 
     other_protocol = 0
-    """The number of the protocol that a node speaks there, if it is not this version's; else 0."""
+    """The protocol number of the node at that address if it differs from ours, or else 0."""
 
     ssh_problems = ""
-    """Why no host carries a tunnel to the nodes, if that was tried."""
+    """Why no SSH tunnel to the nodes could be opened, if that was tried."""
 
 
 class Unreachable(ClusterError):
-    """No reply within the deadline. The request may or may not have been carried out."""
+    """A node did not reply in time. The request may or may not have been carried out."""
 
     connected = False
-    """Whether the node accepted the connection: then it is there, and busy or frozen."""
+    """Whether the node accepted the connection, which means that it is up but busy or frozen."""
 
     is_overdue = False
-    """Whether the connection was still open when the time was up."""
+    """Whether the connection was still open when the request timed out."""
 
     other_protocol = 0
-    """The number of the node's protocol, if it has answered that it speaks another; else 0."""
+    """The node's protocol number if it reported a different one from ours, or else 0."""
 
 
 class NotListening(Unreachable):
@@ -229,7 +238,7 @@ class BlockCorruptError(ClusterError):
 
 
 class MapReduceWarning(UserWarning):
-    """Something was skipped, or is most probably not meant. The text says what to write."""
+    """Something was skipped, or is probably a mistake. The message says what to change."""
 
 
 def is_missing_package(error: InputError) -> bool:

@@ -1,6 +1,6 @@
-"""The classes by which a user names files as the input of a job.
+"""Classes that describe input files.
 
-A script can import this before its workers begin to start, so it imports little.
+A script can import this module before its workers start, so it keeps its own imports small.
 """
 
 from __future__ import annotations
@@ -71,24 +71,24 @@ class _RedactedPaths(tuple[str, ...]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class Files(Generic[_Key, _Record]):
-    """Text files as input. Each item is a line, without its line end.
+    """Text files as input. Each item is a line, without its line ending.
 
-    Pass it, or any other kind of files, to :meth:`ServerInterface.read`, as in
+    Pass this or any other file class to :meth:`ServerInterface.read`, as in
     ``server.read(Files("logs/*.gz", encoding="cp1252"))``. ``startup`` calls
-    ``map(line_number, line)``, with numbers from 0 in each file.
+    ``map(line_number, line)``, with lines numbered from 0 in each file.
 
     Args:
-        paths: paths and patterns (``**`` too), or addresses, such as ``s3://bucket/*.csv`` and
+        paths: paths, glob patterns (including ``**``), or URLs such as ``s3://bucket/*.csv`` and
             ``https://host/a.csv``. Files compressed with gzip, bz2, xz, zstd or lz4, and zip and
-            tar archives, are uncompressed, whatever their names are.
-        encoding: encoding of the text. If a file begins with a byte-order mark, that one wins.
-        errors: what to do with bytes that are not valid in it, as for :func:`open`.
-        members: a pattern for the files to read in archives, such as ``"*.csv"``; by default all
-            that can have records, with a warning about the others.
-        storage_options: options of fsspec for the addresses, such as credentials. They go to the
+            tar archives, are decompressed regardless of their names.
+        encoding: the text encoding. A byte-order mark at the start of a file takes precedence.
+        errors: how to handle bytes that are invalid in that encoding, as for :func:`open`.
+        members: a pattern for the files to read in archives, such as ``"*.csv"``. By default, all
+            members that can contain records are read, with a warning about the others.
+        storage_options: fsspec options for the URLs, such as credentials. They are sent to the
             nodes with the job.
 
-    A line ends at ``\\n`` or ``\\r\\n``; in a file without any ``\\n`` at ``\\r``.
+    A line ends at ``\\n`` or ``\\r\\n``. In a file without any ``\\n``, it ends at ``\\r``.
     """
 
     paths: tuple[str, ...] = field()
@@ -168,40 +168,41 @@ def _is_cell_type(kind: object) -> bool:
 
 @dataclass(frozen=True, init=False, repr=False)
 class Csv(Files[int, _Record]):
-    """CSV and TSV files as input. Each item is a row, by default a dict of texts.
+    """CSV and TSV files as input. Each item is a row, by default a dict of strings.
 
     For example: ``server.read(Csv("orders.csv", types={"amount": float}))``. ``startup`` calls
     ``map(line_number, row)``.
 
     Args:
         paths, errors, members, storage_options: as for :class:`Files`.
-        encoding: by default UTF-8, or cp1252 for a file that is evidently in it.
-        header: True, the default: the first row names the columns, and a row is a dict.
-            A list of names, for files without such a row: the same. False: a row is a list.
+        encoding: by default UTF-8, or cp1252 for a file that is clearly in that encoding.
+        header: if True (the default), the first row names the columns and each row is a dict. For
+            files without such a row, pass a list of names to get dicts, or False to get lists.
         types: the types of some columns, as in ``{"amount": Decimal, "day": date}``: ``int``,
-            ``float``, ``Decimal``, ``bool``, ``date``, ``datetime``, ``str`` or any function of the
-            text. Other cells are text. ``"infer"`` takes all types from a sample, and
-            ``{"zip": str, "*": "infer"}`` all others. A missing value is ``None``, and a cell that
-            does not fit is a bad record.
-        missing: further texts for a missing value in these columns, such as ``["N/A"]``.
-        empty_rows: ``"skip"`` or ``"keep"`` lines of bare separators, such as ``,,,``. With
-            ``types``, the default keeps them as rows of missing values, and warns.
+            ``float``, ``Decimal``, ``bool``, ``date``, ``datetime``, ``str`` or any function that
+            takes the cell's text. Other cells remain strings. ``"infer"`` infers all types from a
+            sample, and ``{"zip": str, "*": "infer"}`` infers all but the named ones. A missing
+            value becomes ``None``, and a cell that cannot be converted makes its row a bad record.
+        missing: additional strings that mean a missing value in the typed columns, such as
+            ``["N/A"]``.
+        empty_rows: whether to ``"skip"`` or ``"keep"`` lines that contain only separators, such as
+            ``,,,``. With ``types``, the default keeps them as rows of missing values, and warns.
         columns: names of the columns to read; by default all.
-        partitions: the columns that are in the names of folders, such as ``year=2026``, with their
-            types, as in ``{"year": int}``. Each row gets them.
-        separator: text between columns; by default the one that fits the first rows: a comma,
-            semicolon, bar or tab.
-        skip_lines: number of lines above the first row; by default those of a title or of comments
-            above the names.
-        decimal: "." or ",": the decimal mark for ``types`` and ``maps.fields(…, number=…)``; by
-            default the one that the numbers show.
-        escape: the character before quotes within quoted fields, such as ``"\\\\"`` in files that
-            Spark has written. By default they are doubled.
-        quotes: False if quotes are text like any other, as in many TSV files.
+        partitions: the columns that are encoded in folder names such as ``year=2026``, with their
+            types, as in ``{"year": int}``. They are added to each row.
+        separator: the text between columns. By default, a comma, semicolon, vertical bar or tab is
+            detected from the first rows.
+        skip_lines: the number of lines to skip before the first row. By default, a title or
+            comments above the header are skipped.
+        decimal: "." or ",": the decimal mark for ``types`` and ``maps.fields(…, number=…)``. By
+            default, it is detected from the numbers.
+        escape: the character that escapes quotes within quoted fields, such as ``"\\"`` in files
+            written by Spark. By default, quotes are escaped by doubling them.
+        quotes: False to treat quotes as ordinary characters, as in many TSV files.
 
-    Quoted fields can contain line ends. Empty rows, and rows that repeat the names of the columns,
-    are skipped. Cells missing at the end of a row are empty. If stray quotes seem to join several
-    rows into one cell, the job warns.
+    Quoted fields can contain line breaks. Empty rows and repeated header rows are skipped. Cells
+    missing at the end of a row are empty. If stray quotes seem to join several rows into one cell,
+    the job warns.
     """
 
     header: bool | tuple[str, ...] = True
@@ -392,7 +393,7 @@ def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
 
 @dataclass(frozen=True, init=False, repr=False)
 class JsonLines(Files[int, Any]):
-    """Files with a JSON value in each line as input. Each item is one such value.
+    """JSON Lines files as input. Each item is the JSON value of one line.
 
     For example: ``server.read(JsonLines("events/*.jsonl"))``. ``startup`` calls
     ``map(line_number, value)``.
@@ -401,8 +402,8 @@ class JsonLines(Files[int, Any]):
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
         partitions: as for :class:`Csv`. Each value that is an object gets these columns.
 
-    Empty lines are skipped. Values that are written over several lines, or without line ends
-    between them, are numbered as items.
+    Empty lines are skipped. If values span several lines, or have no line breaks between them, they
+    are numbered by item rather than by line.
     """
 
     def __init__(
@@ -429,7 +430,7 @@ class JsonLines(Files[int, Any]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class JsonArray(Files[int, Any]):
-    """Files with one JSON array each as input. The items are those of the arrays.
+    """Files that each contain a JSON array as input. Each item is an element of an array.
 
     For example: ``server.read(JsonArray("answer.json", array="results"))``. ``startup`` calls
     ``map(index, item)``.
@@ -437,10 +438,11 @@ class JsonArray(Files[int, Any]):
     Args:
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
         array: the key of the array, if it is inside an object: ``"results"``, or ``"data.items"``
-            for an object in an object. It is needed only if there are several arrays.
+            for a nested object. It is needed only if there are several arrays.
         partitions: as for :class:`JsonLines`.
 
-    An array need not fit in memory. Objects that follow each other without an array are items too.
+    An array need not fit in memory. Consecutive objects that are not in an array are also read as
+    items.
     """
 
     array: str | None = field(default=None, repr=False)
@@ -480,12 +482,14 @@ class Excel(Files[int, dict[str, Any]]):
 
     Args:
         paths, storage_options: as for :class:`Files`.
-        sheet: its name, or its position from 0; by default the first visible sheet with a table.
-        header: names for the columns, if the sheet has no row of names.
-        skip_lines: number of rows above the names; by default titles are recognised.
+        sheet: the sheet's name, or its position counted from 0. Defaults to the first visible sheet
+            with a table.
+        header: names for the columns, if the sheet has no header row.
+        skip_lines: the number of rows to skip before the header. By default, title rows are
+            detected.
 
-    It needs ``pip install openpyxl``. Cells keep their types, empty ones are ``None``,
-    and formulas give their saved values.
+    This requires openpyxl (``pip install openpyxl``). Cells keep their types, empty cells are
+    ``None``, and formulas give their saved values.
     """
 
     sheet: str | int | None = None
@@ -535,21 +539,22 @@ class TableOfAnyKind(Files[int, Any]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class TextRecords(Files[int, str]):
-    """Text with records of several lines as input. Each item is the text of a record.
+    """Text files with multi-line records as input. Each item is the text of a record.
 
     For example: ``server.read(TextRecords("genes.fasta", begin=">"))``. ``startup`` calls
     ``map(line_number, record)``.
 
     Args:
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
-        begin: a pattern of :mod:`re` for the first line of a record, such as ``">"`` for FASTA,
-            ``"From "`` for mail boxes, or ``r"\\d{4}-\\d\\d-\\d\\d "`` for logs. Lines before the
-            first match are a record, too.
-        separator: or the text between records: a whole line with its line ends, such as
-            ``"\\n\\n"`` (an empty line) or ``"\\n//\\n"``, or one character, such as ``"\\0"``.
+        begin: a regular expression that matches the first line of a record, such as ``">"`` for
+            FASTA, ``"From "`` for mailboxes, or ``r"\\d{4}-\\d\\d-\\d\\d "`` for logs. Lines before
+            the first match also form a record.
+        separator: the text between records, as an alternative to ``begin``. It is either a whole
+            line with its line breaks, such as ``"\\n\\n"`` (an empty line) or ``"\\n//\\n"``, or
+            one character, such as ``"\\0"``.
 
-    The number of a record is that of its first line. If one character separates records, the
-    records are counted instead. Empty records are skipped. A record has to fit in memory.
+    Each record has the number of its first line. If the separator is a single character, records
+    are numbered consecutively instead. Empty records are skipped. A record has to fit in memory.
     """
 
     begin: str = ""
@@ -626,12 +631,12 @@ class WholeFiles(Files[str, _Record]):
 
     Args:
         paths, encoding, errors, members, storage_options: as for :class:`Files`.
-        binary: give bytes, as they are in the file. Text is uncompressed and decoded; its line ends
-            are ``\\n``.
+        binary: if true, give the file's raw bytes. Otherwise the file is decompressed and decoded,
+            and its line endings become ``\\n``.
         unpack: with ``binary=True``, open tar and zip archives and give the bytes of each member,
-            or of those that match ``members``. Archives of text are always opened.
+            or of those that match ``members``. In text mode, archives are always opened.
 
-    Each worker has one file in memory at a time, which takes up to four times its size.
+    Each worker holds one file at a time, which takes up to four times the file's size in memory.
     """
 
     binary: bool = False
@@ -699,13 +704,14 @@ class Parquet(Files[int, Any]):
 
     Args:
         paths, storage_options: as for :class:`Files`. A path can also be the folder of a table.
-        columns: names of the columns to read; by default all. Reading few is much faster.
-        batches: each item is a :class:`pyarrow.RecordBatch` of many rows. Calculations on whole
-            columns are many times faster this way. ``startup`` gives the number of its first row.
-        partitions: the types of columns that are only in the names of folders, as in
-            ``{"paid": bool}``. By default these are ints or text, unless ``save`` has written them.
+        columns: names of the columns to read; by default all. Reading only a few is much faster.
+        batches: if true, each item is a :class:`pyarrow.RecordBatch` of many rows. Calculations on
+            whole columns are many times faster this way. ``startup`` passes the number of the
+            batch's first row as the key.
+        partitions: the types of columns that appear only in folder names, as in ``{"paid": bool}``.
+            By default, these are ints or strings, unless ``save`` wrote the folders.
 
-    It needs pyarrow: ``pip install pyarrow``. Missing values are ``None``. Timestamps with
+    This requires pyarrow (``pip install pyarrow``). Missing values are ``None``. Timestamps with
     nanoseconds are ``pandas.Timestamp``.
     """
 

@@ -35,16 +35,20 @@ PRIORITY_MIN, PRIORITY_MAX = 0.01, 100.0
 
 
 class Skip(msgspec.Struct, frozen=True):
-    """Skip bad records, up to a limit. Above it the job fails.
+    """Skip bad records up to a limit. If there are more, the job fails.
 
-    Give one of the two.
+    Pass exactly one of the two arguments.
+
+    For example::
+
+        options = Options(on_bad_record=Skip(up_to=10))
 
     Args:
-        up_to: this many records and keys of the job, together.
-        share: this share of the records, and the same share of the keys; 0.01 is 1 %.
+        up_to: the maximum number of records and keys to skip, counted together for the whole job.
+        share: the maximum fraction to skip, applied to records and to keys separately. 0.01 is 1%.
 
     Raises:
-        ConfigError: none or both are given, or one is out of range.
+        ConfigError: neither or both are given, or the value is out of range.
     """
 
     up_to: int | None = None
@@ -85,16 +89,22 @@ class Skip(msgspec.Struct, frozen=True):
 
 
 class Cache(msgspec.Struct, frozen=True, kw_only=True):
-    """Use the cache, and declare what the library cannot see (``docs/reference/cache.md``).
+    """Enable the cache, and declare dependencies that the library cannot detect.
+
+    See ``docs/reference/cache.md``.
+
+    For example::
+
+        options = Options(cache=Cache(files="stopwords.txt", values={"model": "small"}))
 
     Args:
         files: files, folders or patterns that the functions read. If their content changes,
             everything is mapped again.
         values: any other data that the results depend on, such as the name of a model.
-        version: replaces the fingerprint of the code. Edits to the functions, and to all that they
+        version: replaces the fingerprint of the code. Edits to the functions, and to anything they
             use, are then ignored until you change the version.
-        take_over: the code from a warning about answers that were stored before a move or another
-            change, or a list of such codes. The step uses these answers from now on.
+        take_over: a code, or a list of codes, from a warning about results that were cached before
+            a move or another change. The step then reuses those results.
 
     Raises:
         ConfigError: an argument has the wrong type.
@@ -128,39 +138,50 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Settings for the tasks of a job. ``docs/reference/options.md`` has a table.
+    """The settings of a job, a pipeline or :meth:`ServerInterface.map`.
+
+    ``docs/reference/options.md`` lists them in a table.
+
+    For example::
+
+        options = Options(on_bad_record="skip:1%", timeout_s=30)
+        numbers = server.read(["1", "2"], options=options).map(int).collect()
 
     Args:
-        on_bad_record: "fail", the default; or how many bad records can be skipped:
-            ``Skip(up_to=10)`` or "skip:10", ``Skip(share=0.01)`` or "skip:1%"; "skip" for all.
-        timeout_s: seconds that one record or key can take; by default ``MR_MAX_TASK_TIMEOUT`` of
-            the cluster. ``math.inf``: no limit.
-        memory_mb_max: MiB that a worker process can use. If a node has a lower limit, that holds.
-        backups: whether slow tasks are started a second time on another node; by default
-            ``MR_BACKUPS`` of the cluster.
-        priority: the job's share of the slots beside other jobs: a job of priority 2 gets twice as
-            many as one of priority 1, the default. 0.01 to 100.
-        result_ttl_s: seconds that results are kept after the job's end, if nobody fetches them; by
-            default ``MR_RESULT_TTL`` of each node.
-        profile: whether to measure which of your functions take the time;
-            :meth:`JobHandle.explain` shows it.
-        cache: True or a :class:`Cache`: store the outputs of ``map``, and map only what earlier
-            runs have not (``docs/reference/cache.md``).
-        concurrency: the most calls of ``map`` in flight, in the whole job
+        on_bad_record: "fail" (the default) fails the job at the first bad record. To skip bad
+            records, pass a limit: ``Skip(up_to=10)`` or "skip:10" for a number,
+            ``Skip(share=0.01)`` or "skip:1%" for a fraction, or "skip" for no limit.
+        timeout_s: the maximum number of seconds for one record or key, or ``math.inf`` for no
+            limit. Defaults to the cluster's ``MR_MAX_TASK_TIMEOUT``.
+        memory_mb_max: the maximum memory of a worker process, in MiB. If a node has a lower limit,
+            that limit applies.
+        backups: whether to start a second copy of a slow task on another node. Defaults to the
+            cluster's ``MR_BACKUPS``.
+        priority: the job's share of the slots relative to other jobs, from 0.01 to 100. A job with
+            priority 2 gets twice as many slots as one with the default priority of 1.
+        result_ttl_s: the number of seconds to keep unfetched results after the job ends. Defaults
+            to each node's ``MR_RESULT_TTL``.
+        profile: whether to measure the time spent in your functions. :meth:`JobHandle.explain`
+            shows the profile.
+        cache: True or a :class:`Cache` to store the outputs of ``map`` and reuse those of earlier
+            runs (``docs/reference/cache.md``).
+        concurrency: the maximum number of concurrent calls of ``map`` in the whole job
             (``docs/reference/calls.md``).
-        rate: the most calls of ``map`` in a time, in the whole job, such as "600/min".
-        retry: when to call ``map`` again for a record: a :class:`Retry`, or its ``attempts``.
-        workers_per_node: the job has at most this many worker processes on each node, for example
-            because each holds a large model (``docs/reference/workers-and-gpus.md``).
-        gpus_per_worker: each worker process gets this many GPUs for itself, and the job runs only
-            on nodes that have them.
-        on_package_mismatch: what happens if a node lacks a package that the job uses, or has
-            another version: "warn", the default; "fail", before anything runs; or "ignore". A job
-            that certainly needs a package which no node has is refused
+        rate: the maximum rate of calls of ``map`` in the whole job, such as "600/min".
+        retry: how to retry a failed call of ``map``: a :class:`Retry`, or the maximum number of
+            attempts.
+        workers_per_node: the maximum number of worker processes for the job on each node. Use it if
+            each worker holds a large model, for example (``docs/reference/workers-and-gpus.md``).
+        gpus_per_worker: the number of GPUs reserved for each worker process. The job runs only on
+            nodes that have enough GPUs.
+        on_package_mismatch: what to do if a node lacks a package that the job uses, or has a
+            different version: "warn" (the default), "fail" before anything runs, or "ignore". A job
+            is rejected if it definitely needs a package that no node has
             (``docs/reference/what-workers-see.md``).
-        seed: a whole number. Each item and key then gets random numbers of its own, which are the
+        seed: an integer seed. Each item and key then gets its own random numbers, which are the
             same in every run and on any cluster (``docs/reference/what-workers-see.md``).
-        calls_max: the most calls of ``map`` in the job, with retries (``docs/reference/calls.md``).
+        calls_max: the maximum number of calls of ``map`` in the job, including retries
+            (``docs/reference/calls.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -248,12 +269,12 @@ class Options(msgspec.Struct, frozen=True):
 
     @property
     def caching(self) -> Cache | None:
-        """How the job uses the cache; None if it does not."""
+        """The job's cache settings, or None if it does not use the cache."""
         return Cache() if self.cache is True else self.cache or None
 
     @property
     def skip(self) -> Skip | None:
-        """How many bad records can be skipped; None: the first one fails the job."""
+        """The limit on skipped records, or None if the first bad record fails the job."""
         return self.on_bad_record if isinstance(self.on_bad_record, Skip) else None
 
 
@@ -292,27 +313,28 @@ def _is_number(value: object) -> bool:
 
 
 class Job(msgspec.Struct, frozen=True):
-    """The functions of a job.
+    """The functions and settings of a MapReduce job.
 
     Args:
-        map: called as ``map(key, value)`` for every input record; returns, or yields, pairs.
-        reduce: called as ``reduce(key, values)`` for every distinct key; or one of
-            :mod:`map_reduce.reducers`, which need no combiner; or a dict of these, which gives a
-            dict of results with the same names for each key.
+        map: called as ``map(key, value)`` for every input record. It returns or yields (key, value)
+            pairs.
+        reduce: called as ``reduce(key, values)`` for every distinct key. It can also be one of
+            :mod:`map_reduce.reducers`, which need no combiner, or a dict of reducers, which gives
+            each key a dict of results under the same names.
         combine: called as ``combine(key, values)`` on part of a key's values, in order, any number
             of times. Its result replaces them, so less data moves. It must not change what
             ``reduce`` returns.
-        name: a name for people, shown in status and progress.
-        options: settings for its tasks.
-        sort: give the results in the order of their keys (``docs/guides/startup.md``).
-        sort_values: give reduce the values of each key in order: True, or a function like ``key``
-            of :func:`sorted`.
-        save_as: let the nodes write the files for :meth:`JobHandle.save`, as "jsonl", "text",
-            "csv", "lines" or "parquet". Such a job has no other results.
+        name: the name to show in status and progress displays.
+        options: the job's settings.
+        sort: whether to sort the results by key (``docs/guides/startup.md``).
+        sort_values: True to sort each key's values before they are passed to ``reduce``, or a key
+            function to sort them by, as for :func:`sorted`.
+        save_as: the format in which the nodes write files for :meth:`JobHandle.save`: "jsonl",
+            "text", "csv", "lines" or "parquet". Such a job has no other results.
 
     Raises:
-        FunctionError: one of the functions is not callable, or a dict of reducers is wrong.
-        ConfigError: ``options``, ``sort``, ``sort_values`` or ``save_as`` has a wrong value.
+        FunctionError: one of the functions is not callable, or a dict of reducers is invalid.
+        ConfigError: ``options``, ``sort``, ``sort_values`` or ``save_as`` has an invalid value.
     """
 
     map: MapFunction
@@ -364,7 +386,7 @@ class Job(msgspec.Struct, frozen=True):
 
     @property
     def call_policy(self) -> CallPolicy | None:
-        """How the calls of map are managed; None if it is simply called."""
+        """The limits and retries for calls of ``map``, or None if it is called directly."""
         options = self.options
         return choose_policy(
             self.map, options.concurrency, options.rate, options.retry, calls_max=options.calls_max

@@ -13,7 +13,7 @@ Each is a function ``map(key, value)``. You can call it directly to see what a j
     fields(7), fields("city")
                              a field of each line; a column of CSV, or a key of JSON
 
-Each pair has the counted item as its key and 1 as its value, so ``reducers.count`` and
+Each pair has the item to count as its key and 1 as its value, so ``reducers.count`` and
 ``reducers.sum`` give the same result. Other reducers need real values: ``fields`` can take these
 from another field. A line without the field is an error, so you notice a wrong separator at once,
 and ``007`` stays text unless you ask for a number.
@@ -48,8 +48,10 @@ Field = int | str
 
 
 def words(key: Any, line: str) -> CountedTexts:
-    """Return each word of a line: ``(word, 1)``. Words are the parts that :meth:`str.split`
-    returns.
+    """Return ``(word, 1)`` for each word of a line, as split by :meth:`str.split`.
+
+    >>> maps.words(0, "to be")
+    [('to', 1), ('be', 1)]
 
     Raises:
         TypeError: the record is not a line of text, but for example a row of a table.
@@ -60,26 +62,37 @@ def words(key: Any, line: str) -> CountedTexts:
 
 
 def lower_words(key: Any, line: str) -> CountedTexts:
-    """Return each word in lower case, so that ``The`` and ``the`` are one word."""
+    """Return ``(word, 1)`` for each word in lower case, so ``The`` and ``the`` count as one.
+
+    >>> maps.lower_words(0, "The end")
+    [('the', 1), ('end', 1)]
+    """
     if not isinstance(line, str):
         raise _not_text_error("lower_words", line)
     return [(word, 1) for word in line.lower().split()]
 
 
 def lines(key: Any, line: Any) -> MappedPairs:
-    """Return each line, or item of other input, unchanged: ``(line, 1)``."""
+    """Return ``(line, 1)``, with the line or other input item unchanged.
+
+    >>> maps.lines(0, "to be")
+    [('to be', 1)]
+    """
     return [(line, 1)]
 
 
 def matches(pattern: str | re.Pattern[str]) -> Callable[[Any, str], CountedTexts]:
-    """Return a map function that gives each line that contains a match: ``(line, 1)``.
+    """Return a map function that gives ``(line, 1)`` for each line that contains a match.
+
+    >>> maps.matches("error")(0, "disk error")
+    [('disk error', 1)]
 
     Args:
-        pattern: as for :func:`re.search`: it can match anywhere in the line. ``(?i)`` at its
-            beginning ignores the difference between upper and lower case.
+        pattern: as for :func:`re.search`: it can match anywhere in the line. Start it with ``(?i)``
+            to ignore case.
 
     Raises:
-        FunctionError: the pattern is no regular expression; the message says where it is wrong.
+        FunctionError: the pattern is not a valid regular expression; the message shows where.
     """
     return Matches(pattern)
 
@@ -93,8 +106,11 @@ def groups(
 ) -> MatchedGroups:
     """Return a map function that gives a pair for each match of a pattern in a line.
 
-    By default a single group is the key, with the value 1. Of several groups, the last is the value
-    and the others are the key. Without groups, the key is the whole match.
+    By default, a single group is the key, with the value 1. If there are several groups, the last
+    is the value and the others are the key. Without groups, the key is the whole match.
+
+    >>> maps.groups("(.+)=(.+)")(0, "city=Rome")
+    [('city', 'Rome')]
 
     Args:
         pattern: as for :func:`re.finditer`. Lines without a match are skipped.
@@ -102,7 +118,7 @@ def groups(
         value, number: the group that is the value, as for :func:`fields`.
 
     Raises:
-        FunctionError: the pattern is no regular expression, or it has no such group.
+        FunctionError: the pattern is not a valid regular expression, or has no such group.
     """
     return MatchedGroups(pattern, key, value, number)
 
@@ -115,28 +131,33 @@ def fields(
     number: Field | None = None,
     decimal: str | None = None,
 ) -> Fields:
-    """Return a map function that gives a field of each line or row: ``(field, 1)``.
+    """Return a map function that gives ``(field, 1)`` for a field of each line or row.
 
-    Lines and lists have fields by number, from 1 as for ``awk`` and ``cut``, or from the end: -1 is
-    the last. Rows of :class:`~map_reduce.Csv` and objects of :class:`~map_reduce.JsonLines` have
-    them by name. Empty lines are skipped. A line or row without the field is an error that names
-    it; ``Options(on_bad_record="skip:1%")`` skips some.
+    The fields of lines and lists are numbered from 1, as in ``awk`` and ``cut``, or from the end,
+    so that -1 is the last. The fields of :class:`~map_reduce.Csv` rows and
+    :class:`~map_reduce.JsonLines` objects are selected by name. Empty lines are skipped. A line or
+    row without the field raises an error that identifies it; use
+    ``Options(on_bad_record="skip:1%")`` to skip such records.
+
+    >>> maps.fields(1, number=2)(0, "Rome 12")
+    [('Rome', 12)]
 
     Args:
-        field: its number or name; or a list of several, which makes the key a tuple of these
-            fields. A name such as ``"user.id"`` reaches into nested objects.
-        separator: text between the fields of a line; by default any white space, as for
+        field: the field's number or name, or a list of several, which makes the key a tuple of
+            these fields. A name such as ``"user.id"`` reaches into nested objects.
+        separator: the text between the fields of a line. Defaults to any whitespace, as for
             :meth:`str.split`.
-        value: the field to return unchanged instead of 1: for ``distinct``, ``last``, ``collect``.
-        number: a field that is a number, to return instead of 1: for ``sum``, ``mean``, ``max``.
-            Text becomes an int or a float; Decimals and fractions keep all their digits. The
-            text can have thousands separators and a currency sign. An empty cell or a null gives
-            no pair; a counter of the job says how many there were.
-        decimal: "." or ",": the decimal mark of ``number``; by default the one that a sample of
-            the files shows.
+        value: the field to return unchanged instead of 1, for reducers such as ``distinct``,
+            ``last`` and ``collect``.
+        number: a numeric field to return instead of 1, for reducers such as ``sum``, ``mean`` and
+            ``max``. Text becomes an int or a float; Decimals and fractions keep all their digits.
+            The text can have thousands separators and a currency sign. An empty cell or a null
+            gives no pair, and is counted in one of the job's counters.
+        decimal: "." or ",": the decimal mark of ``number``. By default, it is detected from a
+            sample of the files.
 
     Raises:
-        FunctionError: there can be no such field or separator.
+        FunctionError: the field or the separator is invalid.
     """
     if decimal not in (None, ".", ",") or (decimal and number is None):
         raise FunctionError(

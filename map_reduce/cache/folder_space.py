@@ -168,7 +168,7 @@ class FolderSpace:
         return True
 
     def _delete(self, keys: Iterable[StoredKey], wanted_bytes: int, used_bytes: int) -> int:
-        """Delete at least so many bytes, and return how many."""
+        """Delete at least ``wanted_bytes``, and return the number of bytes freed."""
         freed_bytes, has_counted = 0, False
         for (key, name), kind, size_bytes in _list_units(keys).sort(time.time(), used_bytes):
             if freed_bytes >= wanted_bytes:

@@ -52,7 +52,7 @@ class JobReport(msgspec.Struct, frozen=True):
         shuffled_bytes: data that went from map tasks to reduce tasks.
         spilled_bytes: data that was written to disk because it did not fit in memory.
         stored_bytes: input, functions and results that the cluster stores, each counted once.
-        replicated_bytes: the further copies of these.
+        replicated_bytes: the size of the additional copies of that data.
         tasks: number of map and reduce tasks.
         attempts, repeated: attempts that were begun, and how many of them were not the first of
             their task. With several masters these are lower bounds: attempts can be lost without

@@ -28,11 +28,17 @@ else:
 
 
 class JobHandle(JobControl, Generic[K, V]):
-    """A submitted job. Always true, so that ``if server.startup(...)`` reads well.
+    """The handle of a job, as returned by :meth:`ServerInterface.startup`.
 
-    It can be the input of another job: ``server.startup(job, map, reduce)``. In a coroutine,
-    ``await job`` gives :meth:`result`. ``JobHandle[str, int]`` is the type of a job whose keys are
-    str and whose results are int.
+    A handle is always truthy, so you can write ``if server.startup(...)``. It can be the input of
+    another job: ``server.startup(job, map, reduce)``. In a coroutine, ``await job`` returns the
+    same as :meth:`result`. ``JobHandle[str, int]`` is the type of a job whose keys are str and
+    whose results are int.
+
+    For example::
+
+        job = server.startup(["a b", "b"], maps.words, reducers.count)
+        counts = job.result()
     """
 
     _results: dict[Any, Any] | Broadcast | None
@@ -48,20 +54,24 @@ class JobHandle(JobControl, Generic[K, V]):
         return awaiting.await_result(self).__await__()
 
     def result(self, timeout_s: float | None = None) -> dict[K, V]:
-        """Wait for the end of the job, and return a dict: {key: the value that reduce returned for
-        it}.
+        """Wait for the job to finish, and return a dict that maps each key to its result.
 
-        The order of keys is not specified, unless the job sorts. Another call returns the same
+        The order of keys is unspecified unless the job sorts them. Later calls return the same
         dict.
+
+        For example::
+
+            counts = job.result(timeout_s=60)
 
         Raises:
             UserCodeError, InputError: your functions or your input failed. You can also catch the
                 type that your code raised, as in ``except ZeroDivisionError``.
             JobCancelledError: the job was cancelled.
             JobError: the results are files, because of ``save_as``; use :meth:`save`.
-            JobTimeoutError: the job takes longer than ``timeout_s`` seconds. It goes on.
-            JobLostError: no node knows the job any more, or all have been gone for 15 seconds. A
-                client waits up to 10 minutes for slow nodes, and 30 for its own network.
+            JobTimeoutError: the job did not finish within ``timeout_s`` seconds. It keeps running.
+            JobLostError: no node knows the job any more, or all nodes have been gone for 15
+                seconds. The client waits up to 10 minutes for slow nodes, and up to 30 minutes if
+                its own network is down.
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
@@ -76,11 +86,17 @@ class JobHandle(JobControl, Generic[K, V]):
             return self._results if isinstance(self._results, dict) else self._results.as_dict()
 
     def broadcast(self, timeout_s: float | None = None) -> Mapping[K, V]:
-        """Wait for the end of the job, and return its results for the functions of later jobs.
+        """Wait for the job to finish, and return its results for use in later jobs' functions.
 
-        It is a mapping to read, here and in the workers. It need not be a dict; ``dict()`` makes
-        one of it. If keys are str or int and values are numbers, workers need far less time and
-        memory for it than for a dict. Raises as :meth:`stream`.
+        The result is a read-only mapping that works both here and in the workers. It is not always
+        a dict; call ``dict()`` on it if you need one. If the keys are str or int and the values are
+        numbers, it takes the workers far less time and memory than a dict. Raises the same
+        exceptions as :meth:`stream`.
+
+        For example::
+
+            counts = job.broadcast()
+            frequencies = list(server.map(lambda word: counts[word], ["a", "b"]))
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
@@ -95,13 +111,17 @@ class JobHandle(JobControl, Generic[K, V]):
         """Return the results of :meth:`result` as a :class:`pyarrow.Table`.
 
         Its columns are ``key`` and ``value``. Elements of tuples become columns (``key_0``,
-        ``key_1``), and so do the fields of dicts and dataclasses. ``names`` gives all columns other
-        names; without results, the table has these columns.
+        ``key_1``), and so do the fields of dicts and dataclasses. Pass ``names`` to rename all
+        columns. If there are no results, the empty table has these columns.
+
+        For example::
+
+            table = job.to_arrow(["word", "count"])
 
         Raises:
             OutputError: the values of a column have no common type; the message names the result.
-            ConfigError: ``names`` has another number of columns, or pyarrow is not installed.
-            MapReduceError: others, as :meth:`result` does.
+            ConfigError: ``names`` has the wrong length, or pyarrow is not installed.
+            MapReduceError: see :meth:`result`.
         """
         from map_reduce.writers import arrow_table
 
@@ -112,8 +132,12 @@ class JobHandle(JobControl, Generic[K, V]):
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
 
-        A column of ints with None has floats, as usual in pandas. If floats would round one of
-        them, it has the type ``Int64``.
+        As usual in pandas, an integer column that contains None is converted to floats. If that
+        would round a value, the column gets the type ``Int64`` instead.
+
+        For example::
+
+            frame = job.to_pandas(["word", "count"])
         """
         from map_reduce.writers import pandas_frames
 
@@ -121,17 +145,21 @@ class JobHandle(JobControl, Generic[K, V]):
         return pandas_frames.to_pandas(table)
 
     def stream(self, timeout_s: float | None = None) -> Iterator[tuple[K, V]]:
-        """Wait for the end of the job, and yield each key with the value that reduce returned for
-        it.
+        """Wait for the job to finish, and yield its (key, result) pairs.
 
-        Use it if the results do not fit in memory. Keys come in the same order as in
-        :meth:`result`. After the last result the job is released. If you stop earlier, you can
-        begin again.
+        Use this method if the results do not fit in memory. Keys come in the same order as in
+        :meth:`result`. The job is released after the last result. If you stop earlier, you can call
+        this method again to start over.
+
+        For example::
+
+            for word, count in job.stream():
+                print(word, count)
 
         Raises:
             JobError: the results were released, for example by another stream, or they are files,
                 because of ``save_as``.
-            MapReduceError: others, as :meth:`result` does, also between two results.
+            MapReduceError: see :meth:`result`. These can also be raised during the iteration.
         """
         status = self._await_unfetched(timeout_s)
         if status is not None:
@@ -150,41 +178,45 @@ class JobHandle(JobControl, Generic[K, V]):
         mode: Literal["error", "overwrite", "append"] = "error",
         single_file: bool = False,
     ) -> list[Any]:
-        """Wait for the end, and write the results into files ``part-00000…`` of a folder.
+        """Wait for the job to finish, and write its results to files named ``part-00000…``.
 
-        Each file holds the results of one task, in the order of its keys. The files get their
-        names when all are complete; after an error none of them is left. If the job was started
-        with ``save_as``, its tasks have written the files, and they are fetched. The results stay
-        in the cluster until they are released or expire.
+        Each file holds the results of one task, in the order of its keys. The files get their final
+        names only when all of them are complete, and none is left behind after an error. If the job
+        was started with ``save_as``, its tasks have already written the files, and this method
+        fetches them. The results stay in the cluster until they are released or expire.
+
+        For example::
+
+            paths = job.save("counts", "csv", header=["word", "count"])
 
         Args:
-            folder: an empty folder, or one that does not exist yet. Or a place such as
-                ``s3://bucket/totals``, or at ``gs://`` or ``hdfs://``.
-            format: "jsonl", the default, a ``[key, value]`` for each line, tuples as lists; "text",
-                ``key<TAB>value`` by ``str``; "csv", a tuple or list fills several columns, and text
-                that a spreadsheet would take for a formula begins with ``'``; "csv-raw", the same
-                without that; "lines", each value a line, or a list of lines, without keys;
-                "parquet", with columns as of :meth:`to_arrow`; "pickle", lists of (key, value)
-                pairs, one after another until the file ends. All except "parquet" can be
-                compressed, as in "csv.gz" or "csv.zst". Without it, an ending of ``folder`` such as
-                ".parquet" decides.
-            by: returns the name of the file for the result of a key, instead of ``part-00000…``:
-                ``by=str`` makes a file for each key.
-            header: whether each CSV file begins with the names of its columns, or a list of other
-                names. By default it does if keys or values are dicts or dataclasses. With a header,
-                the default format is "csv".
-            storage_options: for the file system of fsspec, as of :class:`Files`.
-            mode, single_file: see :meth:`Pipeline.save`. They do not work with ``by``.
+            folder: an empty folder, one that does not exist yet, or a URL such as
+                ``s3://bucket/totals``, ``gs://…`` or ``hdfs://…``.
+            format: "jsonl" writes one ``[key, value]`` per line, with tuples as lists. "text"
+                writes ``key<TAB>value``, converted with ``str``. "csv" spreads a tuple or list over
+                several columns, and puts ``'`` before text that a spreadsheet would treat as a
+                formula; "csv-raw" omits that prefix. "lines" writes each value, which is a line or
+                a list of lines, without its key. "parquet" has the columns of :meth:`to_arrow`.
+                "pickle" writes consecutive lists of (key, value) pairs. All except "parquet" can be
+                compressed, as in "csv.gz" or "csv.zst". By default, the format follows from the
+                extension of ``folder``, such as ".parquet", and is otherwise "jsonl".
+            by: a function that returns the file name for a key, to use instead of ``part-00000…``.
+                For example, ``by=str`` writes one file per key.
+            header: whether each CSV file begins with the names of its columns, or a list of new
+                names. By default, there is a header if keys or values are dicts or dataclasses.
+                With a header, the default format is "csv".
+            storage_options: options for the fsspec file system, as for :class:`Files`.
+            mode, single_file: see :meth:`Pipeline.save`. They cannot be combined with ``by``.
 
         Returns:
-            The paths or addresses of the files, in order.
+            The paths or URLs of the files, in order.
 
         Raises:
             OutputError: the folder is not empty, the disk is full, or a result cannot be written in
                 that format; the message names it.
-            ConfigError: the format does not exist, ``header`` does not fit, or the results are
-                already files: in another format, or no longer divisible by keys.
-            MapReduceError: others, as :meth:`stream` does.
+            ConfigError: the format is unknown, ``header`` does not match, or the tasks have already
+                written files that are in another format or cannot be split by key.
+            MapReduceError: see :meth:`stream`.
         """
         from map_reduce.client.results import destinations, save, save_options
         from map_reduce.writers import formats
@@ -217,10 +249,11 @@ class JobHandle(JobControl, Generic[K, V]):
         return files
 
     def as_source(self) -> AnyInput:
-        """Return the results as an input for ``startup``: from the cluster, or from here if
-        fetched.
+        """Return the results as an input for ``startup``, which calls this method for you.
 
-        Raises as :meth:`result`, and JobError if the results were released without being fetched.
+        The results are read from the cluster, or from this process if they were already fetched.
+        Raises the same exceptions as :meth:`result`, and JobError if the results were released
+        without being fetched.
         """
         with self._waiting(None) as start_s:
             if self._results is not None:

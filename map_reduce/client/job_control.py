@@ -119,7 +119,7 @@ class JobControl(StoredInput):
 
     @property
     def state(self) -> StateName:
-        """``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``.
+        """One of ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` and ``cancelled``.
 
         Raises:
             JobLostError: no node knows the job any more.
@@ -129,26 +129,27 @@ class JobControl(StoredInput):
 
     @property
     def is_running(self) -> bool:
-        """Whether the job was still running when this handle last asked. It does not ask again."""
+        """Whether the job was running at the last status check. It does not contact the cluster."""
         return self._monitor.is_running
 
     @property
     def master(self) -> str | None:
-        """The address of the job's master, or None. Raises as :attr:`state`."""
+        """The address of the job's master, or None. Raises the same exceptions as :attr:`state`."""
         master = self._monitor.status().master
         return None if master is None else str(master)
 
     @property
     def waiting_for(self) -> tuple[str, ...]:
-        """Addresses of nodes that the job waits for: most nodes that keep its state do not answer.
+        """The addresses of the nodes that the job is waiting for.
 
-        The job goes on when they are back. Raises as :attr:`state`.
+        A job waits if most of the nodes that store its state do not answer, and continues when they
+        are back. Raises the same exceptions as :attr:`state`.
         """
         return tuple(map(str, self._monitor.status().waiting_for))
 
     @property
     def progress(self) -> JobProgress:
-        """How much of the job is done. Raises as :attr:`state`."""
+        """How much of the job is done. Raises the same exceptions as :attr:`state`."""
         if self._session.inline is not None:  # or a loop that polls the job would never end
             self._session.inline.run_next(self.id)
         return JobProgress.of(self._monitor.status().progress)
@@ -157,8 +158,8 @@ class JobControl(StoredInput):
     def counters(self) -> dict[str, int]:
         """The totals of :func:`map_reduce.counter`, by name.
 
-        They are exact when the job has ended. Before that they cover the finished tasks, and can
-        fall if a task runs again. Raises as :attr:`state`.
+        The totals are exact once the job has ended. Until then, they cover only the finished tasks,
+        and can decrease if a task runs again. Raises the same exceptions as :attr:`state`.
         """
         totals = Counter(dict(self._monitor.status(tally=True).tally.counters))
         for job in self._earlier_jobs:
@@ -167,10 +168,11 @@ class JobControl(StoredInput):
 
     @property
     def skipped(self) -> list[Skipped]:
-        """The first 100 records and keys that were skipped, as ``on_bad_record`` allows.
+        """The first 100 records and keys that were skipped because of ``on_bad_record``.
 
-        While the job runs, these are the ones of finished tasks. :attr:`skipped_total` has the
-        total number, and :meth:`bad_records` all of them. Raises as :attr:`state`.
+        While the job is running, only finished tasks are included. :attr:`skipped_total` is the
+        total number, and :meth:`bad_records` returns all of them. Raises the same exceptions as
+        :attr:`state`.
         """
         from map_reduce.client.history import records
 
@@ -181,7 +183,10 @@ class JobControl(StoredInput):
 
     @property
     def skipped_total(self) -> int:
-        """The number of records and keys that were skipped. Raises as :attr:`state`."""
+        """The number of records and keys that were skipped.
+
+        Raises the same exceptions as :attr:`state`.
+        """
         tally = self._monitor.status(tally=True).tally
         earlier = sum(job.skipped_total for job in self._earlier_jobs)
         return earlier + tally.records_skipped + tally.keys_skipped
@@ -192,15 +197,20 @@ class JobControl(StoredInput):
         return self._monitor.status(tally=True).figures.calls_charged
 
     def bad_records(self, timeout_s: float | None = None) -> BadRecords:
-        """Wait for the end, and return all records and keys that were skipped, with their errors.
+        """Wait for the job to finish, and return all skipped records and keys with their errors.
 
-        Each is a :class:`SkippedRecord`. They come stage by stage: records in the order of the
-        input, then keys. They stay available after the results were fetched or saved, and can be
-        the input of a job or pipeline.
+        Each is a :class:`SkippedRecord`. They are ordered by stage, with the records in input order
+        followed by the keys. They stay available after the results were fetched or saved, and can
+        be the input of a job or pipeline.
+
+        For example::
+
+            for bad in job.bad_records():
+                print(bad.record, bad.error)
 
         Raises:
             JobError: the job was released with :meth:`release` before they were fetched.
-            MapReduceError: others, as :meth:`result` does.
+            MapReduceError: see :meth:`result`.
         """
         from map_reduce.client.results import bad_records as left_out
 
@@ -215,15 +225,19 @@ class JobControl(StoredInput):
             return self._bad_records
 
     def save_bad_records(self, path: str | os.PathLike[str], timeout_s: float | None = None) -> int:
-        """Write :meth:`bad_records` to a file of JSON Lines, and return their number.
+        """Write :meth:`bad_records` to a JSON Lines file, and return how many were written.
 
         Each line is an object with the fields of a :class:`SkippedRecord`. A value that JSON cannot
         express is written as its ``repr``. An existing file is replaced, and a missing folder is
-        made.
+        created.
+
+        For example::
+
+            count = job.save_bad_records("bad.jsonl")
 
         Raises:
             OutputError: the file cannot be written.
-            MapReduceError: others, as :meth:`bad_records` does.
+            MapReduceError: see :meth:`bad_records`.
         """
         bad_records = self.bad_records(timeout_s)
         bad_records.save(path)
@@ -231,7 +245,7 @@ class JobControl(StoredInput):
 
     @property
     def report(self) -> JobReport:
-        """What the job has cost so far. Raises as :attr:`state`."""
+        """A report of the job's costs so far. Raises the same exceptions as :attr:`state`."""
         from map_reduce.client import explain
 
         status = self._monitor.status(tally=True)
@@ -239,10 +253,15 @@ class JobControl(StoredInput):
         return explain.JobReport.of(status, replicas=self._session.cluster.replicas, time_s=time_s)
 
     def explain(self) -> Explanation:
-        """How the job was cut, how much data it has moved, and how evenly. ``print`` it.
+        """Return a printable report of how the job was split, how much data moved, and how evenly.
 
         :meth:`ServerInterface.explain` estimates the same before a job runs. For a pipeline it
-        lists the stages, and the items and the time of each step. Raises as :attr:`state`.
+        lists the stages, and the items and the time of each step. Raises the same exceptions as
+        :attr:`state`.
+
+        For example::
+
+            print(job.explain())
         """
         from map_reduce.client import explain
 
@@ -252,10 +271,15 @@ class JobControl(StoredInput):
         )._with_types(self._inferred_types)
 
     def logs(self) -> list[LogLine]:
-        """Return the lines that the job's tasks have printed, logged and warned so far, by time.
+        """Return the lines that the job's tasks have printed, logged or warned, in time order.
 
-        ``print(*job.logs(), sep="\\n")`` shows them. The nodes keep the first and the latest lines
-        of each job for some time, also after its end.
+        The nodes keep the first and the most recent lines of each job for a while, even after it
+        has ended.
+
+        For example::
+
+            for line in job.logs():
+                print(line)
 
         Raises:
             ClusterError: no node answers.
@@ -268,19 +292,24 @@ class JobControl(StoredInput):
     def replay(self, number: int = 1, *, pdb: bool = False) -> Any:
         """Call map or reduce again in this process, with the record or key that failed.
 
-        Your breakpoints work there. In the shell, ``map-reduce replay JOB`` does the same.
+        This lets you debug the call with breakpoints. In the shell, ``map-reduce replay JOB`` does
+        the same.
+
+        For example::
+
+            job.replay(pdb=True)
 
         Args:
-            number: 1 is the failure that ended the job, if there is one; the records and keys that
-                were skipped follow.
-            pdb: open Python's debugger at the line that raises.
+            number: which failure to replay, counting from 1. The failure that ended the job, if
+                any, comes first, followed by the skipped records and keys.
+            pdb: if true, open Python's debugger at the line that raises.
 
         Returns:
-            What the function returns this time.
+            The function's return value, if it succeeds this time.
 
         Raises:
             JobError: the record was not kept; the message says why.
-            Exception: what the function raises.
+            Exception: whatever the function raises.
         """
         from map_reduce.client.history import replay
 
@@ -291,13 +320,28 @@ class JobControl(StoredInput):
         return replay.replay_call(call, *replay.load_stored_functions(self.id), pdb=pdb)
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """Wait for the end, and leave the results in the cluster. Raises as :meth:`result`."""
+        """Wait for the job to finish, and leave its results in the cluster.
+
+        Raises the same exceptions as :meth:`result`.
+
+        For example::
+
+            job.wait(timeout_s=60)
+        """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
                 self._await_success(start_s, timeout_s)
 
     def cancel(self) -> None:
-        """Stop the job. If it has ended, nothing happens. Raises ClusterError."""
+        """Stop the job. This has no effect if the job has already ended.
+
+        For example::
+
+            job.cancel()
+
+        Raises:
+            ClusterError: the cluster does not answer.
+        """
         self._monitor.cancel()
 
     def release(self) -> None:
@@ -305,11 +349,15 @@ class JobControl(StoredInput):
 
         :meth:`result` does this after it has fetched the results. If another job of this client
         reads the results, they are deleted when that job has ended.
+
+        For example::
+
+            job.release()
         """
         super().release()
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
-        """Write a block of :meth:`as_source` to ``path``, and return that."""
+        """Write a block of :meth:`as_source` to ``path``, and return the path."""
         return fetch_result(ref, path, self._session)
 
     def _delete(self) -> None:

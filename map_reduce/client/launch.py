@@ -41,7 +41,7 @@ NEW_MASTER_S_MAX = 5.0
 
 
 SAMPLED_CALLS = 8
-"""For about so many records, an estimate calls a map function whose calls are managed."""
+"""About how many records an estimate maps if the map function has limits or retries."""
 
 Submit = Callable[..., SubmittedJob]
 """Takes the first arguments of ``submit``. For a job with managed calls, it plans the stages."""

@@ -33,7 +33,7 @@ class StageInfo(msgspec.Struct, frozen=True):
         items: the items that it has written; 0 until it is done.
         shuffled_bytes: sent from its map tasks to its reduce tasks; 0 until it has ended.
         is_reused: whether it is done without having run, because it was in the cache.
-        remaining_s: the time that it still needs, by its pace so far; None if it is unknown.
+        remaining_s: the remaining time, estimated from its speed so far; None if it is unknown.
         is_open: whether it gets its input while it runs. Its ``fraction`` is 0 until it is done.
         label: its number in :meth:`Pipeline.explain`, tables and errors, which count only the
             stages that run; 0 if it is skipped, or is not expected to run.
@@ -159,7 +159,8 @@ def keep_counts(earlier: Progress, latest: Progress) -> Progress:
 
 
 class JobProgress(NamedTuple):
-    """A snapshot. Counts never go back; totals are 0 while they are unknown."""
+    """A snapshot of a job's progress. Counts never decrease, and totals are 0 while they are
+    unknown."""
 
     phase: str
     """``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``."""
@@ -184,18 +185,21 @@ class JobProgress(NamedTuple):
 
     @property
     def stage(self) -> StageInfo | None:
-        """The stage that runs, or in which the pipeline has ended; None for other jobs."""
+        """The stage that is running, or in which the pipeline ended; None for other jobs."""
         return current_stage(self.stages)
 
     @property
     def calls(self) -> CallProgress | None:
-        """While a step with a concurrency, a rate or retries runs: its calls ``per_s``, those
-        ``in_flight`` and ``waiting`` for the rate, and those ``started`` and ``retried`` so far."""
+        """The call statistics of the running step, if it has rate or concurrency limits or retries.
+
+        They are the calls ``per_s``, those ``in_flight``, those ``waiting`` for the rate limit, and
+        those ``started`` and ``retried`` so far.
+        """
         return None
 
     @staticmethod
     def of_items(done: int, total: int | None, elapsed_s: float) -> JobProgress:
-        """Return the progress of a run that has mapped so many items at an even pace."""
+        """Return the progress of a run that has mapped ``done`` items at an even pace."""
         fraction = min(1.0, done / total) if total else 0.0
         left_s = elapsed_s * (1 - fraction) / fraction if fraction else None
         return JobProgress("map", 0, 0, done, 0, 0, elapsed_s, fraction, left_s)

@@ -83,37 +83,44 @@ def _advising_on_keywords(method: _Method) -> _Method:
 
 
 class ServerInterface:
-    """Starts jobs: on a cluster, or on a node inside this process.
+    """Run functions in parallel, on this machine or on a cluster.
 
-    It uses the cluster at ``address``, or else the one in the variable ``MAP_REDUCE_ADDRESS``, or
-    else the one in this user's cluster file, which ``map-reduce cluster``, ``map-reduce use`` and
-    ``scripts/batch_run`` write. If there is none, it starts a node in this process. One line on
-    standard error says which it uses.
+    The server connects to the cluster at ``address``. Without an address, it tries the environment
+    variable ``MAP_REDUCE_ADDRESS`` and then the current user's cluster file, which is written by
+    ``map-reduce cluster``, ``map-reduce use`` and ``scripts/batch_run``. If no cluster is
+    configured, it starts an *embedded* node in this process. It reports its choice in one line on
+    standard error.
 
-    Several jobs can run at the same time, also from threads. :meth:`close`, or the end of a
-    ``with`` block, ends an embedded node and its jobs; jobs on a cluster go on.
+    Several jobs can run at the same time, and can be started from different threads. Calling
+    :meth:`close` or leaving a ``with`` block stops an embedded node and its jobs. Jobs on a cluster
+    keep running.
+
+    For example::
+
+        with ServerInterface() as server:
+            lengths = list(server.map(len, ["one", "three"]))
 
     Args:
-        address: ``HOST:PORT`` of any node of a cluster; or "embedded" for a node in this process,
-            even if a cluster is known; or "inline" to call the functions in the thread that waits
-            for their results, for tests and debuggers.
-            Or a cluster of Dask, Ray or Spark: ``dask://HOST:8786``,
-            ``ray://HOST:10001``, ``spark://HOST:7077``, an open client or session, an executor, or
-            a :class:`map_reduce.engines.Engine`.
-        certs: folder with a client's certificates, as ``map-reduce certs issue`` makes it; by
-            default ``MR_CERTS_FOLDER``. Without certificates you can only use your own clusters on
-            this machine.
-        slots: number of worker processes of an embedded node; by default one for each processor.
-        progress: whether to show a progress bar; None: on terminals only.
-        quiet: do not say on standard error which cluster is used, which problems it has, and what
-            was recognised in files.
-        prints: file for what functions print on an embedded node, each line labelled with its task.
-            None: standard output and standard error, with labels only on terminals and in
-            notebooks. On a cluster, use :meth:`JobHandle.logs`.
+        address: ``HOST:PORT`` of any node of a cluster. Pass "embedded" to start a node in this
+            process even if a cluster is configured, or "inline" to call the functions in the thread
+            that waits for their results, which is useful in tests and debuggers. To run on Dask,
+            Ray or Spark, pass ``dask://HOST:8786``, ``ray://HOST:10001``, ``spark://HOST:7077``, an
+            open client or session, an executor, or a :class:`map_reduce.engines.Engine`.
+        certs: the folder with the client's certificates, as created by ``map-reduce certs issue``.
+            Defaults to ``MR_CERTS_FOLDER``. Without certificates, you can only use your own
+            clusters on this machine.
+        slots: the number of worker processes of an embedded node. Defaults to one per processor.
+        progress: whether to show a progress bar. By default, it is shown only on a terminal.
+        quiet: if true, do not report on standard error which cluster is used, which problems it
+            has, and what was detected in the input files.
+        prints: a file that receives whatever your functions print on an embedded node, with each
+            line labelled with its task. By default, the lines go to standard output and standard
+            error, and are labelled only on terminals and in notebooks. On a cluster, use
+            :meth:`JobHandle.logs`.
 
     Raises:
         NoNodeError: no node answers at the address.
-        ConfigError: an address, a setting or a certificate is wrong; the message names it.
+        ConfigError: an address, a setting or a certificate is invalid; the message names it.
     """
 
     _MAP_REDUCE_UNSENT = (
@@ -190,12 +197,12 @@ class ServerInterface:
 
     @property
     def is_embedded(self) -> bool:
-        """Whether this process runs a node of its own, which ends with it."""
+        """Whether the server uses a node in this process, which stops when the process exits."""
         return self._session.is_embedded
 
     @property
     def runs_here(self) -> bool:
-        """Whether tasks run on this machine, as this user, and so can open the same files."""
+        """Whether tasks run on this machine, as the current user, with access to the same files."""
         return self._session.is_private
 
     # Type checkers take the first of these signatures that fits, so their order matters.
@@ -262,26 +269,33 @@ class ServerInterface:
         sort_values: bool | Callable[[Any], Any] = False,
         save_as: str = "",
     ) -> JobHandle:
-        """Start a job, and return without waiting for its end.
+        """Start a MapReduce job and return its handle, without waiting for it to finish.
+
+        >>> def split_words(line_number, line):
+        ...     return [(word, 1) for word in line.split()]
+        >>> job = server.startup(["a b", "b"], split_words, lambda word, counts: sum(counts))
+        >>> sorted(job.result().items())
+        [('a', 1), ('b', 2)]
 
         Args:
-            data: the input. A list or any other iterable of items (``map(index, item)``); a mapping
-                (``map(key, value)``); a path, a pattern such as ``"logs/*.gz"``, a list of
-                ``pathlib.Path``, or :class:`map_reduce.Files` (``map(line_number, line)``, numbered
-                from 0 in each file). Also another job's handle (``map(key, result)``), a
-                :class:`.Dataset`, or a list of inputs that has one of these two in it. If that
-                other job still runs, this call waits for it.
+            data: the input. A list or any other iterable is mapped as ``map(index, item)``, and a
+                mapping as ``map(key, value)``. A path, a pattern such as ``"logs/*.gz"``, a list of
+                ``pathlib.Path`` or :class:`map_reduce.Files` is mapped as
+                ``map(line_number, line)``, with lines numbered from 0 in each file. You can also
+                pass another job's handle, which is mapped as ``map(key, result)``, a
+                :class:`.Dataset`, or a list of inputs that contains a handle or a dataset. If the
+                other job is still running, this call waits for it.
             map, reduce, combine, name, sort, sort_values, save_as: see :class:`map_reduce.Job`.
-            options: settings of the job, as in ``Options(on_bad_record="skip:10")``; see
+            options: the job's settings, such as ``Options(on_bad_record="skip:10")``; see
                 :class:`map_reduce.Options`.
 
         Returns:
-            The job's handle, which is always true.
+            The job's handle, which is always truthy.
 
         Raises:
             FunctionError: a function is not callable, or cannot be sent to the workers.
             InputError: the data cannot be read; the message names the file or item.
-            ClusterError: the cluster does not answer, or did not begin the job within 60 s.
+            ClusterError: the cluster does not answer, or did not start the job within 60 seconds.
         """
         from map_reduce import job as job_api
         from map_reduce.client import launch
@@ -332,14 +346,19 @@ class ServerInterface:
     ) -> Pipeline[InValue]: ...
 
     def read(self, data: Any, *, options: Options | None = None) -> Pipeline[Any]:
-        """Return a :class:`Pipeline` of the records of an input. Nothing is read until it runs.
+        """Return a :class:`Pipeline` over the records of an input.
+
+        Nothing is read until the pipeline runs.
+
+        >>> server.read(["a", "bc"]).map(len).collect()
+        [1, 2]
 
         Args:
-            data: a list or another iterable gives its items. A path, a pattern such as
+            data: the input. A list or any other iterable gives its items. A path, a pattern such as
                 ``"logs/*.gz"``, or a list of ``pathlib.Path`` gives lines. A table, such as
                 :class:`map_reduce.Csv`, ``"a.parquet"`` or a data frame, gives rows. A mapping or a
-                job gives (key, value) pairs, and a list of pipelines the items of all. Any other
-                input of :meth:`startup` works too.
+                job gives (key, value) pairs, and a list of pipelines gives the items of all of
+                them. Any other input accepted by :meth:`startup` works too.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
         from map_reduce.client.pipeline import collection
@@ -380,25 +399,29 @@ class ServerInterface:
         calls_max: int | None = None,
         read_in_thread: bool = False,
     ) -> Generator[Any, None, None]:
-        """Call the function for each item on all workers, as the built-in ``map`` would.
+        """Apply a function to every item in parallel, like the built-in ``map``.
 
         >>> list(server.map(len, ["one", "three"]))
         [3, 5]
         >>> list(server.map(lambda base, exponent: base**exponent, [2, 3], [3, 2]))
         [8, 9]
 
-        The work begins with the loop over the results, and leaving the loop cancels the rest. Items
-        are read only a little ahead of it, so they can be endless. Texts and paths are items, not
-        files. An error is raised in the place of its item, as :meth:`JobHandle.result` raises it.
+        The work starts when you begin to iterate over the results. Closing or discarding the
+        iterator cancels the remaining calls. Items are read only slightly ahead of the results, so
+        the input can be infinite. Strings and paths are treated as items, not as files. If a call
+        fails, its exception is raised when the iterator reaches that item, in the same form as by
+        :meth:`JobHandle.result`.
 
         Args:
-            iterables: the function gets an item of each, until the shortest one ends.
-            ordered: if false, results come as soon as they are ready.
+            iterables: the function receives one item from each iterable, until the shortest is
+                exhausted.
+            ordered: if false, results are yielded as soon as they are ready.
             options: as for :meth:`read`, but calls have no timeout unless you set one.
             concurrency, rate, retry, version, dedupe, calls_max: as for :meth:`Pipeline.map`.
-            read_in_thread: if true, a thread reads the items, as with ``Pool.imap``, so results
-                come even while the input waits, such as a queue that the loop fills. By default,
-                the loop's own thread reads them, which a cursor of SQLite needs.
+            read_in_thread: if true, read the items in a background thread, as ``Pool.imap`` does.
+                Results then keep arriving while the input blocks, for example on a queue that your
+                loop fills. By default, items are read in the thread that iterates over the results,
+                which an SQLite cursor requires.
         """
         from map_reduce.client.items import mapping
         from map_reduce.client.items.results import present_results
@@ -435,18 +458,24 @@ class ServerInterface:
     ) -> ClusterExecutor:
         """Return a :class:`concurrent.futures.Executor` that runs calls on all workers.
 
-        Its calls are one job, which ends with ``shutdown``. An exception belongs to the future of
-        its call, and has the worker's traceback as its cause. A call that ends its worker process
-        gets a ``WorkerDiedError``, and the others go on.
+        All its calls form one job, which ends at ``shutdown``. If a call raises, the exception is
+        set on its future, with the worker's traceback as its cause. If a call kills its worker
+        process, its future gets a ``WorkerDiedError`` and the other calls continue.
+
+        >>> with server.executor() as executor:
+        ...     executor.submit(pow, 2, 10).result()
+        1024
 
         Args:
-            max_workers: the most calls at a time in the whole cluster; by default, one for a slot.
-            mp_context: any start method gives the same workers, which the nodes start.
+            max_workers: the maximum number of concurrent calls in the whole cluster. Defaults to
+                one per slot.
+            mp_context: accepted for compatibility. The nodes start the workers, so the start method
+                has no effect.
             initializer, initargs: each worker process calls ``initializer(*initargs)`` before its
                 first call. If that fails, all calls get a ``BrokenProcessPool``.
-            max_tasks_per_child: a worker process is replaced after so many calls.
-            options: as for :meth:`map`, without ``cache``, ``seed``, ``on_bad_record`` and limits
-                for calls.
+            max_tasks_per_child: the number of calls after which a worker process is replaced.
+            options: as for :meth:`map`, except that ``cache``, ``seed``, ``on_bad_record``,
+                ``concurrency``, ``rate``, ``retry`` and ``calls_max`` are not supported.
         """
         from map_reduce.client.items import executor, pool_arguments
 
@@ -459,10 +488,18 @@ class ServerInterface:
         return executor.ClusterExecutor(self._loops(), options, "executor", pool)
 
     def joblib_backend(self, *, options: Options | None = None) -> Any:
-        """Return a backend for ``joblib.parallel_config``, with which joblib uses all workers.
+        """Return a backend for ``joblib.parallel_config`` that runs joblib's tasks on all workers.
 
-        Each ``joblib.Parallel`` is one job. ``options`` are as for :meth:`executor`. joblib's
-        ``initializer`` and ``inner_max_num_threads`` work, and an argument without effect warns.
+        Each ``joblib.Parallel`` runs as one job. ``options`` is the same as for :meth:`executor`.
+        joblib's ``initializer`` and ``inner_max_num_threads`` are supported. Arguments that have no
+        effect cause a warning.
+
+        For example::
+
+            from joblib import Parallel, delayed, parallel_config
+
+            with parallel_config(backend=server.joblib_backend()):
+                squares = Parallel()(delayed(pow)(n, 2) for n in range(10))
 
         Raises:
             ConfigError: joblib is not installed.
@@ -478,13 +515,18 @@ class ServerInterface:
         return JoblibBackend(self._loops(), options)
 
     def dataset(self, data: Any, *, name: str = "", ttl_s: float = DATASET_TTL_S) -> Dataset:
-        """Store an input in the cluster once, for many jobs.
+        """Store an input in the cluster once, so that many jobs can read it.
 
-        Jobs read it as they would read the data itself.
+        Jobs get the same records from the dataset as from the original data.
+
+        >>> with server.dataset(["a", "bc"]) as words:
+        ...     server.read(words).map(len).collect()
+        [1, 2]
 
         Args:
-            data: as for :meth:`startup`, but no job or dataset. Files are stored uncompressed.
-            ttl_s: seconds until it is deleted, unless you release it earlier; a day by default.
+            data: as for :meth:`startup`, but not a job or a dataset. Files are stored uncompressed.
+            ttl_s: the number of seconds until the dataset is deleted, unless you release it
+                earlier. Defaults to one day.
 
         Raises:
             InputError: the data cannot be read; the message names the file or item.
@@ -513,22 +555,27 @@ class ServerInterface:
         sort: bool = False,
         sort_values: bool | Callable[[Any], Any] = False,
     ) -> Explanation:
-        """Estimate what a job would cost, from a sample of its input. ``print`` it.
+        """Estimate the cost of a job from a sample of its input, and return a printable report.
 
-        The functions run on the sample as a small job, whose results are deleted. After a job,
-        :meth:`JobHandle.explain` shows the measured values.
+        The functions run on the sample as a small job, whose results are deleted. Once a job has
+        run, :meth:`JobHandle.explain` shows the measured values.
+
+        For example::
+
+            print(server.explain("logs/*.gz", maps.words, reducers.count))
 
         Args:
             data, map, reduce, combine, options, sort, sort_values: as for :meth:`startup`; ``data``
                 cannot be an iterator.
-            sample: the part of the input to read, from eight places: at least 64 KiB or 125 items
-                each, at most 4 MiB or 25,000 items in all. A map with a concurrency, a rate or
-                retries is called for only about eight of these records.
+            sample: the fraction of the input to read. The sample is taken from eight positions,
+                with at least 64 KiB or 125 items from each, and at most 4 MiB or 25,000 items in
+                total. A map function with ``concurrency``, ``rate`` or ``retry`` is called for only
+                about eight of these records.
 
         Raises:
             ConfigError: ``sample`` is not between 0 and 1.
-            FunctionError, InputError, ClusterError: as :meth:`startup` does.
-            UserCodeError: as :meth:`JobHandle.result` does.
+            FunctionError, InputError, ClusterError: see :meth:`startup`.
+            UserCodeError: see :meth:`JobHandle.result`.
         """
         from map_reduce import job as job_api
         from map_reduce.client import launch
@@ -543,16 +590,21 @@ class ServerInterface:
             )
 
     def attach(self, job_id: str) -> JobHandle:
-        """Get the handle of a job that another program, or another person, has started.
+        """Return the handle of a job that another program or user started.
 
-        If the job is a pipeline, this is a :class:`PipelineHandle`. If the id is that of a dataset,
-        jobs and pipelines read the handle as that dataset, and only its ``release()`` deletes it.
+        For a pipeline, the result is a :class:`PipelineHandle`. For a dataset, it is a handle that
+        jobs and pipelines can read as that dataset; only the handle's ``release()`` deletes it.
+
+        For example::
+
+            results = server.attach(job_id).result()
 
         Args:
-            job_id: the job's id (:attr:`JobHandle.id`, :meth:`jobs`), or the beginning of it.
+            job_id: the job's id (see :attr:`JobHandle.id` and :meth:`jobs`), or a unique prefix of
+                it.
 
         Raises:
-            ConfigError: several ids begin like this; the message names them.
+            ConfigError: the prefix matches several ids; the message lists them.
             JobLostError: no node knows the job: it was released, or its results have expired.
             ClusterError: the cluster does not answer.
         """
@@ -572,18 +624,30 @@ class ServerInterface:
         )
 
     def jobs(self) -> list[JobInfo]:
-        """The jobs that the cluster knows, from all clients. Raises ClusterError.
+        """Return the jobs that the cluster knows of, from all clients.
 
-        Jobs whose results were released are missing: see :meth:`history`.
+        Jobs whose results were released are not included; see :meth:`history`.
+
+        For example::
+
+            for info in server.jobs():
+                print(info)
+
+        Raises:
+            ClusterError: the cluster does not answer.
         """
         from map_reduce.client.cluster import jobs as cluster_jobs
 
         return cluster_jobs.list_cluster_jobs(self._settled())
 
     def health(self) -> ClusterHealth:
-        """Ask all nodes for the problems of the cluster, as ``map-reduce ring`` does.
+        """Check all nodes and return the cluster's problems, as ``map-reduce ring`` does.
 
-        If no node answers, that is one of the problems, and no exception.
+        If no node answers, this is reported as a problem rather than raised as an exception.
+
+        For example::
+
+            print(server.health())
         """
         from map_reduce.client.cluster import health as cluster_health
 
@@ -591,12 +655,17 @@ class ServerInterface:
         return cluster_health.check_health(self._session)
 
     def dashboard(self, port: int = 0) -> str:
-        """Get a link to a page about the jobs and nodes. This program serves it until it ends.
+        """Start a web page that shows the jobs and nodes, and return a link to it.
 
-        The page is on this machine only. Each link opens it once, in one browser.
+        This process serves the page until it exits, and only to the local machine. Each link can be
+        opened once, in one browser.
+
+        For example::
+
+            print(server.dashboard())
 
         Args:
-            port: port of the page; 0 takes a free one. The first call decides.
+            port: the port to listen on, or 0 for any free port. Only the first call sets the port.
 
         Raises:
             ConfigError: the port is in use.
@@ -610,12 +679,17 @@ class ServerInterface:
             return self._page.link()
 
     def history(self, count: int = 100) -> list[JobInfo]:
-        """List past jobs, the latest first, including those whose results are gone.
+        """Return past jobs, newest first, including those whose results are gone.
 
         Without a cluster, these are the jobs of all your scripts on this machine.
 
+        For example::
+
+            for info in server.history(10):
+                print(info)
+
         Args:
-            count: the largest number of jobs to return.
+            count: the maximum number of jobs to return.
 
         Raises:
             ClusterError: no node answers.
@@ -625,14 +699,19 @@ class ServerInterface:
         return listing.past_jobs(sources.ClusterHistory(self._settled()), count)
 
     def record(self, job_id: str) -> JobRecord:
-        """Get what is remembered about a job, even if its results are gone. ``print`` it.
+        """Return a job's printable history record, even if its results are gone.
+
+        For example::
+
+            print(server.record(job.id))
 
         Args:
-            job_id: the job's id (:attr:`JobHandle.id`, :meth:`history`), or the beginning of it.
+            job_id: the job's id (see :attr:`JobHandle.id` and :meth:`history`), or a unique prefix
+                of it.
 
         Raises:
-            ConfigError: several ids begin like this; the message names them.
-            JobLostError: nothing is remembered about it.
+            ConfigError: the prefix matches several ids; the message lists them.
+            JobLostError: there is no record of the job.
             ClusterError: no node answers.
         """
         from map_reduce.client.history import records
@@ -642,15 +721,33 @@ class ServerInterface:
     def await_results(
         self, job: JobHandle[Key, Value] | None = None, timeout_s: float | None = None
     ) -> dict[Key, Value]:
-        """Return the results of ``job``, or of the last started job: see
-        :meth:`JobHandle.result`."""
+        """Wait for a job and return its results, as :meth:`JobHandle.result` does.
+
+        If ``job`` is omitted, the job that :meth:`startup` started last is used.
+
+        >>> from map_reduce import maps, reducers
+        >>> job = server.startup(["a a"], maps.words, reducers.count)
+        >>> server.await_results()
+        {'a': 2}
+        """
         job = job or self._last
         if job is None:
             raise JobError("no job was started; call startup(data, map, reduce) first")
         return job.result(timeout_s)
 
     def close(self) -> None:
-        """End an embedded node, or close the connections to a cluster. You can call it again."""
+        """Stop an embedded node, or close the connections to a cluster.
+
+        It is safe to call this more than once. A ``with`` block calls it for you.
+
+        For example::
+
+            server = ServerInterface()
+            try:
+                lengths = list(server.map(len, ["one", "three"]))
+            finally:
+                server.close()
+        """
         if self._open_later is not None:
             self._open_later = _refuse_closed
             return

@@ -29,7 +29,7 @@ SPLIT_REDUCE_S_MIN = 0.2
 """Keys that take less time together are not worth several tasks."""
 
 SPLIT_GAIN_MIN = 2
-"""Keys must take so many times longer than the attempt has lasted."""
+"""The remaining keys must take at least this multiple of the time that the attempt has run."""
 
 
 RecordPlace = tuple[str, str, int]
@@ -137,7 +137,7 @@ class ProgressTracker:
         self._batch = batch
 
     def begin_piece(self, records: int, bytes_in: int) -> None:
-        """Count the following batches in addition to so many records and bytes."""
+        """Count the following batches in addition to ``records`` and ``bytes_in``."""
         self._batch, self._earlier = _NO_BATCH, (records, bytes_in)
 
     def allow(self, allowance: Allowance) -> None:

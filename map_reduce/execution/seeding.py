@@ -34,7 +34,7 @@ from map_reduce.util.running_task import running_task
 NamedGenerators = dict[str, Any]
 
 CHECKED_CALLS = 100
-"""So many first calls of a function without a seed are checked, and then one of each so many."""
+"""An unseeded function is checked on this many initial calls, and then at this interval."""
 
 
 class _JobGenerators:

@@ -23,7 +23,7 @@ from map_reduce.fingerprints.walk import UNKNOWN_PART, UNNAMED_MARKER_PART, Cont
 from map_reduce.pickling import markers
 
 REMEMBERED_OBJECTS_MAX = 100_000
-"""A digester forgets all parts once it keeps so many objects alive for them."""
+"""A digester forgets all parts once it keeps this many objects alive for them."""
 
 
 class _OtherParts(NamedTuple):

@@ -25,7 +25,7 @@ from map_reduce.util.environment import known_secrets
 FOLDER_PART = "the project's folder"
 
 WRAPPERS_MAX = 8
-"""So many wrappers of this library are searched for the user's function."""
+"""The maximum number of this library's wrappers to unwrap in search of the user's function."""
 
 
 class Name(NamedTuple):

@@ -35,7 +35,7 @@ from map_reduce.util.secret_values import find_secrets, hide
 from map_reduce.util.user_warnings import warn
 
 BATCH_ENTRIES = 1000
-"""So many entries of a container are pickled at once."""
+"""The number of entries of a container that are pickled at once."""
 
 FEW_ENTRIES = 16
 """The entries of a smaller container are digested one by one, so a shared one is read once."""
@@ -50,7 +50,7 @@ KnownObject = tuple[int, bytes, FirstSeen | None]
 """The ``id`` of an object, its digest, and its place if its identity can matter."""
 
 BUILTIN_LEVELS = 5
-""":func:`digest_builtin` follows so many levels of containers. It does not notice shared ones."""
+""":func:`digest_builtin` follows containers to this depth. It does not notice shared ones."""
 
 _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
     str: lambda value: b"s" + value.encode("utf-8", "surrogatepass"),

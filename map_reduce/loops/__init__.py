@@ -1,12 +1,20 @@
-"""Runs loops: work whose only source and only reader is a script (``client/items/``).
+"""Runs *loops*, such as ``server.map``: work that one script both feeds and reads.
 
-    in the script, pure                                       on each node
-    ledger.py      which items lack an outcome
-    pending_errors.py  which ones an error waits for
-    scheduler.py   the nodes, and the attempts on them        lender.py   runs them in its pool
-      batches.py     batches of items, for any free slot  ──▶ board.py    shows the loop as a job
-      lanes.py       single items, under limits for calls    journals.py stores the answers
-                                                              lent_loop.py has one loop's state
+The script's side of a loop is driven by ``client/items/``. These modules are in the script, and are
+pure::
 
-``messages/loops.py`` has what they tell each other.
+    ledger.py          tracks which items still need an outcome
+    pending_errors.py  tracks which items must finish before an error is raised
+    scheduler.py       tracks the nodes, and the attempts on them
+      batches.py       sends batches of items to any free slot
+      lanes.py         sends single items, under rate and concurrency limits
+
+These run on each node::
+
+    lender.py          runs the attempts in the node's pool
+    lent_loop.py       holds the state of one loop
+    board.py           shows the loop as a job
+    journals.py        stores the results in the cache
+
+``messages/loops.py`` defines the messages between the two sides.
 """

@@ -1,18 +1,19 @@
-"""Schedules the batches of a loop without limits for calls.
+"""Schedules the batches of a loop that has no rate or concurrency limits.
 
-1. The first task that waits goes to the node with the fewest attempts for its slots. A node has up
-   to ``BATCHES_PER_SLOT`` for each, so that its workers never wait for the script.
-2. A node's queue stays in the order of the items: attempts that wait there are withdrawn for an
-   earlier task. They are also withdrawn if another node has a free slot.
-3. An attempt whose items are far slower than expected, or whose results are far larger, gives the
-   rest back. That is cut into parts by the new pace and size.
-4. Failures are judged as in a job (``jobs/scheduling/retries.py``). If a task fails for good, its
-   items before the failed one run again, since their results were lost with the attempt.
-5. If the loop asks for backups and a slot is free, a slow task is started on a second node.
-6. If the loop can use fewer workers than there are slots, it has only so many attempts, and none
-   waits on a node. They go where it has had workers, so that these are used again.
+1. The first waiting task goes to the node with the fewest attempts per slot. A node gets up to
+   ``BATCHES_PER_SLOT`` attempts per slot, so that its workers never wait for the script.
+2. Each node's queue stays in item order: queued attempts are withdrawn to make way for an earlier
+   task. They are also withdrawn if another node has a free slot.
+3. If an attempt's items are much slower than expected, or its results much larger, it returns its
+   remaining items. These are split again according to the measured speed and size.
+4. Failures are handled as in a job (``jobs/scheduling/retries.py``). If a task fails permanently,
+   the items before the failed one run again, because their results were lost with the attempt.
+5. If backups are enabled and a slot is free, a slow task is also started on a second node.
+6. If the loop is limited to fewer workers than there are slots, it has at most one attempt per
+   worker, and none is queued on a node. Attempts go to the nodes where the loop already had
+   workers, so that these are reused.
 7. An urgent task (``pending_errors.py``) takes the slot of a later one. Only its node knows whether
-   it still waits, so it is withdrawn first, and nothing is stopped if that comes too late.
+   it is still queued, so it is withdrawn first. If it has already started, nothing is stopped.
 """
 
 from __future__ import annotations
@@ -34,16 +35,16 @@ from map_reduce.messages.work import HEAVY_S, AttemptId, Failed, MapOutput, MapW
 BATCHES_PER_SLOT = 4
 
 PATIENCE = 4
-"""Items can take so many times as long as expected before their attempt gives the rest back."""
+"""A batch is split once its items exceed their expected time by this factor."""
 
 PART_S = 0.05
-"""About how long a part of such a rest takes, besides a round trip."""
+"""The target duration of each part of a split batch, not counting the round trip."""
 
 PART_BYTES = 4 << 20
-"""About the most that the results of such a part take."""
+"""The approximate maximum size of the results of such a part."""
 
 BACKUP_AFTER_S, BACKUP_AFTER_TIMES = 1.0, 3
-"""A task is slow after this time, and after so many times that of the latest one."""
+"""A task is slow once it exceeds both this time and this multiple of the latest task's time."""
 
 
 class BatchScheduler(LoopScheduler):

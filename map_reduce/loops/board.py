@@ -1,7 +1,7 @@
-"""Shows loops to people as jobs.
+"""Makes loops visible to users as jobs.
 
-The script of a loop tells its state to one node: the first at the place of the loop's id, which is
-also the first that clients ask for a job. That node answers in place of a master.
+A loop's script reports its state to one node: the first one at the ring position of the loop's id.
+Clients that look for a job ask that node first, and it answers in place of a master.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Adds up what the attempts of a loop have cost, for its report and its timeline."""
+"""Adds up the costs of a loop's attempts, for its report and its timeline."""
 
 from __future__ import annotations
 

@@ -1,21 +1,23 @@
-"""Schedules the items of a loop with a concurrency, a rate, retries or a limit on all calls.
+"""Schedules the items of a loop that has ``concurrency``, ``rate``, ``retry`` or ``calls_max``.
 
-Each batch has one item. The items go to *lanes* (``execution/loops/lane.py``), which share the
-limits as the attempts of a job's stage do (``jobs/scheduling/call_shares.py``).
+Each batch holds one item. Items go to *lanes* (``execution/loops/lane.py``), which share the limits
+in the same way as the attempts of a job's stage (``jobs/scheduling/call_shares.py``).
 
-1. While items wait, lanes are opened: one for each slot, and at most one for each call in flight.
-2. A lane gets items once it has begun: those that it can call at once, and enough further ones that
-   it never waits for the script. If another lane has nothing to do, these are recalled. Without a
-   concurrency, one call runs in each slot, so lanes are opened for these items too.
-3. Items that a lane has not answered at its end wait again.
-4. A crash cannot be traced while calls run side by side. So an item that has met two crashes goes
-   to a *careful* lane, which gets one item at a time.
-5. If no lane suits the first item that waits, the others end for lack of items, and make room.
-6. With a cache, an answer that a dead worker has left in its journal goes to the next lane with its
-   item, and takes the place of the call.
-7. An urgent item (``pending_errors.py``) is not queued behind later ones. If these fill all lanes,
-   one lane is stopped, unless the loop has a cache or ``calls_max``: such calls can cost money.
-8. A lane is told when the loop has no item for it. Its node then ends it if another job waits.
+1. While items are waiting, lanes are opened: one per slot, and at most one per concurrent call.
+2. Once a lane has started, it gets the items that it can call immediately, plus enough to never
+   wait for the script. The extra items are recalled if another lane is idle. Without a concurrency
+   limit, each slot runs one call, so lanes are opened for the extra items too.
+3. When a lane ends, its unanswered items return to the queue.
+4. A crash cannot be traced to one item while calls run concurrently. An item that was involved in
+   two crashes therefore goes to a *careful* lane, which runs one item at a time in isolation.
+5. If no lane is suitable for the first waiting item, the lanes run out of items and end, which
+   frees their slots.
+6. With the cache, a result that a dead worker left in its journal is sent to the next lane along
+   with its item, and the call is not repeated.
+7. An urgent item (``pending_errors.py``) is never queued behind later ones. If later items fill all
+   lanes, one lane is stopped, unless the loop uses the cache or ``calls_max``, because such calls
+   can cost money.
+8. A lane is told when the loop has no item for it. Its node then ends it if another job is waiting.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWor
 CRASHES_UNTRACED = 2
 
 AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
-"""A lane has the items for this time and so many round trips."""
+"""A lane gets enough items to stay busy for this time plus this number of round trips."""
 
 AHEAD_BYTES_MAX = 4 << 20
 """But these items and their results take no more than about this."""

@@ -1,12 +1,13 @@
-"""Keeps the items of a loop until each has its one outcome.
+"""Keeps the items of a loop until each has exactly one outcome.
 
-Items come in batches. Each batch begins as one task, and is divided like a split of a job. The
-first outcome of a task counts. A task that has failed for good fails the loop, but only when all
-items before it have their results.
+Items arrive in batches. Each batch starts as one task, and can be divided like a split of a job.
+Only the first outcome of a task counts. A task that fails permanently fails the loop, but only
+after all earlier items have their results.
 
-The ledger also counts the results that its reader has not taken. While these exceed a bound, a task
-is held back if any of them comes before it. So a reader that needs the results in order can always
-go on: it either has a result to take, or the task that it waits for is not held back.
+The ledger also counts the results that the reader has not taken yet. While these exceed a limit, a
+task is held back if any untaken result precedes it. A reader that needs the results in order can
+therefore always make progress: either a result is ready, or the task that it is waiting for is not
+held back.
 """
 
 from __future__ import annotations

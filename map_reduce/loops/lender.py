@@ -1,11 +1,12 @@
 """Lends the workers of a node to loops.
 
-The node keeps no plan of a loop. It gives the script's attempts to its pool, where they share the
-slots with those of jobs, and keeps what they report until the script has fetched it. Data that
-does not fit into an order or into news is in files.
+The node does no scheduling for a loop. It passes the script's attempts to its pool, where they
+share the slots with the attempts of jobs, and keeps their reports until the script fetches them.
+Data that is too large for a message in either direction is passed in files.
 
-If a script is absent, the node *clears* its link: it frees the slots, processes and files, but does
-not end the loop, so the script can return (``docs/decisions/0062-absent-scripts.md``).
+If a script stops responding, the node *clears* its link: it frees the slots, processes and files,
+but does not end the loop, so the script can resume later
+(``docs/decisions/0062-absent-scripts.md``).
 """
 
 from __future__ import annotations
@@ -250,7 +251,8 @@ class Lender:
                 self.board.forget(loop.job_id)
 
     def _find(self, job_id: str, link: int, ordered: int) -> LentLoop | Message:
-        """Return the state of a link that has had so many orders, or else the reply to it."""
+        """Return the state of a link that has sent ``ordered`` orders, or else the reply to
+        send."""
         from map_reduce.loops.lent_loop import LentLoop  # late: only loops need it
 
         with self._lock:

@@ -1,4 +1,4 @@
-"""What a node has of one link of a loop. The lock of its lender guards it."""
+"""Holds a node's state for one link of a loop. The lender's lock protects it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Looks up stored answers for the lanes of a loop, in the cache of their node."""
+"""Looks up cached results for the lanes of a loop, in the cache of their node."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Knows which items stand between a loop and its error.
+"""Tracks the items that must finish before a loop can raise its error.
 
-A loop raises an error when a second try has confirmed it and all earlier items have their results.
-These tasks are *urgent*. By the time the script hears of a failure, its slot has gone to a later
-item, which can take hours. So if urgent tasks wait only for later items, a scheduler stops one of
-those. It runs again if the second try succeeds.
+A loop raises an error once a retry has confirmed it and all earlier items have their results. The
+tasks for these items are *urgent*. By the time the script learns of a failure, the slot has gone to
+a later item, which can take hours. So if only later items are blocking the urgent tasks, the
+scheduler stops one of those items. It runs again if the retry succeeds.
 
-A loop that skips bad items, as that of an executor does, needs all its calls. It has no urgent
-tasks unless it is failing already.
+A loop that skips bad items, such as an executor's, needs all of its calls. It has no urgent tasks
+unless it is already failing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Decides where the tasks of a loop run. This is the part that batches and lanes share.
+"""Decides where the tasks of a loop run. This module has the logic that batches and lanes share.
 
-A scheduler is pure. Its driver tells it of items, nodes, news and time, and then calls
-:meth:`LoopScheduler.take_orders`. The news of one node come in order, and each comes once. After
-:meth:`LoopScheduler.lose`, none comes from the attempts that this node had.
+A scheduler is pure. Its driver tells it about items, nodes, the nodes' reports and the time, and
+then calls :meth:`LoopScheduler.take_orders`. The reports of each node arrive in order, exactly
+once. After :meth:`LoopScheduler.lose`, no more arrive from the attempts that were on that node.
 """
 
 from __future__ import annotations
@@ -155,8 +155,8 @@ class LoopScheduler:
         return describe(NO_NODE_S_MAX)
 
     def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
-        """Before :meth:`lose`, note that a node has stopped its attempts after so many calls. None
-        is an unknown number, and an attempt that is not listed has not begun."""
+        """Before :meth:`lose`, record how many calls each attempt had made when its node stopped
+        it. None means that the number is unknown. An attempt that is not listed never started."""
 
     def lose(self, member: Member, reason: str) -> None:
         """Give a node up, and let its tasks wait for others."""

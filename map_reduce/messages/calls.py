@@ -11,10 +11,10 @@ import msgspec
 from map_reduce.messages.base import Count, ObjectTokens
 
 OUTAGE_RECORDS = 100
-"""So many failures in a row end the job if they look like an outage."""
+"""This many consecutive failures end the job if they look like an outage."""
 
 LASTING_RECORDS, LASTING_S = 10, 60.0
-"""So many failures in a row end the job if they go on for this long, whatever their cause."""
+"""This many consecutive failures end the job if they last this long, whatever their cause."""
 
 
 class CallLimits(msgspec.Struct, frozen=True, array_like=True):

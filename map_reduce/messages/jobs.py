@@ -125,7 +125,7 @@ class SubmitJob(ClientRequest, frozen=True):
 
 
 class StreamPosition(msgspec.Struct, frozen=True, array_like=True):
-    """A client has so many of the ready ``parts`` that the master of this ``epoch`` lists."""
+    """How many of the ready ``parts`` a client has, as listed by the master of this ``epoch``."""
 
     epoch: Count = 0
     parts: Count = 0

@@ -49,8 +49,8 @@ FAILURES_MIN = 3
 """Consecutive requests that must fail, because one or two can be lost by chance."""
 
 CONFIRMATIONS = 2
-"""Number of other members that must also fail to reach a member before it is dead, if there are so
-many."""
+"""Number of other members that must also fail to reach a member before it is dead, if the ring has
+that many."""
 
 UNCONFIRMED_FACTOR = 6.0
 """While no other member can confirm a silence, it must last this many times longer."""

@@ -291,8 +291,8 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Map a split and reduce it at once: the only task of a small job.
 
     If records take longer than ``patience_s`` on average, the attempt gives back those that it has
-    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with so many
-    ``partitions``.
+    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with the given number
+    of ``partitions``.
     """
 
     split: Split

@@ -22,7 +22,7 @@ from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.util.user_warnings import warn
 
 ENTRIES_MAX = 1000
-"""Of a larger value, only so many parts are compared, and the lengths of its containers."""
+"""For a larger value, only this many parts and the lengths of its containers are compared."""
 
 _LEVELS_MAX = 5
 

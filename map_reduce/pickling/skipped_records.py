@@ -25,16 +25,16 @@ _LENGTH_BYTES = 8
 
 @dataclass(frozen=True, slots=True)
 class SkippedRecord:
-    """A record or key that a job has skipped, from :meth:`JobHandle.bad_records`.
+    """A record or key that a job skipped, as returned by :meth:`JobHandle.bad_records`.
 
-    An object that is unknown, or cannot be pickled or unpickled, is None.
+    An attribute is None if its value is unknown, or cannot be pickled or unpickled.
 
     Attributes:
-        record: what the function got: the record of map, the values of reduce, or the item of a
+        record: the function's argument: the record of map, the values of reduce, or the item of a
             pipeline's step. For a line that cannot be decoded, its bytes.
-        key: the key that map or reduce got.
-        source: the input record from which the steps of a stage have made ``record``. If there are
-            no such steps, it is ``record`` itself.
+        key: the key that was passed to map or reduce.
+        source: the input record from which the earlier steps of the stage produced ``record``. If
+            there are no such steps, it is ``record`` itself.
         file: the file of the input record, or "".
         number: its number in the file or the input, counted from 0; None for a key.
         step: "map", "reduce", "read", or the description of a pipeline's step.

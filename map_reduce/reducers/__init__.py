@@ -18,21 +18,21 @@ Each is a function ``reduce(key, values)``. A direct call gives the same result 
 A dict of reducers, such as ``{"orders": count, "total": sum}``, gives a dict of results for each
 key. :func:`as_reducer` turns it into one function.
 
-Theory of operation. A reducer whose result is smaller than its values has a *combiner*:
-``combine(key, values)`` returns one value that replaces them. If a result could be mistaken for a
-value (a list of the top three, when the values are lists), it is a :class:`Part` of its own class,
-and the reducer's last call unpacks it. So parts and values can be mixed freely and repeatedly, and
-**the result does not depend on how a job was cut**:
+A reducer whose result is smaller than its values has a *combiner*: ``combine(key, values)`` returns
+one value that replaces them. If a result could be mistaken for a value (a list of the top three,
+when the values are lists), it is a :class:`Part` of its own class, and the reducer's last call
+unpacks it. So parts and values can be mixed freely and repeatedly, and **the result does not depend
+on how a job was split**:
 
 - sums of ints are exact. Sums of floats are also exact, and rounded only once at the end
   (``math.fsum``). Partial sums are kept as several floats that are exact together.
-- the smallest and largest values are chosen by a total order (``util/ordering.py``). Of equal
-  values, the first of the sequential run is taken.
+- the smallest and largest values are chosen by a total order (``util/ordering.py``). Among equal
+  values, the first in the sequential run is chosen.
 - values that cannot be combined exactly (decimals, which are rounded at each addition) are not
   combined, but added up in order.
 
 A combiner never fails because of its values: it leaves bad ones as they are, and the reducer raises
-the error for the key, however the job was cut. ``count`` ignores the values, so they are replaced
+the error for the key, however the job was split. ``count`` ignores the values, so they are replaced
 before grouping (``execution/functions.py``).
 """
 

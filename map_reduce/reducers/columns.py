@@ -16,7 +16,7 @@ from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native_columns import CompiledGroups
 
 FEW_VALUES = 4
-"""So many are not worth a call of the combiner."""
+"""This many values or fewer are not worth a call of the combiner."""
 
 
 def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[list[Any]]:

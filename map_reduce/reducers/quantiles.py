@@ -51,7 +51,7 @@ class Quantile(Reducer):
         """Return a sorted copy of the values, or a list of the first NaN alone if there is one.
 
         Raises:
-            TypeError: a value is None, a text or a collection, or two cannot be compared.
+            TypeError: a value is None, a string or a collection, or two cannot be compared.
         """
         kinds = set(map(type, values))
         examples = []
@@ -126,12 +126,12 @@ def _interpolate(low: Any, high: Any, part: int, whole: int) -> Any:
 
 
 class _Median(Quantile):
-    """The middle one of a key's values, or the mean of the middle two (``statistics.median``).
+    """The middle value of a key, or the mean of the middle two (``statistics.median``).
 
     NaN if any value is NaN.
 
     Raises:
-        TypeError: a value is None, a text or a collection, or two cannot be compared.
+        TypeError: a value is None, a string or a collection, or two cannot be compared.
     """
 
     __repr__ = Reducer.__repr__
@@ -139,10 +139,13 @@ class _Median(Quantile):
 
 
 def quantile(q: float | Rational | Decimal) -> Reducer:
-    """A reducer that returns the exact quantile ``q`` of a key's values.
+    """Return a reducer that gives the exact quantile ``q`` of a key's values.
 
-    Between two values it interpolates linearly, as ``numpy.quantile`` does by default. The result
-    is NaN if any value is NaN.
+    It interpolates linearly between values, as ``numpy.quantile`` does by default. The result is
+    NaN if any value is NaN.
+
+    >>> reducers.quantile(0.25)("Rome", [1.0, 2.0, 3.0])
+    1.5
 
     Args:
         q: from 0, the smallest value, to 1, the largest. 0.5 is the :data:`median`.

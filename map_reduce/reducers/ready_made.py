@@ -369,7 +369,7 @@ class _Sum(_Adding):
     decimal context are added with as many digits as they need.
 
     Raises:
-        TypeError: a value is None, a text or a collection, or cannot be added to the others.
+        TypeError: a value is None, a string or a collection, or cannot be added to the others.
     """
 
     plain = True
@@ -390,8 +390,8 @@ class _Sum(_Adding):
 class _Mean(_Adding):
     """The arithmetic mean of a key's values: their :data:`sum` divided by their number.
 
-    If all values have one other type of real numbers, such as numpy's ``float16``, the result is as
-    exact as that type allows (``statistics.mean``).
+    If all values have the same non-standard real type, such as numpy's ``float16``, the result is
+    as exact as that type allows (``statistics.mean``).
 
     Raises:
         TypeError: see :data:`sum`; or the sum cannot be divided by a number.
@@ -464,7 +464,7 @@ class _Extreme(Reducer):
 
 
 class _Min(_Extreme):
-    """The smallest of a key's values; the first of equal ones. NaN if any value is NaN.
+    """The smallest of a key's values, or NaN if any value is NaN. In a tie, the first wins.
 
     Raises:
         TypeError: a value is None, or two cannot be compared.
@@ -474,7 +474,7 @@ class _Min(_Extreme):
 
 
 class _Max(_Extreme):
-    """The largest of a key's values; the first of equal ones. NaN if any value is NaN.
+    """The largest of a key's values, or NaN if any value is NaN. In a tie, the first wins.
 
     Raises:
         TypeError: a value is None, or two cannot be compared.
@@ -540,22 +540,31 @@ class _TopPart(Part):
 
 
 def top(k: int, key: Callable[[Any], Any] | None = None) -> Reducer:
-    """A reducer that returns the ``k`` largest values, the largest first.
+    """Return a reducer that gives the ``k`` largest values, in descending order.
 
     Equal values stay in the order of the sequential run.
 
+    >>> reducers.top(2)("Rome", [5, 1, 3])
+    [5, 3]
+
     Args:
-        k: how many values, at least 1. Keys with fewer values return all.
+        k: the number of values, at least 1. A key with fewer values gets all of them.
         key: a function that returns the sort key of a value. None compares the values themselves.
 
     Raises:
-        FunctionError: ``k`` or ``key`` cannot be used.
+        FunctionError: ``k`` or ``key`` is invalid.
     """
     return _Top("top", k, key)
 
 
 def bottom(k: int, key: Callable[[Any], Any] | None = None) -> Reducer:
-    """A reducer that returns the ``k`` smallest values, the smallest first. See :func:`top`."""
+    """Return a reducer that gives the ``k`` smallest values, in ascending order.
+
+    See :func:`top` for the arguments.
+
+    >>> reducers.bottom(2)("Rome", [5, 1, 3])
+    [1, 3]
+    """
     return _Top("bottom", k, key)
 
 
@@ -594,9 +603,9 @@ class _Collect(Reducer):
 
 
 class _Distinct(Reducer):
-    """A key's different values, as a list, in the order in which they first occur.
+    """A key's distinct values, as a list, in the order in which they first occur.
 
-    Of equal values, such as ``1`` and ``1.0``, the first is kept. All NaNs count as equal.
+    Among equal values, such as ``1`` and ``1.0``, the first is kept. All NaNs count as equal.
 
     Raises:
         TypeError: a value cannot be hashed, or its class compares instances only by identity.
@@ -629,9 +638,9 @@ class _Distinct(Reducer):
 
 
 class _CountDistinct(_Distinct):
-    """The number of different values of a key. See :data:`distinct`.
+    """The number of a key's distinct values. See :data:`distinct`.
 
-    All different values are kept in memory until they are counted.
+    All distinct values are kept in memory until they are counted.
     """
 
     def __call__(self, key: object, values: Iterable[Any]) -> int:

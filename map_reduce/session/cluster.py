@@ -504,8 +504,8 @@ class Session:
             spawner.preload_beside(["pyarrow", "pyarrow.parquet"])
 
     def expect_work(self, tasks: int | None = None) -> None:
-        """Start the worker processes of a node in this process, while so many tasks are being
-        prepared; None: one for every slot."""
+        """Start the worker processes of a node in this process, while ``tasks`` tasks are being
+        prepared. None means one per slot."""
         if self._node is not None:
             self._node.workers.pool.expect(tasks)
 

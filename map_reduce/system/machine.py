@@ -89,7 +89,7 @@ def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> in
 
 
 def processor_share(workers: int) -> int:
-    """Return how many processors each of so many workers has, at least one."""
+    """Return how many processors each of the ``workers`` gets, which is at least one."""
     return max(1, processors() // max(1, workers))
 
 

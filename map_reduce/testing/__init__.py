@@ -1,4 +1,4 @@
-"""Test your own jobs with the faults that map-reduce itself is tested with.
+"""Test your own jobs under the same faults that map-reduce uses in its own tests.
 
 See docs/guides/test-your-program.md.
 """

@@ -78,6 +78,8 @@ class ChaosNode:
 class ChaosCluster:
     """A ring of ``nodes`` node processes into which you can inject faults.
 
+    For example::
+
         with ChaosCluster(5, seed=7) as cluster, cluster.server() as server:
             job = server.startup(data, map, reduce)
             cluster.kill_random()
@@ -85,17 +87,18 @@ class ChaosCluster:
 
     Args:
         nodes: number of nodes at the start.
-        seed: decides what the random methods do; None draws one. Error messages contain it.
-        slots: worker processes of each node.
-        keep_data: give each node a data folder, so that it keeps its data over a restart.
+        seed: determines what the ``…_random`` methods do. By default, it is chosen at random. Error
+            messages contain it.
+        slots: the number of worker processes on each node.
+        keep_data: give each node a data folder, so that it keeps its data across restarts.
         settings: ``MR_…`` environment variables of the nodes, as in docs/operating/settings.md.
 
-    The nodes' log is at :attr:`log_path`. All nodes end when this is closed, or when this process
-    dies.
+    The nodes' log is at :attr:`log_path`. All nodes stop when the cluster is closed, or when this
+    process dies.
 
     Raises:
         NoNodeError: a node did not start; the message has the last lines of the log.
-        ConfigError: this is Windows, which has no nodes.
+        ConfigError: the platform is Windows, where nodes cannot run.
     """
 
     def __init__(
@@ -136,7 +139,7 @@ class ChaosCluster:
 
     @property
     def running(self) -> list[ChaosNode]:
-        """Nodes whose process runs."""
+        """The nodes that are running."""
         return self._nodes_in("running")
 
     @property
@@ -273,10 +276,10 @@ class ChaosCluster:
         """Start a node again at its address. If it is not down, kill it first.
 
         Args:
-            keep_data: whether its data folder stays, or is emptied.
+            keep_data: whether to keep the node's data folder, rather than empty it.
 
-        A node cannot join while its neighbours do not know yet that its old process is dead; it
-        then ends with a message. It is started up to three times.
+        A node cannot join until its neighbours have noticed that its old process is dead, and exits
+        with a message if it tries too early. It is therefore started up to three times.
 
         Raises:
             NoNodeError: the node did not start, or there is no ring to join.
@@ -344,11 +347,12 @@ class ChaosCluster:
             return collect_ring_report(session, [node.address for node in self.running])
 
     def await_whole(self, timeout_s: float = 60.0) -> RingReport:
-        """Wait until the ring consists of exactly the running nodes, and each of them can give
-        tasks to all. Return the ring's state.
+        """Wait until the ring consists of exactly the running nodes, and each of them can send
+        tasks to all the others. Return the ring's state.
 
         Raises:
-            ClusterError: it does not after ``timeout_s`` seconds; the message says what is wrong.
+            ClusterError: the ring is not whole after ``timeout_s`` seconds; the message says what
+                is wrong.
         """
         what = "the ring is ideal, and all masters know all nodes"
         return self.await_report(self._is_ready, what, timeout_s)
@@ -363,8 +367,8 @@ class ChaosCluster:
         again.
 
         Raises:
-            ClusterError: they are not after ``timeout_s`` seconds; the message says what is
-                missing.
+            ClusterError: they are still incomplete after ``timeout_s`` seconds; the message says
+                what is missing.
         """
         return self.await_report(self._has_all_copies, "all copies are made", timeout_s)
 
@@ -414,7 +418,7 @@ class ChaosCluster:
             return log.read()
 
     def close(self) -> None:
-        """End all nodes, and delete their data folders. You can call it again."""
+        """Stop all nodes and delete their data folders. It is safe to call this more than once."""
         for timer in self._timers:
             timer.cancel()
             timer.join()

@@ -43,7 +43,7 @@ class ChaosRun(NamedTuple):
     """A job that gave the right result.
 
     Attributes:
-        seed: decides the faults.
+        seed: the seed that determined the faults.
         result: the result of the job.
         faults: how many nodes were killed or paused during the job.
         story: each fault, with its node and time.
@@ -70,13 +70,18 @@ def run_under_chaos(
 ) -> ChaosRun:
     """Run a job while nodes die or pause, and compare the result with :func:`sequential`.
 
+    For example::
+
+        run = run_under_chaos(["a b", "b"], maps.words, reducers.count, seed=7)
+
     Args:
         data: any input of ``startup``. It has to fit in memory.
-        seed: decides which nodes die or pause, and when; None draws one. Error messages contain it.
-        nodes, slots, settings: of the ring; see :class:`ChaosCluster`.
-        last_s: the map phase of a small job is made at least this long, by a pause before each
-            record, so that faults can happen meanwhile; 0 adds no pause.
-        timeout_s: seconds that the job can take.
+        seed: determines which nodes die or pause, and when. By default, it is chosen at random.
+            Error messages contain it.
+        nodes, slots, settings: see :class:`ChaosCluster`.
+        last_s: the minimum duration of the map phase, in seconds. A small job pauses before each
+            record, so that there is time for faults to happen. 0 disables the pauses.
+        timeout_s: the maximum number of seconds that the job can take.
 
     Raises:
         AssertionError: the result differs, or the job failed; the message has the differences, the

@@ -32,12 +32,12 @@ def sequential(
     Args:
         data: any input of ``startup``: items, a mapping, files, a data frame, a job or a dataset.
         combine: if given, called once for each key. A correct combiner does not change the result.
-        sort: whether results are in the order of keys.
+        sort: whether to sort the results by key.
         sort_values: whether reduce gets sorted values; or a function that returns their sort key.
 
     Raises:
         InputError: the data cannot be read; the message names the file.
-        Exception: what the functions raise.
+        Exception: whatever the functions raise.
 
     >>> sequential(["a b", "b"], lambda n, line: [(w, 1) for w in line.split()],
     ...            lambda word, counts: sum(counts))

@@ -46,7 +46,7 @@ class Simulated(NamedTuple):
         result: the result of the job.
         runs: the number of seeds.
         faults: deaths, pauses and partitions, in all runs together.
-        takeovers: how often a node has begun to replace a silent master.
+        takeovers: how often a node began to take over from an unresponsive master.
         attempts: number of attempts that began, including those that died with their nodes.
     """
 
@@ -73,6 +73,10 @@ def simulate(
     and other nodes die, nodes pause, pairs of nodes cannot reach each other, and messages are lost
     or arrive twice.
 
+    For example::
+
+        run = simulate(["a b", "b"], maps.words, reducers.count, seeds=range(3))
+
     Args:
         data: any input of ``startup``. It is read once, and has to fit in memory.
         sort, sort_values: as for ``startup``; the order of results is compared, too.
@@ -83,7 +87,7 @@ def simulate(
             compared without a combiner), or the job ended in another way. The message has the
             faults, and how to run that seed again.
         FunctionError, InputTypeError: the functions or the data cannot be sent to nodes.
-        Exception: what the functions raise in the sequential run.
+        Exception: whatever the functions raise in the sequential run.
     """
     if is_async(map):
         map = partial(call_and_wait, map)

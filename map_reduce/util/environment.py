@@ -158,7 +158,7 @@ def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
 
 
 def set_worker_share(threads: int, gpus: Sequence[str] = ()) -> None:
-    """Limit this process to these GPUs, and to so many threads unless the user has set a number.
+    """Limit this process to these GPUs, and to ``threads`` threads unless the user set a number.
     The limits outlast :func:`set_variables`. 0 and () are no limits."""
     _remove_thread_limits()
     _share.clear()

@@ -21,7 +21,7 @@ from map_reduce.util import bytecode
 from map_reduce.util.bytecode import KeyPath, RowUnion
 
 OBJECTS_MAX = 50_000
-"""So many objects are searched for functions that rebind a variable."""
+"""The maximum number of objects to search for functions that rebind a variable."""
 
 _FRAME_READERS = (locals, vars, eval, exec, sys._getframe)
 _FRAME_WORDS = frozenset(

@@ -75,7 +75,7 @@ class NodePool(WorkerPool, Protocol):
     """A pool that can prepare for work."""
 
     def expect(self, tasks: int | None = None) -> None:
-        """Prepare: there will be so many tasks soon; None: one for every slot."""
+        """Prepare for ``tasks`` tasks that will arrive soon. None means one per slot."""
 
 
 LAST_LINES = 20

@@ -60,7 +60,9 @@ def per_worker(function: Callable[[], T], /, *, timeout_s: float = ...) -> Calla
 @overload
 def per_worker(*, timeout_s: float = ...) -> _Decorator: ...
 def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
-    """Make a function's value on first use, once in each worker (``docs/guides/run-a-model.md``).
+    """Decorate a function so that each worker calls it once, on first use, and keeps its value.
+
+    See ``docs/guides/run-a-model.md``.
 
     >>> @per_worker
     ... def squares():
@@ -68,12 +70,14 @@ def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
     >>> squares() is squares()
     True
 
-    A generator yields the value, and cleans up after that. The value of an ``async def`` is
-    awaited: ``await client()``. If the function fails, the job fails with a FunctionError.
+    A generator function yields the value, and can clean up after the ``yield``. For an
+    ``async def`` function, await the value, as in ``await client()``. If the function fails, the
+    job fails with a FunctionError.
 
     Args:
-        function: takes no arguments.
-        timeout_s: seconds that it can take in a worker. They do not count for any record.
+        function: a function without arguments.
+        timeout_s: the maximum number of seconds that the function can take in a worker. This time
+            does not count towards any record's timeout.
 
     Raises:
         FunctionError: ``function`` is not callable, or needs arguments.

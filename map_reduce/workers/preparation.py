@@ -19,7 +19,8 @@ class Preparation(NamedTuple):
     """What an executor asks of each of its processes.
 
     Attributes:
-        calls_max: after so many calls, the process is replaced. Each batch must have one call.
+        calls_max: the number of calls after which the process is replaced. Each batch must have one
+            call.
         threads: the limit for numeric libraries.
     """
 

@@ -18,7 +18,7 @@ FULL_SHARE = 0.9
 TARGET_SHARE = 0.95
 
 ESTIMATES_MAX = 3
-"""After so many estimates, the number of rows is found by bisection."""
+"""After this many estimates, the number of rows is found by bisection."""
 
 
 class FileLimits(NamedTuple):

@@ -32,7 +32,7 @@ from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
 from map_reduce.messages import derive_key
 
 STEP_NUMBERS = 64
-"""Results are looked for under so many numbers of steps."""
+"""How many step numbers are tried when looking up results."""
 
 _VERSION_PART = "the version"
 

@@ -23,7 +23,7 @@ from map_reduce.messages.entry_names import MADE_BY_NOTE
 from map_reduce.util.user_warnings import warn
 
 KEYS_AT_EACH_END = 32
-"""So many of the first and of the last keys show whether a run has stored anything."""
+"""The number of keys at each end that are checked to see whether a run stored anything."""
 
 
 class CachedCode(NamedTuple):

@@ -28,7 +28,7 @@ class ClusterHealth:
     """What is wrong with a cluster. ``str()`` gives the problems, and what to do about them.
 
     Attributes:
-        problems: the worst first.
+        problems: the problems that were found, the most severe first.
         seen_at_s: when the nodes were asked, in seconds since 1970.
     """
 

@@ -42,7 +42,7 @@ class JobInfo:
         stages: the stages of a pipeline; other jobs have none.
         calls: see :attr:`JobProgress.calls`.
         owner: the name in the certificate of the client that submitted it, or else its user.
-        title: its name with its input and its script, for people.
+        title: a display title with the job's name, input and script.
         fraction, remaining_s: see :class:`JobProgress`; None unless it is mapping or reducing.
     """
 

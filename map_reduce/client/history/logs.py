@@ -29,7 +29,7 @@ FOLLOW_S = 0.5
 
 
 class LogLine(NamedTuple):
-    """A line that a task of a job has printed, logged or warned with."""
+    """A line of a task's printed output, log messages or warnings."""
 
     task: str
     """``map 3``, ``reduce 0``; ``task 0`` if the job has a single task; ``import`` if the line was
@@ -64,7 +64,7 @@ class JobLog:
         """Return the lines since the last call, by time.
 
         Args:
-            asked_max: ask at most so many nodes, those with the oldest answers first.
+            asked_max: the maximum number of nodes to ask, starting with the oldest answers.
 
         Raises:
             ClusterError: no node answers.

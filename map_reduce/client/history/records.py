@@ -80,10 +80,10 @@ def status_to_past_job(status: JobStatus, command: str = "") -> PastJob:
 
 @dataclass(frozen=True)
 class JobRecord:
-    """What is known of a job, even if its results are gone. ``print`` it.
+    """The printable history record of a job, which is kept even after its results are gone.
 
     Attributes:
-        id, name: as the job's handle has them.
+        id, name: the same as on the job's handle.
         state: ``done``, ``failed``, ``cancelled``, or the current phase.
         submitted_at_s, ended_at_s: seconds since 1970; None if unknown, or if the job still runs.
         time_s: how long the job has taken.
@@ -94,7 +94,7 @@ class JobRecord:
         report: the cost of the job.
         stages: the stages of a pipeline; other jobs have none.
         owner: the name in the certificate of the client that submitted it, or else its user.
-        title: its name with its input and its script, for people.
+        title: a display title with the job's name, input and script.
         warnings: the text of each :class:`~map_reduce.errors.MapReduceWarning` of the run.
     """
 
@@ -131,7 +131,7 @@ class JobRecord:
         return list_failed_calls(self._failure, self._tally)
 
     def explain(self) -> Explanation:
-        """Return how the job was cut, how much data it moved and how evenly."""
+        """Return how the job was split, how much data it moved and how evenly."""
         return explain_measured(self._figures, self._progress, combines=None, tally=self._tally)
 
     def as_dict(self) -> dict[str, Any]:

@@ -61,7 +61,7 @@ class StoredInput:
             self._delete()
 
     def release(self) -> None:
-        """Let the cluster delete it: at once, or as soon as the jobs that read it have ended."""
+        """Let the cluster delete the data as soon as no job is reading it."""
         with self._pin_lock:
             self._is_released = True
             can_delete = not self._pins
@@ -75,13 +75,13 @@ class StoredInput:
 class Dataset(StoredInput):
     """A stored input, from :meth:`ServerInterface.dataset`. Pass it to ``startup`` as the data.
 
-    A ``with`` block releases it at its end. It is deleted as soon as it is released and no job
-    reads it any more, or when its time is up.
+    Leaving a ``with`` block releases the dataset. It is deleted once it is released and no job is
+    reading it, or when its ``ttl_s`` expires.
 
     Attributes:
-        id: of the job that owns its blocks, as shown by ``map-reduce jobs``. Other programs
+        id: the id of the job that owns its blocks, as shown by ``map-reduce jobs``. Other programs
             pass it to :meth:`ServerInterface.attach`.
-        size_bytes: of its blocks, in one copy.
+        size_bytes: the total size of its blocks, not counting replicas.
     """
 
     is_dataset = True

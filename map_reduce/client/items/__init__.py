@@ -1,1 +1,1 @@
-"""Runs one function over many items: ``server.map``, the executor, and the backend for joblib."""
+"""Runs one function over many items, for ``server.map``, the executor and the joblib backend."""

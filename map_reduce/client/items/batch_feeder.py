@@ -1,4 +1,4 @@
-"""Sends the items of a loop without limits on calls, in batches."""
+"""Sends the items of a loop in batches, if it has no rate or concurrency limits."""
 
 from __future__ import annotations
 

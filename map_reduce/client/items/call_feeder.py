@@ -1,10 +1,10 @@
-"""Sends the items of a loop with limits on calls to its lanes, unless they need no call.
+"""Sends the items that need a call to the lanes of a loop with rate or concurrency limits.
 
     input ──▶ digest ──▶ equal to an earlier item? ──▶ in the cache? ──▶ a lane
                                │ (with dedupe)              │
                                └────────▶ results ◀─────────┘
 
-So an item reaches a worker only if the script finds no answer for it (``loop_cache.py``).
+An item reaches a worker only if the script finds no existing result for it (``loop_cache.py``).
 """
 
 from __future__ import annotations

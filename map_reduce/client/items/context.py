@@ -1,4 +1,4 @@
-"""Defines what a loop needs of its ``ServerInterface``."""
+"""Defines what a loop needs from its ``ServerInterface``."""
 
 from __future__ import annotations
 

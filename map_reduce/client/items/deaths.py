@@ -1,4 +1,7 @@
-"""Defines the error of a call that ends its worker. Its base class is slow to import."""
+"""Defines the error for a call that kills its worker.
+
+It has its own module because its base class is slow to import.
+"""
 
 from __future__ import annotations
 

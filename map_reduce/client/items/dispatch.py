@@ -1,17 +1,19 @@
-"""Sends the calls of an executor to a run, and their outcomes to those who wait for them.
+"""Sends an executor's calls to a run, and delivers their outcomes to the callers.
 
     add ──▶ a queue for each function ──sender──▶ run ──receiver──▶ futures, and callbacks
 
-A future is *running* from the moment its batch is sent. Few batches are in flight, so all other
-calls can still be cancelled. A batch takes only calls that already wait, so none waits for company.
+A future is *running* from the moment its batch is sent. Only a few batches are in flight, so all
+other calls can still be cancelled. A batch takes only the calls that are already queued, so no call
+is delayed to fill a batch.
 
-The run skips a call that ends its worker or takes too long, and its future gets the reason.
-If workers cannot load a function, the run fails after all earlier calls have ended. The calls of
-that function get the error, and a new run gets the others. Any other failure goes to all running
-futures, and the next batch begins a new run. Only an initializer that fails breaks the executor.
+If a call kills its worker or times out, the run skips it and its future gets the reason. If the
+workers cannot load a function, the run fails once all earlier calls have finished. The calls of
+that function get the error, and the others move to a new run. Any other failure is set on all
+running futures, and the next batch starts a new run. Only a failing initializer breaks the
+executor.
 
-A run can also end unnoticed while it has no calls, if its job is cancelled or its cluster is
-restarted. The batches that were added after its last contact with a node then go to a new run.
+A run can also end unnoticed while it is idle, if its job is cancelled or its cluster is restarted.
+The batches that were added after its last contact with a node then go to a new run.
 """
 
 from __future__ import annotations

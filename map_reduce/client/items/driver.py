@@ -3,8 +3,8 @@
     the loop's thread ── batches ──▶ ┌ events ─▶ scheduler ─▶ orders ┐ ──▶ a link for each node
                       ◀── outcomes ─ └───────────────────────────────┘ ◀── news, room, members
 
-Everything that happens is an event for this one thread. So the scheduler needs no lock, Ctrl-C
-never interrupts it, and calls go on while the body of the user's loop runs.
+This one thread handles every event. As a result, the scheduler needs no lock, Ctrl-C never
+interrupts it, and calls continue while the body of the user's loop is running.
 """
 
 from __future__ import annotations

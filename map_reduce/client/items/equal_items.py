@@ -1,7 +1,7 @@
-"""Lets the equal items of a loop with ``dedupe`` share one call.
+"""Lets duplicate items share one call in a loop with ``dedupe``.
 
-Only the first of them is called. Its result is kept in a temporary file, since an equal item can
-come at any later time, and each gets a copy of its own.
+The function is called only for the first occurrence. Its result is kept in a temporary file,
+because a duplicate can arrive at any later time. Each duplicate gets its own copy of the result.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 RANGE_CALLS = 4096
-"""The items of a collection are queued so many at a time."""
+"""The number of items of a collection that are queued at a time."""
 
 _ARRAY_PACKAGES = frozenset(("array", "numpy", "pandas", "polars", "pyarrow"))
 """Their arrays and columns hold all their items, as a list does."""
@@ -63,7 +63,8 @@ def check_call_options(options: Options | None, method: str) -> Options:
 
 
 class ClusterExecutor(concurrent.futures.Executor):
-    """Runs calls on all workers. Get one from :meth:`ServerInterface.executor`."""
+    """An executor that runs calls on all workers. Create one with
+    :meth:`ServerInterface.executor`."""
 
     def __init__(
         self,
@@ -96,11 +97,17 @@ class ClusterExecutor(concurrent.futures.Executor):
         return self._pool.workers_max or self._session.capacity()[0]
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Schedule ``fn(*args, **kwargs)``, with the arguments as they are now.
+        """Schedule ``fn(*args, **kwargs)`` and return a future for its result.
+
+        The call uses the values that the arguments have when it is submitted.
+
+        >>> with server.executor() as executor:
+        ...     executor.submit(pow, 2, 10).result()
+        1024
 
         Raises:
-            RuntimeError: the executor was shut down, or its initializer has failed. Any other
-                error belongs to the future.
+            RuntimeError: the executor was shut down, or its initializer failed. Any other error is
+                set on the future.
         """
         self._dispatcher.check_open()
         future: Future[T] = Future()
@@ -121,11 +128,18 @@ class ClusterExecutor(concurrent.futures.Executor):
         chunksize: int = 1,
         buffersize: int | None = None,
     ) -> Iterator[T]:
-        """Schedule a call for all items at once, and return their results in order.
+        """Schedule a call for every item immediately, and return the results in order.
+
+        >>> with server.executor() as executor:
+        ...     list(executor.map(pow, [2, 3], [3, 2]))
+        [8, 9]
 
         Args:
-            chunksize: is only the unit of ``buffersize``. Calls travel in batches by their speed.
-            buffersize: read only so many chunks of items ahead of the results.
+            timeout: the maximum number of seconds to wait for results, counted from this call.
+            chunksize: only sets the unit of ``buffersize``. Calls are batched automatically,
+                according to how long they take.
+            buffersize: the maximum number of chunks to read ahead of the results. By default, the
+                whole input is read immediately.
         """
         ahead = check_map_arguments(chunksize, buffersize)
         deadline_s = None if timeout is None else time.monotonic() + timeout
@@ -164,9 +178,18 @@ class ClusterExecutor(concurrent.futures.Executor):
                 self._dispatcher.add(CallRange(results, number, calls), needs, kind)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Take no more calls. The job ends after the last one, or at Ctrl-C during the wait.
+        """Stop accepting calls.
 
-        If this is the script's answer to Ctrl-C, the running calls end too.
+        The job ends after the last call, or if Ctrl-C is pressed during the wait. If the script
+        calls this method in response to Ctrl-C, running calls are stopped too.
+
+        For example::
+
+            executor.shutdown(cancel_futures=True)
+
+        Args:
+            wait: whether to wait for the pending calls to finish.
+            cancel_futures: whether to cancel the calls that have not started.
         """
         dispatcher = self._dispatcher
         follows_ctrl_c = interrupts.is_being_handled() or (
@@ -182,8 +205,14 @@ class ClusterExecutor(concurrent.futures.Executor):
             dispatcher.wait()
 
     def kill_workers(self) -> None:
-        """Shut down without waiting. Running calls get a ``BrokenProcessPool``, and the others are
-        cancelled."""
+        """Shut down immediately.
+
+        Running calls get a ``BrokenProcessPool``, and all other calls are cancelled.
+
+        For example::
+
+            executor.kill_workers()
+        """
         from concurrent.futures.process import BrokenProcessPool
 
         self._dispatcher.abort(BrokenProcessPool("the workers of the executor were killed"))

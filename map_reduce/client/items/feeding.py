@@ -1,6 +1,7 @@
 """Reads the input of a ``server.map``, and defines how its items get to the workers.
 
-``batch_feeder.py`` sends them in batches. ``call_feeder.py`` serves loops with limits on calls.
+``batch_feeder.py`` sends them in batches. ``call_feeder.py`` handles loops with rate or concurrency
+limits.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class LoopInput:
         self._take(items, size - len(items))
 
     def _take(self, items: list[Any], count: int) -> bool:
-        """Append so many items. Returns False if the input has ended, or the read was hurried."""
+        """Append ``count`` items. Returns False if the input has ended, or the read was hurried."""
         end = len(items) + count
         if self.can_change:  # compiled code takes the items, yet hurry() can stop it at any one
             turns = self._turns = [self._items] * count

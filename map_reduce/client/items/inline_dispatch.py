@@ -1,7 +1,7 @@
-"""Makes the calls of an executor of ``ServerInterface("inline")`` while they are submitted.
+"""Implements the executor of ``ServerInterface("inline")``, which runs each call on submission.
 
-The ways to wait for a future, such as ``concurrent.futures.wait``, give the waiting thread no
-chance to make a call. So each future is done before its caller gets it.
+Functions that wait for futures, such as ``concurrent.futures.wait``, give the waiting thread no
+chance to run a call. Each future is therefore already done when it is returned.
 """
 
 from __future__ import annotations

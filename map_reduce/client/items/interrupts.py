@@ -1,7 +1,7 @@
-"""Notices a Ctrl-C that the script has caught. The terminal's signal does not reach workers.
+"""Detects a Ctrl-C that the script caught. The terminal's signal does not reach workers.
 
-Python writes the number of each signal to its wakeup descriptor. The handler stays as it is,
-because ``asyncio.run`` and others install their own only if they find the default one.
+Python writes the number of each signal to its wakeup descriptor. The signal handler is left
+unchanged, because ``asyncio.run`` and others install their own only if they find the default one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Carries the orders of a loop to one node, and its news back (``messages/loops.py``)."""
+"""Sends a loop's orders to one node, and receives the node's reports (``messages/loops.py``)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Finds the stored answers for the items of a loop, in its script.
+"""Looks up the cached results for the items of a loop, from within the script.
 
-Answers are stored under the digests that workers compute. For built-in data, the script computes
-the same ones. For any other item it has a digest of its own, under which a lane stores a link to
-the answer (``execution/loops/linked_calls.py``).
+Results are stored under digests that the workers compute. For built-in types, the script computes
+the same digests. For any other item, it computes a different digest, under which a lane stores a
+link to the result (``execution/loops/linked_calls.py``).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Feeds the run of a ``server.map`` and hands its results out, in the thread of the user's loop.
+"""Feeds items to the run of a ``server.map`` and yields its results, in the user's thread.
 
-Items are read a little ahead of the results that the loop has taken.
+Items are read slightly ahead of the results that the user has consumed.
 """
 
 from __future__ import annotations

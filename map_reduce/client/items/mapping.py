@@ -1,6 +1,6 @@
 """Implements ``server.map``: checks its arguments, and chooses how its items run.
 
-They go to borrowed workers (``map_loop.py``), unless only a job can do what is asked for
+Items go to borrowed workers (``map_loop.py``), unless the call needs a feature that only jobs have
 (``windows.py``).
 """
 

@@ -1,4 +1,4 @@
-"""Defines the data that batches of a loop need, and that each node gets once."""
+"""Defines the data that a loop's batches depend on, which is sent to each node only once."""
 
 from __future__ import annotations
 

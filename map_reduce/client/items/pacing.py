@@ -1,4 +1,4 @@
-"""Decides how many items a batch of a loop has."""
+"""Chooses the number of items in each batch of a loop."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.08, 0.25, 0.25
 """A batch costs about 5 ms of processor time, but a long one delays its first results."""
 
 GROWTH = 8
-"""A batch has at most so many times the items of the largest one that has ended."""
+"""A batch can be larger than the largest finished batch by at most this factor."""
 
 ITEMS_MAX = 1 << 17
 """The numbers of all items that a batch skips must fit into a message."""

@@ -5,12 +5,13 @@
                          ├─ a large function, such as a ``partial`` ─────▶ a file
                          └─ all else, also the variables of closures ──▶ the call's own pickle
 
-A worker process loads a single code bundle. So each function has a bundle and processes of its own.
-The bundle is made again if a call needs a further definition, or if one of its functions names a
-global that now has another value. Arrays are recognised by their bytes, so a changed one is new.
+A worker process loads a single code bundle. Each function therefore has its own bundle and its own
+processes. The bundle is rebuilt if a call needs another definition, or if one of its functions
+refers to a global whose value has changed. Arrays are identified by their bytes, so a modified
+array counts as a new one.
 
-Each call is pickled when it is submitted. While calls wait, they keep a single copy of each part
-whose bytes are equal: of the function, of an argument, or of an array in either.
+Each call is pickled when it is submitted. Queued calls share a single copy of any part whose bytes
+are identical: the function, an argument, or an array inside either of them.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ SHARED_PER_CALL_MAX = 64
 """Each takes a file descriptor in the worker."""
 
 SAMPLED_BYTES = 256
-"""So many bytes of an array find the earlier array with which it is compared."""
+"""The number of bytes that are sampled to find an earlier array to compare an array with."""
 
 BUNDLES_MAX, DEFINITIONS_MAX = 32, 200
 """Bounds for a program that makes ever new functions or classes."""

@@ -1,4 +1,4 @@
-"""Checks the arguments that an executor shares with ``ProcessPoolExecutor``, with its errors."""
+"""Checks the arguments shared with ``ProcessPoolExecutor``, and raises the same errors as it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Defines the calls that wait in an executor, and takes their outcomes to those who asked."""
+"""Defines an executor's queued calls, and delivers their outcomes to the callers."""
 
 from __future__ import annotations
 

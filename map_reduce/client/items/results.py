@@ -1,9 +1,9 @@
 """Gives the results of ``server.map`` a length, so that ``tqdm(server.map(...))`` shows a total.
 
 The results are a generator, and programs rely on that. NumPy recognises a generator by its class.
-Polars and pandas take anything that is ``Sized`` or has ``__len__`` for a collection, which they
-may index or read twice. tqdm, however, just calls ``len``. So the object here answers ``len``, and
-passes for its generator in every other respect.
+Polars and pandas treat anything that is ``Sized`` or has ``__len__`` as a collection, which they
+may index or read twice. tqdm, however, just calls ``len``. The object defined here therefore
+supports ``len``, and looks like its generator in every other respect.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Follows the members of a ring while a loop runs, and notices if no node answers any more."""
+"""Tracks the members of a ring while a loop runs, and detects when no node answers any more."""
 
 from __future__ import annotations
 

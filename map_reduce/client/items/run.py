@@ -1,4 +1,4 @@
-"""Runs a function on items that this process adds while it runs."""
+"""Runs a function on items that this process keeps adding during the run."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ class LoopRun:
         length: the number of items, if it is known.
         avoided: nodes that get no items.
         workers_max: how many batches can run at a time on all nodes together.
-        untaken_bytes_max: while so many bytes of outcomes lack a :meth:`note_taken`, only items
-            before them are started.
+        untaken_bytes_max: once this many bytes of outcomes are waiting for :meth:`note_taken`, only
+            the items before them are started.
 
     Attributes:
         latest: what the loop's scheduler has said last.

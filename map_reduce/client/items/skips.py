@@ -1,4 +1,4 @@
-"""Counts the items that a loop skips, and finds the one that is too many."""
+"""Counts the items that a loop skips, and finds the first one that exceeds the limit."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from map_reduce.messages.tally import EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.messages.work import Failure
 
 ASSUMED_ITEMS_MIN, ASSUMED_TIMES = 4096, 4
-"""A few items say nothing of a share. So while their number is unknown, it is assumed to be at
-least this, and so many times that of the items so far."""
+"""A fraction of a few items is meaningless. While the total is unknown, it is assumed to be at
+least this number, and at least this multiple of the items so far."""
 
 
 class SkipLimit:

@@ -45,7 +45,7 @@ def describe_loop(
     phase: str,
     failure: Failure | None,
 ) -> ShowLoop:
-    """Return the state of a loop that so many nodes have shown. A failure overrules ``phase``."""
+    """Return the state of a loop that ``hosts`` nodes have shown. A failure overrides ``phase``."""
     ledger, timeline, now_s = scheduler.ledger, scheduler.figures.timeline, time.monotonic()
     progress = _describe_progress(identity, scheduler, "failed" if failure else phase, now_s)
     figures = scheduler.figures.summarise(len(scheduler.nodes), scheduler.slots)

@@ -1,7 +1,7 @@
 """Reads the input of a ``server.map`` in a thread, so that no result waits for the next item.
 
-The thread reads only on request: at most one batch, and only when all earlier items were sent. So
-the loop reads no further ahead than it does without a thread.
+The thread reads only on request: at most one batch, and only when all earlier items were sent. The
+loop therefore reads no further ahead than it would without a thread.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class ThreadedInput(LoopInput):
                 self._announce()
 
     def _fetch(self, size: int) -> bool:
-        """Read up to so many items. Returns False at the end of the input."""
+        """Read up to ``size`` items. Returns False at the end of the input."""
         meter, items, due = SizeMeter(), [], 1
         for item in islice(self._items, size):
             items.append(item)  # the meter needs them alive

@@ -1,12 +1,13 @@
 """Runs ``server.map`` as successive jobs, each on a *window* of the items.
 
-A ready-made map needs a job, and so does the cache for a loop without limits on calls, which it
-stores in chunks. So do limits on an engine, where no message reaches a running attempt. A list of
-usual size is one window. Other inputs get a small one first, and then ever larger ones.
+Three cases need a job: a ready-made map; the cache in a loop without rate or concurrency limits,
+where results are stored in chunks; and such limits on an engine, where messages cannot reach a
+running attempt. A list of typical size is one window. Other inputs start with a small window,
+followed by increasingly large ones.
 
-All items are cut into the chunks that the cache knows (``inputs/stable/item_parts.py``), and a
-window is some of these. So the numbers of items and the keys of the cache do not depend on where
-windows end. One job runs at a time, so its concurrency is that of the whole.
+The items are split into the chunks that the cache uses (``inputs/stable/item_parts.py``), and each
+window consists of whole chunks. Item numbers and cache keys therefore do not depend on where the
+windows end. Only one job runs at a time, so its concurrency limit holds for the whole loop.
 """
 
 from __future__ import annotations

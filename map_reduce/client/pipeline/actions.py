@@ -101,10 +101,11 @@ class Actions(Generic[T_co]):
         return self.stream()
 
     def stream(self, *, ordered: bool = True) -> Iterator[T_co]:
-        """Run the pipeline, and yield its items. A loop over the pipeline does the same.
+        """Run the pipeline, and yield its items. Iterating over the pipeline does the same.
 
-        If the last stage shuffles nothing, items arrive while it runs, and an error is raised after
-        the items before it. They need not fit in memory together. Leaving the loop cancels the run.
+        If the last stage has no shuffle, items arrive while it is running, and an error is raised
+        only after the items that precede it. The items do not have to fit in memory all at once.
+        Closing or discarding the iterator cancels the run.
 
         >>> for length in server.read(["a", "bc"]).map(len).stream():
         ...     print(length)
@@ -112,7 +113,7 @@ class Actions(Generic[T_co]):
         2
 
         Args:
-            ordered: if false, items come as soon as they are ready.
+            ordered: if false, items are yielded as soon as they are ready.
         """
         return while_open(self._runner.session, self._loop(ordered))
 
@@ -153,7 +154,7 @@ class Actions(Generic[T_co]):
             )
 
     def top(self, n: int, key: KeyOf[T_co] | None = None) -> list[T_co]:
-        """Return the ``n`` largest items, the largest first; equal ones in their order.
+        """Return the ``n`` largest items in descending order. Equal items keep their order.
 
         >>> server.read(["one", "three", "four"]).top(2, key=len)
         ['three', 'four']
@@ -180,16 +181,18 @@ class Actions(Generic[T_co]):
         return count
 
     def reduce(self, function: Callable[[T_co, T_co], U], initial: U = _NO_VALUE) -> U:
-        """Fold the items in their order into one value, with an associative function.
+        """Fold the items, in order, into one value with an associative function.
 
         >>> server.read(["a", "b", "c"]).reduce(lambda left, right: left + right, initial=">")
         '>abc'
 
         Args:
-            function: makes one value of two. Each task folds its own items, and then their results
-                are folded. So it must be associative, and accept its own results on both sides.
-                ``lambda total, n: total + n * n`` gives a wrong sum: ``map`` to the squares first.
-            initial: comes before the first item, and is the result if there are no items.
+            function: combines two values into one. Each task folds its own items, and the results
+                of the tasks are then folded. The function must therefore be associative, and accept
+                its own results as either argument. For example, ``lambda total, n: total + n * n``
+                gives a wrong sum; square the items with ``map`` first.
+            initial: a value that is placed before the first item, and is returned if there are no
+                items.
 
         Raises:
             InputError: there are no items, and no ``initial``.
@@ -219,13 +222,14 @@ class Actions(Generic[T_co]):
     def to_arrow(self, names: Sequence[str] | None = None) -> Any:
         """Return the items as a :class:`pyarrow.Table`, with the columns that :meth:`save` writes.
 
-        Narrow numbers, such as ``int8`` from Parquet, get 64 bits, so that sums do not overflow.
+        Narrow numeric types, such as ``int8`` from Parquet, are widened to 64 bits so that sums do
+        not overflow.
 
         >>> server.read([("Rome", 2)]).to_arrow(["city", "sales"]).to_pylist()
         [{'city': 'Rome', 'sales': 2}]
 
         Args:
-            names: other names for all columns.
+            names: new names for all columns.
         """
         from map_reduce.writers import arrow_table
 
@@ -257,11 +261,10 @@ class Actions(Generic[T_co]):
         rows_per_file: int | None = None,
         bytes_per_file: int | None = None,
     ) -> list[Any]:
-        """Write the items, in order, into files ``part-00000…`` of a folder, and return their
-        paths.
+        """Write the items, in order, to files named ``part-00000…``, and return their paths.
 
-        The workers write the files, straight into the folder if they see it. The files get their
-        names when all are complete.
+        The workers write the files, directly into the folder if they can access it. The files get
+        their final names only when all of them are complete.
 
         >>> rows = server.read([{"city": "Rome", "amount": 10}])
         >>> [path] = rows.save("sales.csv", single_file=True, mode="overwrite")
@@ -269,25 +272,26 @@ class Actions(Generic[T_co]):
         ['city,amount', 'Rome,10']
 
         Args:
-            folder: a folder, which need not exist yet, or a place such as ``s3://…``.
-            format: "jsonl", "csv", "parquet", or "lines" for texts. All but "parquet" can be
-                compressed, as in "csv.gz" or "jsonl.zst". Without it, an ending of ``folder`` such
-                as ".parquet" decides, and the default is "jsonl".
-            header: other names for the columns of CSV, or False for files without a header.
-            storage_options: for the file system of fsspec, as of :class:`Files`.
-            mode: what happens to the files of an earlier ``save``. "error" refuses them,
-                "overwrite" replaces them when the new files are complete, and "append" adds files
-                with the same columns. Other files are always refused.
+            folder: a folder, which need not exist yet, or a URL such as ``s3://…``.
+            format: "jsonl", "csv", "parquet", or "lines" for strings. All but "parquet" can be
+                compressed, as in "csv.gz" or "jsonl.zst". By default, the format follows from the
+                extension of ``folder``, such as ".parquet", and is otherwise "jsonl".
+            header: new names for the CSV columns, or False for files without a header.
+            storage_options: options for the fsspec file system, as for :class:`Files`.
+            mode: what to do if the folder has files from an earlier ``save``. "error" raises an
+                exception, "overwrite" replaces them once the new files are complete, and "append"
+                adds files with the same columns. Any other files in the folder are always an error.
             partition_by: one or more columns, whose values name folders such as ``year=2026``.
-            single_file: write one file, whose path is ``folder``.
-            rows_per_file: the most rows that a file may have. The last file of each task can have
-                fewer. ``start().save(…)`` writes all files here, so only the very last is short.
-            bytes_per_file: the most bytes that a file may have on disk, after compression. A row
-                that is larger than this gets a file of its own.
+            single_file: if true, write a single file at the path ``folder``.
+            rows_per_file: the maximum number of rows per file. The last file of each task can have
+                fewer. ``start().save(…)`` writes all files in this process, so only the very last
+                one is shorter.
+            bytes_per_file: the maximum size of a file on disk, after compression. A row that is
+                larger than this gets a file of its own.
 
         Raises:
-            OutputError: ``mode`` does not allow the files that are there, or an item cannot be
-                written in this format.
+            OutputError: ``mode`` does not allow the existing files, or an item cannot be written in
+                this format.
         """
         from map_reduce.client.results import destinations, save_options
 
@@ -308,18 +312,19 @@ class Actions(Generic[T_co]):
     def start(
         self, name: str = "", *, save_as: str = "", partition_by: str | Sequence[str] | None = None
     ) -> PipelineHandle[T_co]:
-        """Start the pipeline, and return without waiting for its end.
+        """Start the pipeline and return its handle, without waiting for it to finish.
 
-        On a cluster it goes on if this program ends: ``server.attach(handle.id)`` follows it.
+        On a cluster, the pipeline keeps running if this program exits. Use
+        ``server.attach(handle.id)`` to reconnect to it.
 
         >>> handle = server.read([1, 2]).map(str).start("texts")
         >>> handle.result()
         ['1', '2']
 
         Args:
-            name: a name for people, shown in lists of jobs.
-            save_as: let the workers write files of this format, for :meth:`PipelineHandle.save`.
-            partition_by: with ``save_as``, let them write partitions; see :meth:`save`.
+            name: the name to show in job listings.
+            save_as: the format in which the workers write files for :meth:`PipelineHandle.save`.
+            partition_by: with ``save_as``, the columns to partition the files by; see :meth:`save`.
         """
         if partition_by:
             from map_reduce.client.results.save_options import check_partition_by
@@ -334,10 +339,11 @@ class Actions(Generic[T_co]):
         return self._run_to_write(save_as, (), name)
 
     def schema(self) -> dict[str, type | None] | None:
-        """Return the name of each column with the class of its values, without a run.
+        """Return a dict of column names and their types, without running the pipeline.
 
-        A type is None if only a run can tell it, as for a column that a function makes. The result
-        is None if the columns are unknown, as after ``map``. It reads the beginning of the input.
+        A type is None if it is only known at run time, as for a column that a function computes.
+        The result is None if the columns are unknown, as after ``map``. This method reads the
+        beginning of the input.
 
         >>> from map_reduce import reducers
         >>> server.read([{"city": "Rome"}]).aggregate("city", sales=reducers.count).schema()
@@ -351,8 +357,9 @@ class Actions(Generic[T_co]):
     def explain(self) -> str:
         """Return the stages that would run, and what is fused, combined or broadcast in each.
 
-        With a cache, it also says what :meth:`collect` would reuse, and why not the rest. After an
-        action, it also shows that run: the items of each step, and its share of the time.
+        With the cache, the report also shows what :meth:`collect` would reuse, and why the rest
+        cannot be reused. After an action, it also shows each step's number of items and share of
+        the time in that run.
 
         >>> server.read(["a b"]).flat_map(str.split).count_by().explain()
         stage 1
@@ -370,9 +377,10 @@ class Actions(Generic[T_co]):
         return explain.with_last_run(text, self._last_run.final_status if self._last_run else None)
 
     def estimate(self) -> Estimate:
-        """Return how many calls the next run makes, with an entry for each step with calls.
+        """Return how many calls the next run would make, for each step that makes calls.
 
-        The steps before them run, and no call is made. ``docs/reference/calls.md`` has the fields.
+        The preceding steps run, but none of these calls is made. ``docs/reference/calls.md``
+        describes the fields of the result.
 
         >>> server.read(["a", "b", "a"]).map(str.upper, rate="6/min", dedupe=True).estimate()
         upper: 3 items, 2 different; 0 are in the cache, so 2 calls; about 20 seconds at this rate

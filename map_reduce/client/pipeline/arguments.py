@@ -1,4 +1,4 @@
-"""Checks the arguments of a pipeline's steps when they are written, and names them for people."""
+"""Checks the arguments of a pipeline's steps as they are added, and gives steps readable names."""
 
 from __future__ import annotations
 

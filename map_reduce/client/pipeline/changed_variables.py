@@ -1,8 +1,9 @@
-"""Warns of a variable that has changed since a step which uses it was added.
+"""Warns if a variable has changed since a step that uses it was added.
 
-Functions are sent at the action, so all steps from one loop see the last value of its variable.
-A program can also rely on that, to run one pipeline with several values. So a step that has run
-before causes a warning only if another step of the pipeline was added with another value.
+Functions are sent to the workers when an action runs, so all steps that were added in a ``for``
+loop see the last value of its variable. A program can also rely on this deliberately, to run one
+pipeline with several values. A step that has already run therefore causes a warning only if another
+step of the pipeline was added with a different value.
 """
 
 from __future__ import annotations

@@ -85,17 +85,17 @@ def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline
 
 
 class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
-    """Items, and steps on them that have not run yet. Get one from :meth:`ServerInterface.read`.
+    """A lazy sequence of items. Create one with :meth:`ServerInterface.read`.
 
-    A pipeline means what the same steps mean on a list. Each step returns a new pipeline, and each
-    action, such as :meth:`collect`, runs it from its input. In the examples, ``server`` is a
-    :class:`ServerInterface`.
+    A pipeline gives the same result as the same steps applied to a list. Each step returns a new
+    pipeline without running anything. Each action, such as :meth:`collect`, runs the pipeline from
+    its input. In the examples, ``server`` is a :class:`ServerInterface`.
 
     >>> server.read(range(5)).filter(lambda n: n % 2).map(str).collect()
     ['1', '3']
 
-    Wherever a key is asked for, it can be a function, the name of a column, or a list of names.
-    Actions raise as ``startup`` and :meth:`JobHandle.result` do.
+    A key can always be a function, a column name, or a list of column names. Actions raise the same
+    exceptions as ``startup`` and :meth:`JobHandle.result`.
     """
 
     __slots__ = ()
@@ -140,20 +140,24 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         dedupe: bool = False,
         calls_max: int | None = None,
     ) -> Pipeline[Any]:
-        """Replace each item by ``function(item)``, or by the pair that ``maps.fields(…)`` gives.
+        """Replace each item with ``function(item)``.
 
-        The function can be ``async def``. ``docs/reference/calls.md`` explains the other arguments.
+        The function can be ``async def``. With ``maps.fields(…)``, each item becomes a (key, value)
+        pair. ``docs/reference/calls.md`` explains the other arguments.
 
         >>> server.read(["a", "bc"]).map(len).collect()
         [1, 2]
 
         Args:
-            concurrency: the most calls in flight, in the whole job.
-            rate: the most calls in a time, in the whole job, such as "600/min".
-            retry: when to call again for an item: a :class:`Retry`, or its ``attempts``.
-            version: with the cache, it stands for the function's code, so edits cost no call.
-            dedupe: call once for equal items. Each gets its own copy of the result.
-            calls_max: the most calls in this run, with retries; then ``CallLimitError``.
+            concurrency: the maximum number of concurrent calls in the whole job.
+            rate: the maximum rate of calls in the whole job, such as "600/min".
+            retry: how to retry a failed call: a :class:`Retry`, or the maximum number of attempts.
+            version: identifies the function in the cache in place of its code, so that editing the
+                function does not repeat any calls.
+            dedupe: if true, call the function only once for equal items. Each item gets its own
+                copy of the result.
+            calls_max: the maximum number of calls in this run, including retries. If more are
+                needed, the run raises ``CallLimitError``.
         """
         name = name_call("map", function)
         policy = choose_step_policy(
@@ -181,7 +185,9 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         dedupe: bool = False,
         calls_max: int | None = None,
     ) -> Pipeline[T_co]:
-        """Keep the items for which ``function(item)`` is true. For the rest, see :meth:`map`.
+        """Keep the items for which ``function(item)`` is true.
+
+        For the other arguments, see :meth:`map`.
 
         >>> server.read(["1", "b", "3"]).filter(str.isdigit).collect()
         ['1', '3']
@@ -235,12 +241,12 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         dedupe: bool = False,
         calls_max: int | None = None,
     ) -> Pipeline[Any]:
-        """Replace each item by the items that ``function(item)`` returns or yields.
+        """Replace each item with the items that ``function(item)`` returns or yields.
 
-        The rows of a frame become the items, as in :meth:`map_batches`.
-        A text or a dict is an error, because its characters or keys are rarely what is meant.
-        A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other arguments,
-        see :meth:`map`.
+        If the function returns a data frame, its rows become the items, as in :meth:`map_batches`.
+        Returning a string or a dict is an error, because its characters or keys are rarely what you
+        want. A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other
+        arguments, see :meth:`map`.
 
         >>> server.read(["a b", "c"]).flat_map(str.split).collect()
         ['a', 'b', 'c']
@@ -316,8 +322,9 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         dedupe: bool = False,
         calls_max: int | None = None,
     ) -> Pipeline[Any]:
-        """Replace each batch of items by the items that ``function(batch)`` returns. If it returns
-        a frame of pandas, Polars or Arrow, the rows become the items.
+        """Replace each batch of items with the items that ``function(batch)`` returns.
+
+        If the function returns a pandas, Polars or Arrow data frame, its rows become the items.
 
         >>> server.read([3, 1, 2]).map_batches(lambda batch: [n * 2 for n in batch]).collect()
         [6, 2, 4]
@@ -325,20 +332,23 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         >>> rows.map_batches(lambda table: table.select(["price"]), format="arrow").collect()
         [{'price': 2}]
 
-        The last batch of each task can be shorter. A task that skips a bad record maps its
-        records in batches of one, to find it.
+        The last batch of each task can be shorter. To locate a bad record that is to be skipped, a
+        task maps its records in batches of one.
 
-        With the other arguments (see :meth:`map`) or ``async def``, a batch is one call, and if
-        that fails, the whole batch is one bad record. With the cache, such batches end where their
-        content says, so most are shorter than ``size``, and an edit costs only a few calls.
+        With any of the keyword arguments of :meth:`map`, or with an ``async def`` function, each
+        batch counts as one call. If that call fails, the whole batch is one bad record. With the
+        cache, the boundaries of these batches depend on their content. Most batches are then
+        shorter than ``size``, and an edit to the input repeats only a few calls.
 
         Args:
-            size: the items of a batch; by default 1,000 for a list, and 10,000 for a frame.
-            format: "pandas", "polars" or "arrow": the function gets a ``DataFrame`` or a
-                :class:`pyarrow.Table` with the columns that :meth:`save` writes, not a list.
-            per_item: says that the function returns one result for each item, in order, and that
-                no result depends on other items. With the cache, it then gets only new items.
-                ``dedupe`` implies it.
+            size: the number of items per batch. Defaults to 1,000 for lists and 10,000 for data
+                frames.
+            format: "pandas", "polars" or "arrow". Instead of a list, the function then receives a
+                ``DataFrame`` or a :class:`pyarrow.Table`, with the columns that :meth:`save` would
+                write.
+            per_item: declares that the function returns one result per item, in order, and that no
+                result depends on other items. With the cache, the function then receives only new
+                items. ``dedupe`` implies it.
         """
         if isinstance(function, type):
             from map_reduce.client.pipeline.foreign_names import refuse_model_class
@@ -363,36 +373,38 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._apply(name, kind(function, size))
 
     def select(self, /, *names: str, **columns: ValueOf[T_co]) -> Pipeline[dict[str, Any]]:
-        """Replace each row by a new dict with only these columns.
+        """Replace each row with a new dict that has only the given columns.
 
         >>> sales = server.read([{"id": 1, "city": "Rome", "cents": 250}])
         >>> sales.select("id", place="city", amount=lambda sale: sale["cents"] / 100).collect()
         [{'id': 1, 'place': 'Rome', 'amount': 2.5}]
 
         Args:
-            names: the columns that keep their names.
-            columns: for each new column, a function of the row, or the column that it renames.
+            names: the columns to keep under their current names.
+            columns: the new columns. Each is a function of the row, or the name of a column to
+                rename.
         """
         from map_reduce.client.pipeline import row_steps
 
         return self._derive(row_steps.select, names, columns)
 
     def assign(self, /, **columns: Callable[[Any], Any] | str) -> Pipeline[dict[str, Any]]:
-        """Replace each row by a new dict with all its columns and these.
+        """Replace each row with a new dict that also has the given columns.
 
         >>> server.read([{"cents": 250}]).assign(amount=lambda sale: sale["cents"] / 100).collect()
         [{'cents': 250, 'amount': 2.5}]
 
         Args:
-            columns: for each column, a function of the row, or the column that it copies. It sees
-                the columns that are assigned before it, and replaces a column of the same name.
+            columns: the columns to add. Each is a function of the row, or the name of a column to
+                copy. It can use the columns assigned before it, and replaces any column of the same
+                name.
         """
         from map_reduce.client.pipeline import row_steps
 
         return self._derive(row_steps.assign, columns)
 
     def drop(self, *names: str) -> Pipeline[dict[str, Any]]:
-        """Replace each row by a new dict without these columns. Each row must have them.
+        """Replace each row with a new dict without the given columns, which must be in every row.
 
         >>> server.read([{"id": 1, "city": "Rome", "note": ""}]).drop("id", "note").collect()
         [{'city': 'Rome'}]
@@ -404,25 +416,26 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     def rename(
         self, names: Mapping[str, str] | None = None, /, **new_names: str
     ) -> Pipeline[dict[str, Any]]:
-        """Replace each row by a new dict in which some columns have other names, in their places.
+        """Replace each row with a new dict in which columns are renamed, keeping their order.
 
         >>> sales = server.read([{"town": "Rome", "Unit Price": 2}])
         >>> sales.rename({"Unit Price": "price"}, town="city").collect()
         [{'city': 'Rome', 'price': 2}]
 
         Args:
-            names, new_names: the new name for each old one. Each row must have these columns.
+            names, new_names: map old names to new names. Every row must have these columns.
         """
         from map_reduce.client.pipeline import row_steps
 
         return self._derive(row_steps.rename, {} if names is None else names, new_names)
 
     def sample(self, fraction: float, seed: int | None = None) -> Pipeline[T_co]:
-        """Keep each item with the probability ``fraction``.
+        """Keep each item with probability ``fraction``.
 
-        The same ``seed`` chooses the same items of an input, on any cluster and in any folder.
-        Without one, it follows from ``Options(seed=)``. Without that too, a seed is drawn now, so
-        all runs of this pipeline have the same sample.
+        The same ``seed`` selects the same items from an input, on any cluster and in any folder. By
+        default, the seed is derived from ``Options(seed=)``. If that is not set either, a random
+        seed is chosen when you call this method, so every run of this pipeline uses the same
+        sample.
 
         >>> server.read(range(20)).sample(0.25, seed=1).collect()
         [0, 8, 9, 11, 14, 19]
@@ -438,7 +451,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._then(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
 
     def concat(self, other: Pipeline[U]) -> Pipeline[T_co | U]:
-        """Return these items, and then those of ``other``.
+        """Return a pipeline with the items of this one, followed by those of ``other``.
 
         >>> server.read([1, 2]).concat(server.read([3])).collect()
         [1, 2, 3]
@@ -448,7 +461,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     def rebalance(self) -> Pipeline[T_co]:
         """Store the items, so that all workers can share the slow steps that follow.
 
-        Use it after a ``flat_map`` that makes many items of few records.
+        Use it after a ``flat_map`` that expands a few records into many items.
 
         >>> server.read([3]).flat_map(range).rebalance().map(str).collect()
         ['0', '1', '2']
@@ -467,7 +480,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     def persist(self) -> Pipeline[T_co]:
         """Run the steps so far only once, at the first action, and keep the items for later ones.
 
-        They stay in the cluster until :meth:`release`, or until the script ends.
+        The items stay in the cluster until you call :meth:`release`, or until the script ends.
 
         >>> numbers = server.read(["3", "4"]).map(int).persist()
         >>> numbers.count(), numbers.top(1)
@@ -478,7 +491,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._then(steps.PersistStep, "persist()", Persisted())
 
     def release(self) -> None:
-        """Delete the items that :meth:`persist` has kept. The next action makes them again.
+        """Delete the items that :meth:`persist` stored. The next action recomputes them.
 
         >>> numbers = server.read(["3", "4"]).map(int).persist()
         >>> numbers.collect()
@@ -499,7 +512,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     def group_by(self, key: Columns) -> Pipeline[tuple[Any, list[T_co]]]: ...
 
     def group_by(self, key: KeyOf[T_co]) -> Pipeline[tuple[Any, list[T_co]]]:
-        """Give a (key, items) pair for each key. Each list is in the order of the input.
+        """Group the items into one (key, items) pair per key. Each list is in input order.
 
         >>> server.read(["one", "three", "two"]).group_by(len).sort().collect()
         [(3, ['one', 'two']), (5, ['three'])]
@@ -517,7 +530,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     def count_by(self, key: Columns) -> Pipeline[tuple[Any, int]]: ...
 
     def count_by(self, key: KeyOf[T_co] | None = None) -> Pipeline[tuple[Any, int]]:
-        """Give a (key, number of items) pair for each key. Without a key, count equal items.
+        """Count the items, giving one (key, count) pair per key. Without a key, count equal items.
 
         >>> server.read(["b", "a", "b"]).count_by().sort().collect()
         [('a', 1), ('b', 2)]
@@ -545,7 +558,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     ) -> Pipeline[tuple[Any, Any]]: ...
 
     def reduce_by_key(self, reduce: Any, combine: Any = None) -> Pipeline[Any]:
-        """Take (key, value) pairs, and give a (key, ``reduce(key, values)``) pair for each key.
+        """Reduce (key, value) pairs to one (key, ``reduce(key, values)``) pair per key.
 
         >>> sales = server.read([("Rome", 10), ("Oslo", 20), ("Rome", 5)])
         >>> sales.reduce_by_key(lambda city, amounts: sum(amounts)).sort().collect()
@@ -553,8 +566,8 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
 
         Args:
             reduce: a function as for ``startup``, one of :mod:`map_reduce.reducers`, or a dict of
-                them, whose result is a dict with the same names. Unlike in Spark, it is not a
-                function of two values.
+                these, which gives a dict of results under the same names. Unlike in Spark, it is
+                not a function of two values.
             combine: as for ``startup``.
         """
         from map_reduce.client.pipeline.reducing import check_not_a_fold
@@ -568,7 +581,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._then(steps.ReduceStep, name, reduce, combine)
 
     def distinct(self, key: KeyOf[T_co] | None = None) -> Pipeline[T_co]:
-        """Keep the first of the items that are equal, or that have equal keys.
+        """Remove duplicates, keeping the first of the items that are equal or have equal keys.
 
         Dicts, lists and sets are compared by their contents.
 
@@ -584,7 +597,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         by: KeyOf[T_co] | Mapping[str, ValueOf[T_co]] | None = None,
         **figures: FigureOf[T_co],
     ) -> Pipeline[dict[str, Any]]:
-        """Give a dict for each group, with the columns of its key and the aggregates.
+        """Aggregate the rows into one dict per group, with the key columns and the aggregates.
 
         >>> from map_reduce import reducers
         >>> sales = server.read([{"city": "Rome", "amount": 5}, {"city": "Rome", "amount": None}])
@@ -592,12 +605,12 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         [{'city': 'Rome', 'sales': 2, 'total': 5}]
 
         Args:
-            by: a column, a list of columns, or a dict of new names with a column or function for
-                each. The column of a function without a name is "key". Without ``by`` there is
-                exactly one row, also for no input.
-            figures: the aggregates, by their names. Each is a reducer, which gets the rows, or
-                (column or function, reducer), which gets the values that are not None. Of no
-                values, a count is 0, and any other None.
+            by: a column, a list of columns, or a dict that maps new names to columns or functions.
+                A function without a name gives a column called "key". Without ``by``, the result is
+                exactly one row, even if the input is empty.
+            figures: the aggregates, by name. Each is either a reducer, which receives the rows, or
+                a (column or function, reducer) pair, whose reducer receives the values that are not
+                None. If there are no values, a count is 0 and any other aggregate is None.
         """
         from map_reduce.client.pipeline import row_steps
 
@@ -606,16 +619,17 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     def sort(
         self, key: KeyOf[T_co] | None = None, reverse: bool | Sequence[bool] = False
     ) -> Pipeline[T_co]:
-        """Sort the items as :func:`sorted` does. None is smaller than all other keys, and NaN is
-        larger than all numbers.
+        """Sort the items as :func:`sorted` does.
+
+        None is smaller than all other keys, and NaN is larger than all numbers.
 
         >>> scores = server.read([("b", 1), ("c", 2), ("a", 1)])
         >>> scores.sort([1, 0], reverse=[True, False]).collect()
         [('c', 2), ('a', 1), ('b', 1)]
 
         Args:
-            reverse: whether the largest comes first. A list says so for each column of the key, or
-                for each part of the tuples that a function returns.
+            reverse: whether to sort in descending order. Pass a list to choose the direction for
+                each key column, or for each element of the tuples that a key function returns.
         """
         by = check_key("sort", key)
         if isinstance(reverse, list | tuple):
@@ -706,8 +720,9 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         right_on: KeyOf[Any] | None = None,
         merge: bool = False,
     ) -> Pipeline[Any]:
-        """Give a (left, right) pair for each item of this pipeline and each of ``other`` with an
-        equal key. A key that is None or NaN matches nothing.
+        """Join with ``other``, giving a (left, right) pair for every two items with equal keys.
+
+        A key that is None or NaN matches nothing.
 
         >>> orders = server.read([{"id": 1, "amount": 20}, {"id": 2, "amount": 5}])
         >>> cities = server.read([{"id": 1, "city": "Rome"}])
@@ -717,12 +732,13 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         [{'id': 1, 'amount': 20, 'city': 'Rome'}]
 
         Args:
-            on: the key of both sides. If they differ, give ``left_on`` and ``right_on``.
-            how: "inner"; "left", "right" or "outer", which also give the items of that side, or of
-                both, that match nothing, with None for the other; "semi" or "anti", which give the
-                left items that have a match, or that have none.
-            merge: give one dict for each pair of dicts. A key with one name on both sides occurs
-                once, other equal names get ``_right``, and the columns of a missing side are None.
+            on: the key for both sides. If the keys differ, pass ``left_on`` and ``right_on``.
+            how: "inner" gives only the matches. "left", "right" and "outer" also give the unmatched
+                items of the left side, the right side or both, paired with None. "semi" gives the
+                left items that have a match, and "anti" those that have none.
+            merge: if true, merge each pair of dicts into one dict. A key column with the same name
+                on both sides appears once, other duplicate names get the suffix ``_right``, and the
+                columns of a missing side are None.
         """
         kinds = get_args(plan.JoinKind)
         if how not in kinds:

@@ -1,4 +1,4 @@
-"""The one way from the steps of a pipeline to its plan."""
+"""The single entry point for compiling the steps of a pipeline into a plan."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""Finds the steps whose results can be worth more than any tuning.
+"""Finds the steps whose cached results can be worth more than any optimisation of the plan.
 
-A step is *cheap* if it provably only computes with plain data (``seed_needs.py``), and has no loop.
-Loops also hide in functions such as ``min``, in regular expressions, in recursion, and in a search
-through a table. So a cheap function names only a few small values, and only listed builtins. All
-other steps are *costly*: they can ask a service, run a model, or compute for hours.
+A step is *cheap* if it provably does nothing but compute with plain data (``seed_needs.py``), and
+contains no loop. Loops can also be hidden in functions such as ``min``, in regular expressions, in
+recursion and in table searches. A cheap function can therefore refer only to a few small values,
+and only to the builtins on a fixed list. All other steps are *costly*: they might call a service,
+run a model, or compute for hours.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@
                  └──────────────────▶ group by digest ◀────────────────────┘
                                              └──▶ sort ──▶ each item takes its copy
 
-Both sorts are by position. Items get their origins back after each, so errors name the right line.
+Both sorts are by position. The origins of the items are restored after each sort, so errors name
+the right line.
 """
 
 from __future__ import annotations

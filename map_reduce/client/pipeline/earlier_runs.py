@@ -1,8 +1,8 @@
 """Runs the parts of a pipeline that come before its job, and lets the job read their items.
 
-These are the steps before a ``persist``, and those before a ``limit`` that needs only the
-beginning of its input. One job would have to split all of that input, so ``take`` gets the items.
-The planner handles all other limits.
+These are the steps before a ``persist``, and those before a ``limit`` that needs only the beginning
+of its input. A single job would have to split the whole input, so ``take`` fetches these items
+instead. The planner handles all other limits.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Implements ``estimate``: counts the calls that a run of a pipeline would make.
 
-Each stage of calls gets a job, which is the real plan up to that stage. The stage is *dry*: it
-looks for each answer as a run does, and counts the record if there is none.
+For each stage that makes calls, a job runs the real plan up to that stage. The stage itself is a
+*dry run*: it looks up each result in the cache as usual, and counts the records that have none.
 """
 
 from __future__ import annotations

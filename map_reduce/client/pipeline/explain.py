@@ -1,4 +1,4 @@
-"""Describes the plan of a pipeline for people."""
+"""Describes the plan of a pipeline in readable form."""
 
 from __future__ import annotations
 

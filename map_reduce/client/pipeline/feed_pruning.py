@@ -1,11 +1,12 @@
-"""Leaves out unseen columns if stored rows have to stay whole.
+"""Prunes unused columns in the cases where stored rows must stay complete.
 
-That is so with ``on_bad_record``, whose bad records are shown whole, and in the stable plan for a
-cache, whose entries have to serve whatever later steps come to see (``compiling.py``).
+There are two such cases. With ``on_bad_record``, bad records are reported in full. In the stable
+plan for the cache, entries must stay valid whichever columns later steps use (``compiling.py``).
 
-A task that meets a bad record starts over, and then reads whole rows (``execution/map/task.py``).
-A later stage cannot do so, since it has only what was stored. So a feed leaves columns out only if
-its output is the same with them: its rows end in it, as in ``select`` or ``aggregate``.
+A task that encounters a bad record starts over and reads complete rows (``execution/map/task.py``).
+A later stage cannot do that, because it has only what was stored. A feed therefore prunes columns
+only if this does not change its output, which means that the rows end within the feed, as they do
+at ``select`` or ``aggregate``.
 """
 
 from __future__ import annotations

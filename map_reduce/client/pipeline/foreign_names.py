@@ -1,4 +1,4 @@
-"""Says what to write instead of the methods that people know from other libraries."""
+"""Suggests replacements for method names that users know from other libraries."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Adds what to write to Python's errors for ``len(pipeline)`` and ``pipeline["a"]``.
+"""Adds a hint to Python's errors for ``len(pipeline)`` and ``pipeline["a"]``.
 
 A pipeline cannot have ``__len__`` or ``__getitem__``, not even to raise an error: pandas, Polars
-and pyarrow would take it for a sequence, and no longer loop over it. But Python's own errors have
-the name with which a class was made, so the hint is part of that name.
+and pyarrow would treat it as a sequence, and no longer iterate over it. However, Python's own
+errors include the name that the class was created with, so the hint is made part of that name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Plans the steps whose functions get frames (``execution/pipeline/frames.py``)."""
+"""Plans the steps whose functions receive data frames (``execution/pipeline/frames.py``)."""
 
 from __future__ import annotations
 

@@ -27,10 +27,15 @@ PREVIEW_ITEMS_MAX = 100
 
 
 class PipelineHandle(JobControl, Generic[T]):
-    """A pipeline that was started. It is one job, with its progress, counters and ``cancel``.
+    """The handle of a running pipeline, as returned by :meth:`Pipeline.start`.
 
-    It can be the input of a pipeline or a job, which then gets its items as it would those of a
-    list.
+    The pipeline runs as one job, whose progress and counters you can read, and which you can
+    cancel. The handle can be the input of another pipeline or job, which reads it like a list.
+
+    For example::
+
+        handle = server.read(["a", "bc"]).map(len).start()
+        lengths = handle.result()
     """
 
     _PREVIEW_COLUMNS = ("item",)
@@ -50,9 +55,12 @@ class PipelineHandle(JobControl, Generic[T]):
         return self.stream()
 
     def result(self, timeout_s: float | None = None) -> list[T]:
-        """Wait for the end, and return all items. Another call returns the same list.
+        """Wait for the pipeline to finish, and return all items.
 
-        Raises as :meth:`JobHandle.result`.
+        Later calls return the same list. Raises the same exceptions as :meth:`JobHandle.result`.
+
+        >>> server.read(["a", "bc"]).map(len).start().result()
+        [1, 2]
         """
         with self._waiting(timeout_s) as start_s:
             if self._results is None:
@@ -62,10 +70,14 @@ class PipelineHandle(JobControl, Generic[T]):
             return items
 
     def stream(self, timeout_s: float | None = None, *, ordered: bool = True) -> Iterator[T]:
-        """Wait for the first items, and yield all, as :meth:`Pipeline.stream` does.
+        """Wait for the first items, and then yield all items, as :meth:`Pipeline.stream` does.
 
-        If you leave the loop, the run goes on. After the last item they are deleted.
-        ``timeout_s`` limits each wait. Raises as :meth:`JobHandle.stream`.
+        If you stop iterating, the pipeline keeps running. The items are deleted after the last one
+        has been yielded. ``timeout_s`` applies to each wait separately. Raises the same exceptions
+        as :meth:`JobHandle.stream`.
+
+        >>> list(server.read(["a", "bc"]).map(len).start().stream())
+        [1, 2]
         """
         if self._results is not None:
             return iter(self._results)
@@ -73,12 +85,23 @@ class PipelineHandle(JobControl, Generic[T]):
         return self._stream(chain([*islice(parts, 1)], parts))
 
     def count(self, timeout_s: float | None = None) -> int:
-        """Wait for the end, and return the number of items. Raises as :meth:`result`."""
+        """Wait for the pipeline to finish, and return the number of items.
+
+        Raises the same exceptions as :meth:`result`.
+
+        >>> server.read(["a", "bc"]).start().count()
+        2
+        """
         with self._waiting(timeout_s) as start_s:
             return self._await_success(start_s, timeout_s).progress.stages[-1].items
 
     def to_arrow(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
-        """Return the items as a :class:`pyarrow.Table`. See :meth:`Pipeline.to_arrow`."""
+        """Return the items as a :class:`pyarrow.Table`. See :meth:`Pipeline.to_arrow`.
+
+        For example::
+
+            table = handle.to_arrow(["length"])
+        """
         from map_reduce.writers.arrow_table import TableTypes
         from map_reduce.writers.items import items_to_table
 
@@ -87,7 +110,12 @@ class PipelineHandle(JobControl, Generic[T]):
             return items_to_table(items, names, TableTypes("frame", self._find_schema()))
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
-        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`."""
+        """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
+
+        For example::
+
+            frame = handle.to_pandas(["length"])
+        """
         from map_reduce.writers import pandas_frames
 
         return pandas_frames.to_pandas(self.to_arrow(names, timeout_s))
@@ -106,11 +134,15 @@ class PipelineHandle(JobControl, Generic[T]):
         rows_per_file: int | None = None,
         bytes_per_file: int | None = None,
     ) -> list[Any]:
-        """Wait for the end, and write the items into files of a folder. See :meth:`Pipeline.save`.
+        """Wait for the pipeline to finish, and write its items to files. See :meth:`Pipeline.save`.
 
-        If the pipeline was started with ``save_as``, its tasks have written the files, and
+        If the pipeline was started with ``save_as``, its tasks have already written the files, and
         ``format`` and ``partition_by`` can be left out. Otherwise this process writes them. The
         items stay in the cluster until they are released or expire.
+
+        For example::
+
+            paths = handle.save("lengths", "jsonl")
         """
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save, save_options
@@ -193,7 +225,7 @@ class PipelineHandle(JobControl, Generic[T]):
         return files
 
     def as_source(self) -> AnyInput:
-        """Return the items as the input of a job. Raises as :meth:`result`."""
+        """Return the items as the input of a job. Raises the same exceptions as :meth:`result`."""
         with self._waiting(None) as start_s:
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))

@@ -1,13 +1,14 @@
 """Plans the stages of a join.
 
-A join first stores the side that seems smaller. Only then is its size known, so the plan has all
-ways to go on, and each feed says in which case it is needed::
+A join first stores the side that seems smaller. Only then is its size known, so the plan contains
+every possible continuation, and each feed states the case in which it is needed::
 
     one side stored ─┬─ it fits in memory ─▶ other side, joined as it is read ──────┬─▶ next step
                      └─ other side stored ─┬─ that fits ─▶ first side, joined ──────┤
                                            └─ both shuffled ────────────────────────┘
 
-The middle way is for inner joins. A stable plan lacks it, since it would change the keys.
+The middle branch is only for inner joins. A stable plan omits it, because it would change the cache
+keys.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Says which columns the rows of a step have, and their types, as far as steps and files show it.
+"""Infers the names and types of a step's columns, as far as the steps and files reveal them.
 
 A join with ``merge=True`` needs the names for a side that turns out to have no rows, and
-``pruning.py`` leaves some of them out. Files and frames get the types too (``util/schema.py``).
+``pruning.py`` leaves some of them out. Saved files and data frames also use the types
+(``util/schema.py``).
 """
 
 from __future__ import annotations

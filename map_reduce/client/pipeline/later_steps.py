@@ -1,6 +1,7 @@
 """Decides which operations run in the reduce tasks of the shuffle before them.
 
-Their feeds keep them, for the items that the tasks defer (``execution/pipeline/later_steps.py``).
+These operations also stay in their feeds, to handle the items that the tasks defer
+(``execution/pipeline/later_steps.py``).
 """
 
 from __future__ import annotations

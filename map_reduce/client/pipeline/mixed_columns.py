@@ -1,4 +1,4 @@
-"""Warns of a column that is text in one input of ``concat``, and numbers or dates in another."""
+"""Warns if a column holds text in one input of ``concat``, and numbers or dates in another."""
 
 from __future__ import annotations
 

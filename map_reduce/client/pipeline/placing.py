@@ -4,26 +4,27 @@ Tasks, partitions and stages depend on the cluster. A *place* depends only on th
 steps, and no two items of a step have the same one:
 
 ======================================= =========================================================
-an item of                              has the place
+step                                    the place of each item
 ======================================= =========================================================
-``read``                                of its record; for the results of a job, of its key
-``map``, ``filter``, ``sample``,        of the item that it was
+``read``                                that of its record, or of its key for a job's results
+``map``, ``filter``, ``sample``,        that of the input item
 ``sort``, ``distinct``, ``rebalance``,
 ``limit``
-``flat_map``                            of that item, and its number among the results
-``concat``                              that it had, with a mark if it is from the second input
-``group_by``, ``count_by``,             of its key
+``flat_map``                            that of the input item, plus its index in the results
+``concat``                              unchanged, but marked if it is from the second input
+``group_by``, ``count_by``,             that of its key
 ``reduce_by_key``
-``join``                                of both of its items
-``map_batches``                         of its batch, and its number; without a seed, its position
+``join``                                those of both input items
+``map_batches``                         its batch's, plus its index; without a seed, its position
 ======================================= =========================================================
 
-The order after a shuffle depends on the cluster, too. If a later step can see that order, the items
-are sorted by their places first. Items carry places only as far as a step needs them, and the
-planner gets ordinary steps.
+The order after a shuffle also depends on the cluster. If a later step can observe that order, the
+items are first sorted by their places. Items carry their places only up to the last step that needs
+them, and the planner receives ordinary steps.
 
-A step that cannot draw needs no places, and an exact sum needs no order (``seed_needs.py``). In a
-stable plan (``compiling.py``) they get both, because places and sorts are parts of its keys.
+A step that cannot draw random numbers needs no places, and an exact sum needs no particular order
+(``seed_needs.py``). A stable plan (``compiling.py``) provides both anyway, because places and sorts
+are part of its cache keys.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
     from map_reduce.client.pipeline.seed_needs import SeedNeeds
 
 STEPS_BEFORE_PLACES_MAX = 20
-"""Records get their places after at most so many steps, which the planner is sure to fuse."""
+"""The maximum number of steps before records get their places. The planner always fuses these."""
 
 _PLACED_OPERATIONS: dict[type, Any] = {
     plan.MapItems: plan.MapPlaced,

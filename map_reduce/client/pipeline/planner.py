@@ -1,15 +1,16 @@
-"""Turns the steps of a pipeline into a plan. The planner is pure: it asks only ``SourceFacts``.
+"""Turns the steps of a pipeline into a plan. The planner is pure: it consults only ``SourceFacts``.
 
 The items of each step are a *flow*: some feeds whose operations have not run yet. Most steps only
-add an operation to these feeds, which is how neighbouring steps are fused. A stage is cut
+add an operation to these feeds, which is how neighbouring steps are fused. The plan is split into
+stages
 
 - at a group, a sort or a join, which need all items;
-- where several steps take the items of one. They are stored, so that no function is called twice,
-  and each branch reads its own copy;
-- before and after a step with a concurrency, a rate or retries. So its records are counted before
-  the first call, and no failure of another step repeats a call.
+- where several steps read the output of one step. The items are stored, so that no function is
+  called twice, and each branch reads its own copy;
+- before and after a step with ``concurrency``, ``rate`` or ``retry``. This way, its records are
+  counted before the first call, and a failure in another step never repeats a call.
 
-A sort stores its items first, so that a sample of their keys costs no second call.
+A sort stores its items first, so that sampling their keys does not call any function twice.
 
 For a limit, each task stores only its first items, and the next stage drops the surplus. If a sort
 comes directly before it, only the best items of each task are sorted.

@@ -1,11 +1,12 @@
-"""Gets the first items of a pipeline, and reads little more of its input than they need.
+"""Fetches the first items of a pipeline, reading little more of its input than necessary.
 
 Splitting a whole input can take minutes: its lines are counted, or its items are stored. So if a
 plan is a single pass over its sources, it runs in *rounds*. Each is a small job over the next
 pieces of a source, with more pieces than the last one. Each task stops when it has enough items.
 
-Managed calls cost time or money, so the stages around them run in rounds as well. Each stage asks
-the one before it for as few items as it may need, and these pass through this process.
+Calls with limits or retries cost time or money, so the stages around them also run in rounds. Each
+stage requests as few items as possible from the previous one, and these items pass through this
+process.
 """
 
 from __future__ import annotations

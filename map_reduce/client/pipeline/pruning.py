@@ -1,16 +1,18 @@
-"""Rewrites the steps of a pipeline, so that columns which no step can see are not read or stored.
+"""Rewrites the steps of a pipeline so that unused columns are neither read nor stored.
 
-The *need* of a step is the parts of its items that later steps can see, as paths: ``("a",)`` is a
-column, ``(0, "a")`` is that of the left row of a pair, and ``()`` is the whole item. Needs flow
-from the action back to the sources. A step that is not known here needs whole items. With
-``on_bad_record``, ``feed_pruning.py`` decides which tasks leave the unseen columns out.
+The *need* of a step is the set of parts of its items that later steps can use, written as paths:
+``("a",)`` is a column, ``(0, "a")`` is that column in the left row of a pair, and ``()`` is the
+whole item. Needs flow from the action back to the sources. A step that this module does not
+recognise needs whole items. With ``on_bad_record``, ``feed_pruning.py`` decides which tasks omit
+the unused columns.
 
-A name can mean other columns: one in another spelling, the one that has ``user`` of ``user.id``,
-or ``a`` for ``a_right``. And whether a merge renames a column depends on the other side. So columns
-are kept or left out by their *stems*, which all these names share.
+A name can refer to a column with a different name: another spelling, the column ``user`` for
+``user.id``, or ``a`` for ``a_right``. In addition, whether a merge renames a column depends on the
+other side. Columns are therefore kept or omitted by their *stem*, which all these names share.
 
-A source gets the names to leave out, not those to read. So a column that only some files have is
-read. If a step names a column that its rows lack, it gets all, and its error can list them.
+A source is told which columns to omit rather than which to read, so a column that only some files
+have is still read. If a step names a column that its rows lack, it receives all columns, so that
+its error can list them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Gives the ready-made steps of a pipeline what is recognised in the files that they read."""
+"""Passes what was detected in the input files to the ready-made steps that read them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Folds the items of a pipeline into one value. Tasks fold their parts, as combiners.
+"""Folds the items of a pipeline into one value. Each task folds its own part, like a combiner.
 
-``reduce`` takes a function of two values, and ``reduce_by_key`` one of a key and its values. People
-confuse them, so both are checked here.
+``reduce`` takes a function of two values, and ``reduce_by_key`` a function of a key and its values.
+They are easy to confuse, so both are checked here.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Derives the steps on columns, ``aggregate`` and a sort in several directions from other steps.
+"""Builds the column steps, ``aggregate`` and mixed-direction sorts out of simpler steps.
 
 =================== ===========================================================================
 select, assign      a map

@@ -1,4 +1,4 @@
-"""Saves the items of a pipeline: as files that its tasks have written, or from this process."""
+"""Saves the items of a pipeline, either from files that its tasks wrote or from this process."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Says which steps can do without a seed's work: seeding their calls, and sorting their input.
+"""Finds the steps of a seeded pipeline that do not need seeded calls or sorted input.
 
-A harmless function (``util/harmless.py``) can still draw through its item, whose methods and
-operators can be the user's. So the proof begins at the sources: a step is *quiet* if its functions
-are harmless, and all steps before it are quiet. Its items are then harmless too.
+A harmless function (``util/harmless.py``) can still draw random numbers through its item, whose
+methods and operators can be user code. The proof therefore starts at the sources: a step is *quiet*
+if its functions are harmless, and all steps before it are quiet. Its items are then harmless too.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from map_reduce.util.harmless import HarmlessValues, Reach
 from map_reduce.util.schema import Schema
 
 ROW_COUNT_DIGITS = 10
-"""A sum of billions of values has so many more digits than they have."""
+"""The number of extra digits that a sum of billions of values can need."""
 
 _OWN_FUNCTIONS = (counter, folding.fold, folding.with_one_key)
 _COUNTING = (reducers.count, reducers.count_distinct)

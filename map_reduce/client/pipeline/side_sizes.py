@@ -1,4 +1,4 @@
-"""Guesses the sizes of the sides of a join, to decide which one is stored and measured first."""
+"""Estimates the size of each side of a join, to decide which one to store and measure first."""
 
 from __future__ import annotations
 

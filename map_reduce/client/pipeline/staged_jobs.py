@@ -1,5 +1,7 @@
-"""Submits an ordinary job whose map has limits for its calls, as stages that its user does not see
-(``tasks/job_stages.py``)."""
+"""Submits an ordinary job whose map function has rate or concurrency limits.
+
+The job runs as stages that are hidden from the user (``tasks/job_stages.py``).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,7 @@ def submit_in_stages(
     loads: Mapping[Member, float],
     records_max: int | None = None,
 ) -> SubmittedJob:
-    """Submit a job as :func:`submit` does; with ``records_max``, for so many of each split."""
+    """Submit a job as :func:`submit` does. ``records_max`` limits the records of each split."""
     policy = job.call_policy
     assert policy is not None
     sent = job if job.options.seed is None else seeding.seed_job(job, sources)

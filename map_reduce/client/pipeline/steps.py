@@ -1,4 +1,4 @@
-"""The steps of a pipeline as the user has written them: a graph of frozen values.
+"""The steps of a pipeline as the user wrote them: a graph of immutable values.
 
 Each step refers to the steps whose items it takes. Steps are compared by identity: if two steps
 take the items of the same one, the pipeline branches there.

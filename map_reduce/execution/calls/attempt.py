@@ -64,7 +64,7 @@ TRACED_ATTEMPT = 2
 counted from 0, the calls that were in flight at the last crash are made one at a time."""
 
 LOOK_BACK_RECORDS = 1000
-"""If a task begins among the records of one origin, it counts so many of those before it."""
+"""If a task begins among the records of one origin, it counts up to this many earlier ones."""
 
 GROUP_RECORDS_MIN, GROUP_RECORDS_MAX = 32, 1024
 """Records are looked up in groups. The first is small, so that the calls begin soon."""

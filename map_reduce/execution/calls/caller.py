@@ -28,7 +28,7 @@ from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.util.job_local import is_in_script
 
 RECORDS_PER_ROUND = 100
-"""After so many admissions, the calls get their turn on the event loop."""
+"""After this many admissions, the calls get their turn on the event loop."""
 
 
 class CallRunner:

@@ -17,7 +17,7 @@ FILE_PLACES = (9, 18, 28)
 """The places that 0.5.0 has given to Decimals in its files."""
 
 FORMS_MAX = 128
-"""An item without an answer is looked for under at most so many forms."""
+"""The maximum number of forms to try for an item with no cached result."""
 
 DEPTH_MAX = 8
 """Decimals that are nested more deeply stay as they are."""

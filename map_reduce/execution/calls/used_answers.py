@@ -23,7 +23,7 @@ IDS_MAX = 100_000
 """They fit into a quarter of a message."""
 
 JOB_IDS_MAX = 4096
-"""So many are stored with the end of a job."""
+"""The maximum number of ids that are stored when a job ends."""
 
 
 class UsedAnswers:

@@ -33,7 +33,7 @@ SHARE_OF_BOUND = 64
 """They also need no more than this part of the task's memory."""
 
 ROWS_AT_FIRST = 1 << 12
-"""Without a combiner, so many rows are handed over early: the collector adapts to them."""
+"""Without a combiner, this many rows are handed over early: the collector adapts to them."""
 
 ROWS_PER_KEY_MIN = 8
 """With fewer rows for the average key, partial results take longer than the values themselves."""

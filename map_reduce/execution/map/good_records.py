@@ -68,7 +68,7 @@ class _Run:
     """The state of one stream of the head.
 
     Attributes:
-        wanted: the stream ends after the record that completes so many items.
+        wanted: the stream ends after the record that completes this many items.
         start: where the items of the current record begin; negative if some have gone on.
         counters: as they were before the current record.
     """

@@ -10,7 +10,7 @@ from map_reduce.execution.shuffle.memory import choose_memory_probe
 HELD_ITEMS_MAX, HELD_BYTES_MAX = 1 << 16, 32 << 20
 
 UNMEASURED_CHECKS = 2
-"""Most lists are complete after so many checks, which are not worth measuring the process."""
+"""Most lists are complete after this many checks, which are not worth measuring the process."""
 
 
 class HoldingLimit:

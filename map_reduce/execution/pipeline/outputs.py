@@ -94,7 +94,7 @@ class ReversingWriter(ItemWriter):
 
 
 class SamplingWriter(PairWriter):
-    """Writes keys and values, and keeps one key of each so many."""
+    """Writes keys and values, and samples the keys at regular intervals."""
 
     def __init__(self, path: Path, *, digests: bool = True, packs: bool = False) -> None:
         super().__init__(path, digests=digests)

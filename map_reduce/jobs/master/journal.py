@@ -69,7 +69,7 @@ WITHIN_S = 2.0
 """The time limit for a call about a record. If it is exceeded, the master tries again later."""
 
 REQUESTS_PER_CALL = 4
-"""So many requests in a row fit into that limit, also if each gets more time on a busy node."""
+"""The number of consecutive requests that fit in that limit, even with a busy node's extra time."""
 
 RESIGN_WITHIN_S = 0.5
 """A master that leaves is in a hurry, and perhaps all other nodes leave too."""

@@ -21,8 +21,9 @@ from map_reduce.errors import CallLimitError
 from map_reduce.messages import AttemptId, CallLimits, CallStatus, Failure
 
 STEP_CALLS_MIN, STEP_ROUNDS_MIN, STEPS = 50, 4, 16
-"""The most calls that an attempt is granted ahead, and so the most that its death wastes: its
-share of the limit in so many steps, but at least so many calls, and rounds of its concurrency."""
+"""These set how many calls an attempt is granted in advance, which is the most that its death can
+waste. The attempts share ``1 / STEPS`` of the limit, or ``STEP_ROUNDS_MIN`` times the concurrency
+if that is more, and each gets at least ``STEP_CALLS_MIN`` calls."""
 
 
 class _Account(msgspec.Struct):
@@ -88,7 +89,7 @@ class CallBudget:
         self._accounts = {attempt: _Account(None) for attempt in adopted}
 
     def plan_reservation(self, lanes: int) -> int | None:
-        """Return a higher number for the job's record, if so many attempts will need it soon."""
+        """Return a higher number for the job's record, if ``lanes`` attempts will need it soon."""
         shared = max(self._limit / STEPS, STEP_ROUNDS_MIN * self._limits.concurrency)
         self._step = max(STEP_CALLS_MIN, math.ceil(shared / lanes))
         ahead = lanes * self._step
@@ -98,7 +99,7 @@ class CallBudget:
         return self._requested
 
     def begin(self, attempt: AttemptId, openings: int) -> int:
-        """Return the first total of an attempt, as one of so many that begin now."""
+        """Return the first total of an attempt, as one of ``openings`` that start now."""
         account = self._accounts[attempt] = _Account(0)
         return self._grant(account, min(self._step, math.ceil(self._free / openings)))
 

@@ -126,7 +126,7 @@ class CallShares:
     def begin(
         self, attempt: AttemptId, openings: int, now_s: float, total: int | None = None
     ) -> Allowance:
-        """Give a new attempt its part of what is free for so many :meth:`openings`."""
+        """Give a new attempt its part of the free share, divided among the :meth:`openings`."""
         calls, rate, lane, delay_s = 1, math.inf, 0, 0.0
         if self.is_limited:
             free_calls, free_rate = self._free(now_s)
@@ -197,7 +197,7 @@ class CallShares:
         self, waiting: int, now_s: float, *, in_order: bool = False
     ) -> Iterator[tuple[AttemptId, Allowance]]:
         """Yield the allowances that move shares to the attempts that can use them, and that make
-        room for so many ``waiting`` ones. ``in_order``: prefer those with earlier input."""
+        room for ``waiting`` more attempts. ``in_order``: prefer those with earlier input."""
         if not (self._can_change and self.is_limited and self._shares) or self._is_closed(now_s):
             return
         free_calls, free_rate = self._free(now_s)

@@ -125,7 +125,7 @@ class CallStage:
         return None if self.budget is None else self.budget.plan_reservation(max(1, self._lanes))
 
     def count_startable(self, tasks: int) -> int:
-        """How many of so many waiting tasks should begin, if there are shares for them."""
+        """How many of the waiting ``tasks`` should begin, if there are shares for them."""
         if not (tasks and self.shares.is_limited):
             return tasks
         if self.budget is not None and not self.budget.is_ready:
@@ -135,7 +135,7 @@ class CallStage:
         return max(0, min(tasks, free_slots, self._lanes - len(self._attempts)))
 
     def begin(self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float) -> Work:
-        """Return the work of a new attempt with its share, as one of so many that begin now."""
+        """Return a new attempt's work with its share, as one of ``openings`` that start now."""
         assert isinstance(work, MapWork)
         total = None if self.budget is None else self.budget.begin(id_, openings)
         allowance = self.shares.begin(id_, openings, now_s, total)
@@ -185,7 +185,7 @@ class CallStage:
         self.shares.end(attempt.id, now_s, may_run=may_run)
 
     def rebalance(self, waiting: int, now_s: float) -> Iterator[Allow]:
-        """Yield the orders that move shares, with room for so many ``waiting`` tasks."""
+        """Yield the orders that move shares, with room for ``waiting`` more tasks."""
         in_order = self._is_awaited and not self.has_short_tasks
         startable = self.count_startable(waiting)
         for id_, allowance in self.shares.rebalance(startable, now_s, in_order=in_order):

@@ -32,7 +32,8 @@ STREAMED_CALLS_S = 4.0
 """How long a short task should take."""
 
 ROUNDS_MIN = 4
-"""But it has at least so many times the calls that it makes at once, or its end costs too much."""
+"""The minimum number of rounds of concurrent calls in a task. With fewer, its end costs too
+much."""
 
 
 def can_prefer_first_lane(limits: CallLimits, lanes: int) -> bool:

@@ -19,8 +19,8 @@ JOINED_PARTS_MAX = 1000
 def join_stored_inputs(
     stage: Stage, inputs: Sequence[tuple[Split, ...]], splits: int
 ) -> list[tuple[Split, ...]]:
-    """Return the inputs of a stage, with the parts of earlier stages joined into splits of the
-    size at which there are about so many."""
+    """Return the inputs of a stage, with the parts of earlier stages joined into splits that are
+    sized to give about ``splits`` in total."""
     usual_bytes = split_bytes_for(sum(map(get_split_bytes, chain.from_iterable(inputs))), splits)
     bytes_max = usual_bytes * 3 // 2  # as for files
     return [

@@ -78,7 +78,7 @@ class Ledger:
         self.maps_missing = 0  # map tasks that are not committed
         self.finals_missing = 0
         self.reduce_planned = False
-        self.reduces_per_slot = 0  # at least so many reduce tasks for each slot; 0: any number
+        self.reduces_per_slot = 0  # the minimum number of reduce tasks per slot; 0: no minimum
         self.replaced = 0  # reduce tasks that have no partitions any more
         self.cuts: tuple[int, ...] = ()  # the ends of the reduce tasks' ranges
         self.partition_bytes: list[int] = []  # in all map outputs that count

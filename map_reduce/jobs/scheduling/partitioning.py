@@ -95,7 +95,7 @@ def check_partition_count(splits: int, partitions: int) -> None:
 
 
 def reduce_tasks_max(total_bytes: int, slots: int, maps: int = 1) -> int:
-    """The largest useful number of reduce tasks for this many bytes from so many map tasks."""
+    """The largest useful number of reduce tasks for this many bytes from ``maps`` map tasks."""
     long_bytes = max(LONG_REDUCE_TASK_BYTES, maps * LONG_BYTES_PER_MAP)
     long_tasks = total_bytes // long_bytes // max(1, slots)
     per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_tasks, LONG_REDUCE_TASKS_PER_SLOT))

@@ -291,7 +291,7 @@ def final_shard(number: int) -> str:
 
 
 def shard_labels(map_tasks: int, final_tasks: int, partitions: int) -> Iterator[str]:
-    """The labels of all shards of a job with so many tasks."""
+    """The labels of all shards of a job with the given numbers of tasks."""
     for number in range(-(-map_tasks // maps_per_shard(partitions))):
         yield map_shard(number)
     for number in range(-(-final_tasks // FINALS_PER_SHARD)):

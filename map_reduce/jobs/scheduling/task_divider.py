@@ -35,7 +35,7 @@ class TaskDivider:
         return HEAVY_S if task.end is None else self.sizer.patience_s
 
     def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
-        """Before a task is given out, cut off what is too much for one of so many slots."""
+        """Before a task is assigned, split off any excess over its share for one of ``slots``."""
         if not self.sizer.is_heavy or not isinstance(task, MapTask):
             return
         if task.settled or task.held is not None or (end := task.end) is None:
@@ -45,7 +45,7 @@ class TaskDivider:
         self.shorten(task, records, queue)
 
     def shorten(self, task: Task, records: int, queue: TaskQueue) -> None:
-        """Let a task keep about so many records; more if the ledger lacks room for such tasks."""
+        """Shorten a task to about ``records`` records, or more if the ledger has no room."""
         if not isinstance(task, MapTask) or task.settled or task.end is None:
             return
         length, waiting = task.end - task.first, len(queue) + 1

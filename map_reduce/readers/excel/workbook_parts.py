@@ -113,7 +113,7 @@ class WorkbookParts:
                     raise self.too_large(f"{part.filename} has more than {tags_max:,} tags of XML")
 
     def _check_size(self, unpacked_bytes: int, packed_bytes: int) -> int:
-        """Return how much so many bytes may unpack to."""
+        """Return the maximum size that ``packed_bytes`` may unpack to."""
         bytes_max = max(ALWAYS_UNPACKED_BYTES, UNPACKED_RATIO_MAX * packed_bytes)
         if unpacked_bytes > bytes_max:
             raise self.too_large(

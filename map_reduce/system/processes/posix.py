@@ -365,7 +365,7 @@ def open_files_limits() -> tuple[int, int]:
 
 
 def raise_open_files_limit(count: int) -> None:
-    """Let this process have so many files open, or as many as the system permits it."""
+    """Let this process have ``count`` files open, or as many as the system permits."""
     import resource  # late: the first imports of a script delay its workers
 
     soft, hard = open_files_limits()

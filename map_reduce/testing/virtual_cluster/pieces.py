@@ -39,7 +39,7 @@ class SimulatedPieces:
         self._calls_counted = 0
 
     def hand_over(self, answered: int) -> None:
-        """Make a piece of the first so many records, as far as they are in none yet."""
+        """Make a piece of those of the first ``answered`` records that are not in a piece yet."""
         end = self._run.records.start + answered
         if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
             return

@@ -54,7 +54,7 @@ REQUESTED, REPLIED, TIMED_OUT, WRITTEN, ACTED = range(5)
 """Kinds of events in a trace."""
 
 HASH_BATCH_SIZE = 4096
-"""So many numbers, four for each event, are hashed at a time, which is faster."""
+"""How many numbers (four per event) are hashed at a time. Hashing in batches is faster."""
 
 
 class RandomStream:

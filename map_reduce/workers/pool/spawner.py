@@ -47,13 +47,13 @@ PRELOADED_SERVERS_MAX = 3
 """How many fork servers with packages a node can have."""
 
 PRELOAD_MEMORY_SHARE = 4
-"""Their part of the memory is at most one in so many."""
+"""They can use at most the total memory divided by this number."""
 
 MANY_MODULES = 700
-"""Importing so many takes seconds, so one process does it even for a script's first job."""
+"""Importing this many takes seconds, so one process does it even for a script's first job."""
 
 AWAITED_FAILURES_MAX = 2
-"""After so many fork servers have failed, no job waits for another. A slot has one more try."""
+"""After this many fork servers have failed, no job waits for another. A slot has one more try."""
 
 IMPORT_SETS_MAX = 32
 """For how many kinds of imports a node remembers what jobs have imported."""

@@ -24,7 +24,7 @@ from itertools import accumulate
 
 FILES_PER_SPLIT_MAX = 500
 """A message to a node names them all, and with the longest possible paths these take half of it.
-Reading so many takes 5 to 10 ms, so a task's half millisecond no longer matters."""
+Reading this many takes 5 to 10 ms, so a task's half millisecond no longer matters."""
 
 
 def group_small_files(

@@ -51,7 +51,7 @@ LAST_SHARES = (4, 2, 1)
 that wait, each slot's last two splits are a half and a quarter as long as the others."""
 
 SINGLE_ITEMS = 32
-"""If results stream, so many of the first items are each a task."""
+"""If results stream, this many items at the start each get their own task."""
 
 _UNMEASURED_ITEMS_MAX = 1024
 """The most items in the first chunk, because their size is not known yet."""

@@ -34,7 +34,7 @@ from map_reduce.readers.tables.partition_columns import (
 TINY_BYTES_MAX = 64 << 10
 
 SINGLE_FILES_MAX = 512
-"""So many tiny files are a split each, whatever follows: each may need an hour of work."""
+"""This many tiny files each get their own split, whatever follows, as each can take an hour."""
 
 GROUP_FILES_USUAL = 32
 

@@ -30,7 +30,7 @@ CHUNKS_PER_DOUBLING = 32
 """A chunk has between 1/64 and 1/32 as many items as there are before it."""
 
 OTHER_FORMS_MAX = 8
-"""A chunk of ``server.map`` without results is looked for under at most so many other forms."""
+"""The maximum number of other forms to try for a ``server.map`` chunk with no cached results."""
 
 
 def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:

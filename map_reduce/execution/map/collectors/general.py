@@ -46,7 +46,7 @@ EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY = 1 << 11, 1 << 8
 
 
 def can_combine_early(context: CollectorContext, pairs: int, keys: int) -> bool:
-    """Whether it is right to combine so many pairs before a sweep, and pays."""
+    """Whether combining this many pairs before a sweep is both correct and worthwhile."""
     if pairs < max(EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY * keys):
         return False
     reducer = getattr(context.combine, "__self__", None)
