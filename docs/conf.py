@@ -12,11 +12,14 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from map_reduce import __version__
+from sphinx.util import logging
+from sphinx.util.nodes import make_refnode
+
+import map_reduce
 
 project = "map-reduce"
 author = copyright = "the map-reduce authors"
-version = release = __version__
+version = release = map_reduce.__version__
 
 extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
@@ -41,10 +44,9 @@ nb_execution_timeout = 120
 
 napoleon_use_ivar = True
 autodoc_member_order = "bysource"
-autodoc_default_options = {"members": True}
-autodoc_typehints = "signature"
-autodoc_preserve_defaults = True
+autodoc_typehints = "none"  # any other value shows the overloads in place of the real signature
 add_module_names = False
+toc_object_entries = False  # the entries have headings
 
 html_theme = "furo"
 html_title = f"map-reduce {release}"
@@ -52,6 +54,7 @@ html_copy_source = False
 html_show_sourcelink = False
 
 PAGE_LINK = re.compile(r"\]\(([^)#]+)\.(?:md|ipynb)\)")
+VAGUE_ARGUMENTS = re.compile(r"\[.*\b(?:Any|[A-Z]|T_co|Key|Value)\b.*\]")
 
 
 def list_pages(folder: str, text: str, caption: str = "") -> str:
@@ -73,6 +76,66 @@ def add_contents(app: Any, page: str, source: list[str]) -> None:
         source[0] += list_pages("docs/decisions", "\n".join(rows))
 
 
+def tidy_signature(
+    app: Any, kind: str, name: str, value: Any, options: Any, signature: str | None, returns: Any
+) -> tuple[str, str] | None:
+    """Abbreviate default options, and add the return type if it tells the reader something."""
+    if signature is None:
+        return None
+    signature = signature.replace(repr(map_reduce.Options()), "Options()")
+    returned = VAGUE_ARGUMENTS.sub("", str(getattr(value, "__annotations__", {}).get("return", "")))
+    is_vague = returned == "Any" or len(returned) == 1  # a single letter is a type variable
+    is_internal = name.startswith("map_reduce.maps.")
+    return signature, "" if is_vague or is_internal else returned
+
+
+def protect_colon(
+    app: Any, kind: str, name: str, value: Any, options: Any, lines: list[str]
+) -> None:
+    """Begin a property's text with a comment, or Napoleon takes all before a colon for its type."""
+    if kind == "property":
+        lines[:0] = ["..", ""]
+
+
+def join_attribute_names(
+    app: Any, kind: str, name: str, value: Any, options: Any, lines: list[str]
+) -> None:
+    """Write ``a, b`` in a list of attributes as ``a/b``, or Sphinx takes ``a,`` for a type."""
+    lines[:] = [
+        re.sub(r"^:ivar [\w, ]+:", lambda field: field[0].replace(", ", "/"), line)
+        for line in lines
+    ]
+
+
+def shorten_overview(
+    app: Any, kind: str, name: str, value: Any, options: Any, lines: list[str]
+) -> None:
+    """Keep only the first paragraph of an entry that repeats one of another page."""
+    if options.get("no-index") and "" in lines:
+        del lines[lines.index("") + 1 :]
+
+
+def link_short_name(app: Any, env: Any, node: Any, text: Any) -> Any:
+    """Link a name such as ``Dataset`` to its entry, even if that belongs to another module."""
+    if node.get("refdomain") != "py" or not node["reftarget"][:1].isupper():
+        return None
+    for name, entry in env.domains["py"].objects.items():
+        if name.endswith(f".{node['reftarget']}"):
+            page = node.get("refdoc", entry.docname)
+            return make_refnode(app.builder, page, entry.docname, entry.node_id, text, name)
+    return None
+
+
+def check_entries(app: Any, env: Any) -> None:
+    """Warn of public names that the API reference lacks."""
+    names = [*map_reduce.__all__]
+    for kind in (map_reduce.ServerInterface, map_reduce.Pipeline):
+        names += [f"{kind.__name__}.{name}" for name in dir(kind) if not name.startswith("_")]
+    for name in names:
+        if not name.startswith("_") and f"map_reduce.{name}" not in env.domains["py"].objects:
+            logging.getLogger(__name__).warning("%s has no entry in docs/api/", name)
+
+
 def add_index(app: Any, error: Exception | None) -> None:
     """The README is also what a browser finds at the site's address."""
     if error is None and app.builder.name == "html":
@@ -82,4 +145,10 @@ def add_index(app: Any, error: Exception | None) -> None:
 def setup(app: Any) -> None:
     """Called by Sphinx."""
     app.connect("source-read", add_contents)
+    app.connect("autodoc-process-signature", tidy_signature)
+    app.connect("autodoc-process-docstring", protect_colon, priority=400)  # before Napoleon
+    app.connect("autodoc-process-docstring", join_attribute_names)
+    app.connect("autodoc-process-docstring", shorten_overview)
+    app.connect("missing-reference", link_short_name)
+    app.connect("env-check-consistency", check_entries)
     app.connect("build-finished", add_index)
