@@ -58,6 +58,7 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         is_open=True,
         is_closed=False,
         is_embedded=False,
+        inline=None,
         is_tunnelled=False,
         entries=(Address("127.0.0.1", 9),),
         check_usable=lambda: None,

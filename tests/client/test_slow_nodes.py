@@ -59,7 +59,7 @@ def nodes(monkeypatch):
     for module in (acceptance, cluster, monitor, outage, peers):
         monkeypatch.setattr(module, "time", made)
     monkeypatch.setattr(outage, "RETRY_S", 0.0)
-    monkeypatch.setattr(ChangeWaiter, "pause", lambda *_: None)
+    monkeypatch.setattr(ChangeWaiter, "pause", lambda *_, **__: None)
     return made
 
 
