@@ -179,7 +179,7 @@ class Options(msgspec.Struct, frozen=True):
             is rejected if it definitely needs a package that no node has
             (``docs/reference/what-workers-see.md``).
         seed: an integer seed. Each item and key then gets its own random numbers, which are the
-            same in every run and on any cluster (``docs/reference/what-workers-see.md``).
+            same in every run and on any cluster (``docs/reference/random-numbers.md``).
         calls_max: the maximum number of calls of ``map`` in the job, including retries
             (``docs/reference/calls.md``).
 
