@@ -90,9 +90,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
         advice = "install a C compiler and Python's headers, and then map-reduce again"
         if IS_WINDOWS:
             advice = "install Microsoft's C++ Build Tools, and then map-reduce again"
-        if native.IS_FREE_THREADED:
-            advice = "use a Python that is not free-threaded"
-        elif os.environ.get("MAP_REDUCE_COMPILED") == "0":
+        if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
         if native.IS_FREE_THREADED:
             advice = "use a Python that is not free-threaded"

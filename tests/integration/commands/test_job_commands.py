@@ -234,7 +234,8 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
 
 @pytest.mark.parametrize("compiled", [None, object()])
 def test_the_doctor_says_if_the_compiled_part_is_missing(monkeypatch, compiled):
-    monkeypatch.setattr(doctor, "native", SimpleNamespace(compiled=compiled))
+    native = SimpleNamespace(compiled=compiled, IS_FREE_THREADED=False)
+    monkeypatch.setattr(doctor, "native", native)
     told = [
         line for line in doctor._check_machine(None) if "without the compiled part" in line.text
     ]
