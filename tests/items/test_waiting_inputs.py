@@ -98,20 +98,27 @@ def test_the_thread_sees_context_variables_and_ends_with_the_loop(server):
 @pytest.mark.long
 @pytest.mark.parametrize("count", [1, 100])
 @each_way
-def test_by_default_a_waiting_input_causes_one_warning(server, way, count, monkeypatch):
+def test_by_default_a_waiting_input_causes_one_warning(server, way, count, monkeypatch, gate):
     monkeypatch.setattr(map_loop, "INPUT_WAIT_S_MAX", 0.2)
-    threads = set()
+    threads, wait = set(), gate.waiter()
+
+    def hold_the_last(number):
+        """Otherwise all results could be out before the input waits, which needs no warning."""
+        if number == count - 1:
+            wait()
+        return number
 
     def numbers():
         threads.add(threading.current_thread())
         yield from range(count)
+        gate.open()
         eventually(lambda: told)
         yield count
 
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("ignore")
-        warnings.simplefilter("always", MapReduceWarning)
-        assert [*server.map(abs, numbers(), **way)] == [*range(count + 1)]
+        warnings.filterwarnings("always", ".*for its input", MapReduceWarning)
+        assert [*server.map(hold_the_last, numbers(), **way)] == [*range(count + 1)]
     [warning] = told
     assert "read_in_thread=True" in str(warning.message)
     assert warning.filename == __file__

@@ -24,8 +24,9 @@ CLUSTER = "docs/guides/move-to-a-cluster.md"
 DEBUGGING = "docs/guides/bad-records-and-debugging.md"
 CACHE = "docs/guides/resume-and-reuse.md"
 
-TESTED_ELSEWHERE = {"run", "up", "down"}
-"""``run`` by ``test_docs.py``; the others need hosts, which ``tests/ssh_setup`` has."""
+TESTED_ELSEWHERE = {"run", "slurm-script", "up", "down"}
+"""``run`` by ``test_docs.py``, and ``slurm-script`` by ``test_slurm.py``. The others need hosts,
+which ``tests/ssh_setup`` has."""
 
 
 def read(page):
