@@ -278,6 +278,11 @@ def may_be_shared(device: int) -> bool:
     return bool(kind) and kind not in _LOCAL_FILE_SYSTEMS
 
 
+def is_known_to_be_local(device: int) -> bool:
+    """Whether it is certain that no other machine uses this device."""
+    return sys.platform == "linux" and not may_be_shared(device)
+
+
 def _find_mount(device: int) -> tuple[str, str]:
     """Return the type and the source of a device's file system; both are "" if it is not listed."""
     for mount in _read_system_file(f"{PROC}/self/mountinfo").split("\n"):

@@ -126,7 +126,7 @@ def _remove_or_abandon(folder: Path) -> None:
 def _name_own_lock(folder: str | Path) -> str:
     """Return the name of this machine's lock file: HOST.IDENTITY.owner.lock. HOST is empty on a
     disk that is known to be local."""
-    is_local = sys.platform == "linux" and not machine.may_be_shared(os.stat(folder).st_dev)
+    is_local = machine.is_known_to_be_local(os.stat(folder).st_dev)
     names = "" if is_local else host_name(), machine.identity()
     host, identity = ("".join(filter(str.isalnum, name)) for name in names)
     return f"{host}.{identity}.{LOCK_NAME}"
