@@ -466,7 +466,7 @@ def test_a_process_that_does_not_get_ready_is_ended(
 def test_a_missing_interpreter_is_named(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "nowhere"))
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "nowhere" / "python"))
     with process_pool(scratch, warm=1) as pool:
         failed = start(pool, order(the_list, [])).failed()
     assert str(tmp_path / "nowhere") in failed.failure.message
