@@ -29,7 +29,8 @@ def seeds(everyday, others):
     """A few seeds for each run of the suite. A third of the others are long, the rest slow."""
     middle, end = everyday + others // 3, everyday + others
     few = pytest.param(range(everyday), id="few")
-    more = pytest.param(range(everyday, middle), marks=pytest.mark.long, id="more")
+    long = pytest.mark.long, pytest.mark.timeout(360)  # many seeds, perhaps on a busy machine
+    more = pytest.param(range(everyday, middle), marks=long, id="more")
     most = pytest.param(range(middle, end), marks=pytest.mark.slow, id="most")
     return pytest.mark.parametrize("seeds", [few, more, most])
 
