@@ -273,7 +273,7 @@ class Simple(test.SimpleTestCase):
             assert server.read([0]).map(describe).collect() == [expected]
     def test_secrets(self):
         settings.API_TOKEN, settings.MAIL = "hunter2", {"PASSWORD": "hunter2"}
-        settings.BROKER = "redis://ann:hunter2@host/"
+        settings.BROKER = "redis://ann:hunter2@host/"  # pragma: allowlist secret
         settings.DATABASES["default"]["PASSWORD"] = "hunter2"
         sent = pickle.dumps(capture_changes(pickle.dumps, private=False))
         assert b"hunter2" not in sent and b"locmem" in sent and b"test.db" in sent
