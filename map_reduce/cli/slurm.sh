@@ -41,23 +41,25 @@ ip() {
     PATH=$PATH:/usr/sbin:/sbin command ip "$@"
 }
 
-# Call a function of this script once on each host. This process becomes srun.
-# Arguments: the seconds that other hosts get once one has finished (0: no limit), the function, its arguments.
+# Call a function of this script once on each of some hosts. This process becomes srun.
+# Arguments: the names of the hosts with commas between them, the function, its arguments.
 become_srun() {
-    local name code="set -euo pipefail; $(declare -f say look_up ip "$2")"
+    local commas=${1//[^,]/}
+    local name count=$((${#commas} + 1)) code="set -euo pipefail; $(declare -f say look_up ip "$2")"
     for name in "${TASK_VARIABLES[@]}"; do
         [ -z "${!name+set}" ] || code+="; export $name=$(printf %q "${!name}")"
         unset "$name"
     done
-    exec srun --nodes=${#hosts[@]} --ntasks=${#hosts[@]} --ntasks-per-node=1 --overlap --cpu-bind=none \
-        --quiet --export=ALL --no-kill --kill-on-bad-exit=0 --wait="$1" \
+    exec srun --nodelist="$1" --nodes=$count --ntasks=$count --ntasks-per-node=1 --overlap --cpu-bind=none \
+        --quiet --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 \
         bash -c "$code; $2 \"\$@\"" node "${@:3}"
 }
 
-# On each host: print its number, whether it can write to this file, and its address according to MR_HOST.
+# On a host: print its number, whether it can write to a file, and its address according to MR_HOST.
+# Arguments: the number, the file.
 describe_host() {
     local can_write=no address= wanted=${MR_HOST:-}
-    [ ! -w "$1" ] || can_write=yes
+    [ ! -w "$2" ] || can_write=yes
     [ "$wanted" != auto ] || wanted=$HOSTNAME
     if [ -n "$wanted" ]; then
         address=$(ip -o -4 addr show dev "$wanted" 2>/dev/null |
@@ -67,22 +69,34 @@ describe_host() {
             [[ $address != 0.0.0.0 && $(ip route get "$address") = local* ]] || address=
         fi
     fi
-    echo "host $SLURM_NODEID $can_write $address"
+    echo "host $1 $can_write $address"
+}
+
+# Print the descriptions of the hosts that answer in time. Each host has its own srun, because Slurm aborts
+# a whole step if the slurmd of one host is dead. Argument: the file for describe_host.
+describe_hosts() {
+    local number line count=0 patience_s=$PROLOG_S_MAX
+    while read -r -t $patience_s line; do
+        [[ $line = "host "* ]] || continue
+        echo "$line"
+        ((++count < hosts_min)) || patience_s=$PATIENCE_S
+    done < <(
+        for number in "${!hosts[@]}"; do
+            become_srun "${hosts[number]}" describe_host "$number" "$1" </dev/null &
+        done
+    )
 }
 
 # Fill `addresses` with where the hosts reach each other, by the number of the host. A host that cannot be
 # used has none. Have the ring keep its cache in the user's cache folder, if all other hosts can write to that.
 survey_hosts() {
-    local cache probe= is_shared=yes answers patience_s known word number can_write address given
+    local cache probe= is_shared=yes answers known word number can_write address given
     cache=${MR_SHARED_CACHE_FOLDER-${MR_CACHE_FOLDER:-${XDG_CACHE_HOME:-~/.cache}/map-reduce}}
     if [ -n "$cache" ]; then
         cache=$(realpath -ms -- "${cache/#\~\//~/}")
         (umask 077 && mkdir -p "$cache") && probe=$(mktemp "$cache/.slurm-XXXXXXXX") || true
     fi
-    for patience_s in $PATIENCE_S $PROLOG_S_MAX; do
-        answers=$(become_srun "$patience_s" describe_host "$probe" </dev/null | grep '^host ' | sort -k2n) || true
-        [ "$(grep -c . <<<"$answers")" -lt $hosts_min ] || break
-    done
+    answers=$(describe_hosts "$probe" | sort -k2n)
     known=$(scontrol --oneliner show node "$SLURM_JOB_NODELIST" || true)
     while read -r word number can_write address; do
         [ "$word" = host ] || continue
@@ -117,14 +131,13 @@ survey_hosts() {
 }
 
 # On each host: run a node until it is told to stop. Standard input is the authority for its certificate.
-# Arguments: NUMBER=ADDRESS for each host that is used.
+# Arguments: NAME=ADDRESS for each host that is used.
 run_node() {
-    local host own= flags=()
+    local host own flags=()
     for host; do
-        [ "${host%=*}" != "$SLURM_NODEID" ] || own=${host#*=}
+        [ "${host%=*}" != "$SLURMD_NODENAME" ] || own=${host#*=}
         flags+=(--join "${host#*=}:$MR_PORT")
     done
-    [ -n "$own" ] || return 0
     folder=$(mktemp -d)
     trap 'rm -rf "$folder"' EXIT
     tar -x -C "$folder"
@@ -192,12 +205,13 @@ export MR_HANDOVER_S_MAX=${MR_HANDOVER_S_MAX:-0} # all nodes end together
 unset MR_CERTS_FOLDER MAP_REDUCE_ADDRESS
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 hosts_min=$((${#hosts[@]} / 2 + 1))
-addresses=() numbered=() seeds=() nodes=
+addresses=() named=() seeds=() used= nodes=
 survey_hosts
 [ ${#addresses[@]} -ge $hosts_min ] ||
     fail "only ${#addresses[@]} of ${#hosts[@]} hosts can be used; the reasons are above"
 for number in "${!addresses[@]}"; do
-    numbered+=("$number=${addresses[number]}")
+    used+=${used:+,}${hosts[number]}
+    named+=("${hosts[number]}=${addresses[number]}")
     seeds+=("${addresses[number]}:$MR_PORT")
 done
 
@@ -208,7 +222,7 @@ tar -c -C "$folder/certs" . >"$folder/authority"
 map-reduce certs issue --client client --folder "$folder/certs" >/dev/null
 map-reduce certs issue node --host localhost --folder "$folder/certs" >/dev/null # stops the ring
 
-become_srun 0 run_node "${numbered[@]}" <"$folder/authority" &
+become_srun "$used" run_node "${named[@]}" <"$folder/authority" &
 nodes=$!
 export MAP_REDUCE_CLUSTER_FILE=$folder/cluster.json
 (SECONDS=0 && await_ring) >&2 &

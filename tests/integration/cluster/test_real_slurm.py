@@ -79,7 +79,8 @@ def ask(*command):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _slurm(tmp_path_factory):
+def servers(tmp_path_factory):
+    """The processes of slurmctld, and of the slurmd of each host."""
     folder, name = tmp_path_factory.mktemp("slurm"), socket.gethostname().partition(".")[0]
     hosts = "".join(HOST.format(n=n, name=name) for n in HOSTS)
     (folder / "slurm.conf").write_text(hosts + CONFIGURATION.format(name=name, folder=folder))
@@ -93,7 +94,7 @@ def _slurm(tmp_path_factory):
         servers = [subprocess.Popen(command, stdout=log, stderr=log) for command in commands]
         try:
             eventually(lambda: ask("sinfo", "--noheader", "--states=idle", "--format=%D") == "3")
-            yield
+            yield servers
         finally:
             ask("scancel", "--me")
             for server in servers:
@@ -144,6 +145,22 @@ def test_a_host_that_cannot_start_is_left_out(monkeypatch):
         output = await_end(job)
     assert "only 2 of 3 hosts have started their node" in output, output
     assert "total 45" in output, output
+    assert "ExitCode=0:0" in ask("scontrol", "show", "job", job)
+
+
+def test_a_host_whose_slurmd_is_dead_is_left_out(servers):
+    servers[2].kill()
+    servers[2].wait()
+    try:
+        job = submit("1-3", "-c", SUM)
+        output = Path(f"slurm-{job}.out")
+        state = "squeue", "--noheader", f"--job={job}", "--format=%T"
+        eventually(lambda: ask(*state) in ("COMPLETING", ""), seconds=110)
+    finally:  # Slurm does not end the job without it
+        with open("slurmd.log", "w") as log:
+            servers[2] = subprocess.Popen(servers[2].args, stdout=log, stderr=log)
+    assert "only 2 of 3 hosts have started their node" in output.read_text()
+    assert "total 45" in await_end(job)
     assert "ExitCode=0:0" in ask("scontrol", "show", "job", job)
 
 

@@ -49,10 +49,11 @@ esac
 
 SRUN = """
 [ -z "${SLURM_TRES_PER_TASK:-}" ] || export SLURM_CPUS_ON_NODE=1  # as since Slurm 23.11
+names=${1#--nodelist=}
 while [ "$1" != bash ]; do shift; done
-cat >"$0.stdin"
-SLURM_NODEID=0 "$@" <"$0.stdin" &
-SLURM_NODEID=1 "$@" <"$0.stdin" && wait $!
+cat >"$0.$$"
+for name in ${names//,/ }; do SLURMD_NODENAME=$name "$@" <"$0.$$" & done
+wait
 """
 
 
@@ -137,15 +138,17 @@ def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) ->
 
 
 SURVEYING_SRUN = """
-[[ $* != *run_node* ]] || { echo "nodes: ${*##*run_node*}" >&2; exit; }
-[[ $* != *--wait=20\\ * ]] || HOSTS=${QUICK_HOSTS:-$HOSTS}
+[[ $* != *run_node* ]] || { echo "nodes: ${*##*run_node*}" >&2; touch "$0.begun"; exit; }
+[[ $1 != --nodelist=${DEAD_HOST:-} ]] || exit 1
+[[ $1 != --nodelist=${SLOW_HOSTS:-} ]] || sleep 2  # longer than the script's patience
+[[ $1 != --nodelist=${STUCK_HOST:-} ]] || until [ -e "$0.begun" ]; do sleep 0.05; done
 while [ "$1" != bash ]; do shift; done
-for number in $HOSTS; do SLURM_NODEID=$number "$@"; done
+"$@"
 """
 
 
 def choose_addresses(commands: Path, hosts: int, **environ: str) -> list[str]:
-    """Return NUMBER=ADDRESS for each node that the script would start. No node is started."""
+    """Return the address of each node that the script would start. No node is started."""
     names = " ".join(f"127.0.0.{number + 2}" for number in range(hosts))
     command(commands, "scontrol", f'[ "$1" != show ] || printf "%s\\n" {names}')
     command(commands, "srun", SURVEYING_SRUN)
@@ -153,9 +156,10 @@ def choose_addresses(commands: Path, hosts: int, **environ: str) -> list[str]:
     command(commands, "ip", f'[ "$1" = route ] || exit 1; {routes}')
     command(commands, "map-reduce", '[ "$2" != init ] || mkdir "$4"')
     job = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "here", "MR_SHARED_CACHE_FOLDER": ""}
-    job["HOSTS"] = " ".join(map(str, range(hosts)))
-    result = run(commands, "bash", ROOT / "map_reduce/cli/slurm.sh", "true", **job, **environ)
-    return re.findall(r" (\d+=[\d.]+)", result.stderr)
+    script = (ROOT / "map_reduce/cli/slurm.sh").read_text(encoding="utf-8")
+    (commands / "slurm.sh").write_text(script.replace("PATIENCE_S=20", "PATIENCE_S=1"))
+    result = run(commands, "bash", commands / "slurm.sh", "true", **job, **environ)
+    return re.findall(r" [\d.]+=([\d.]+)", result.stderr.partition("nodes: ")[2])
 
 
 @pytest.mark.parametrize(
@@ -165,11 +169,13 @@ def choose_addresses(commands: Path, hosts: int, **environ: str) -> list[str]:
 def test_a_single_host_uses_mr_host_only_if_it_has_that_address(
     commands: Path, wanted: str, used: str
 ) -> None:
-    assert choose_addresses(commands, 1, MR_HOST=wanted) == [f"0={used}"]
+    assert choose_addresses(commands, 1, MR_HOST=wanted) == [used]
 
 
-@pytest.mark.parametrize(("quick", "used"), [("0", 3), ("0 1", 2)])
-def test_slow_hosts_are_awaited_unless_a_majority_is_ready(
-    commands: Path, quick: str, used: int
-) -> None:
-    assert len(choose_addresses(commands, 3, QUICK_HOSTS=quick)) == used
+def test_slow_hosts_are_awaited_until_a_majority_is_ready(commands: Path) -> None:
+    assert len(choose_addresses(commands, 3, SLOW_HOSTS="127.0.0.[34]")) >= 2
+
+
+@pytest.mark.parametrize("fault", ["DEAD_HOST", "STUCK_HOST"])
+def test_a_host_that_does_not_answer_is_left_out(commands: Path, fault: str) -> None:
+    assert choose_addresses(commands, 3, **{fault: "127.0.0.3"}) == ["127.0.0.2", "127.0.0.4"]
