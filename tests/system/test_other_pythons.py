@@ -234,3 +234,28 @@ os.add_dll_directory(os.path.abspath("site"))
 print(list(server.map(lambda name: bool(ctypes.CDLL(name)), ["own_library.dll"])))
 """
     assert run(body) == ["[True]"]
+
+
+@pytest.mark.long
+def test_a_folder_that_the_script_has_left_can_be_deleted(run):
+    body = """
+import psutil
+from waiting import eventually
+
+def delete(folder):
+    try:
+        os.rmdir(folder)
+    except PermissionError:  # on Windows, a process is still in it
+        return False
+    return True
+
+os.mkdir("work")
+os.chdir("work")
+[(name, used)] = server.map(lambda _: (os.path.basename(os.getcwd()), os.getpid()), [0])
+print(name)
+eventually(lambda: {child.pid for child in psutil.Process().children()} - {used})  # the next worker
+os.chdir("..")
+eventually(lambda: delete("work"))
+print(*server.map(lambda _: os.path.exists("job.py"), [0]))
+"""
+    assert run(body) == ["work", "True"]

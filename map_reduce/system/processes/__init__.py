@@ -30,6 +30,8 @@ was_killed = _system.was_killed
 # In the worker
 join_parent = _system.join_parent
 die_with = _system.die_with
+in_parents_folder = _system.in_parents_folder
+enter_parents_folder = _system.enter_parents_folder
 kill_own_group = _system.kill_own_group
 limit_resources = _system.limit_resources
 lower_priority = _system.lower_priority

@@ -10,7 +10,7 @@ import socket
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.system import IS_LINUX, find_python
@@ -183,6 +183,18 @@ def signal_on_close(descriptor: int, number: int, owner: int) -> bool:
     fcntl.fcntl(descriptor, fcntl.F_SETSIG, number)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_ASYNC)
     return True
+
+
+def in_parents_folder() -> AbstractContextManager[None]:
+    """Return a context in which a worker without a job is in its parent's working folder.
+
+    Windows cannot delete a folder in which a process waits, so there a worker starts outside it.
+    """
+    return nullcontext()
+
+
+def enter_parents_folder() -> None:
+    """Enter the parent's working folder for good, as a worker does when it gets its job."""
 
 
 def kill_own_group() -> None:

@@ -13,8 +13,8 @@ import os
 import select
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from ctypes import wintypes
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +40,7 @@ _APPEND_AND_STAT, _SHARE_ALL = 0x0004 | 0x0080 | 0x100000, 7
 _OUTPUT = os.O_BINARY | os.O_TEMPORARY
 
 _FOLDERS_VARIABLE = "MAP_REDUCE_WORKER_DLL_FOLDERS"
+_WORKING_FOLDER_VARIABLE = "MAP_REDUCE_WORKER_FOLDER"
 _SEARCH_USER_FOLDERS = 0x0400
 
 _ABORTED = "aborted, as native code does when it finds an internal error"
@@ -144,7 +145,11 @@ class ChildProcess:
             program = getattr(sys, "_base_executable", python)
         if os.path.normcase(program) != os.path.normcase(python):
             environment = {**environment, "__PYVENV_LAUNCHER__": python}
-        environment = {**environment, _FOLDERS_VARIABLE: ";".join(library_folders())}
+        environment = {
+            **environment,
+            _FOLDERS_VARIABLE: ";".join(library_folders()),
+            _WORKING_FOLDER_VARIABLE: os.getcwd(),
+        }
         window = 0 if _kernel.GetConsoleCP() else subprocess.CREATE_NO_WINDOW
         self._lifeline = lifeline
         self._popen = subprocess.Popen(
@@ -153,6 +158,7 @@ class ChildProcess:
             stdin=subprocess.PIPE,
             stdout=output,
             stderr=output,
+            cwd=os.path.dirname(program) or None,
             env=environment,
             creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | window,
         )
@@ -198,6 +204,25 @@ def join_parent() -> tuple[socket.socket, int]:
 
 def die_with(lifeline: int) -> None:
     """The job object sees to that."""
+
+
+@contextmanager
+def in_parents_folder() -> Iterator[None]:
+    outside = os.getcwd()
+    _enter(os.environ[_WORKING_FOLDER_VARIABLE])
+    try:
+        yield
+    finally:
+        os.chdir(outside)
+
+
+def enter_parents_folder() -> None:
+    _enter(os.environ.pop(_WORKING_FOLDER_VARIABLE))
+
+
+def _enter(folder: str) -> None:
+    with suppress(OSError):  # it was deleted; the job's functions get a warning if they need it
+        os.chdir(folder)
 
 
 def kill_own_group() -> None:

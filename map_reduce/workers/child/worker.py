@@ -203,6 +203,7 @@ class WorkerProcess:
             if run is None:
                 continue
             if leftovers is None:
+                processes.enter_parents_folder()
                 set_worker_share(run.threads, run.gpus)
                 pickled = run.local.functions or run.order.functions.inline
                 self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
@@ -514,5 +515,6 @@ def main() -> None:
 
         del sys.argv[1:]
         set_worker_share(processor_share(options.limits.slots))  # they read it on import
-        preloaded_bytes = preload_modules(packages.split())
+        with processes.in_parents_folder():  # matplotlib, for one, reads its settings there
+            preloaded_bytes = preload_modules(packages.split())
     run_worker(sock, options, preloaded_bytes)
