@@ -1,6 +1,6 @@
 """Measure what a ring of many nodes on one machine costs, idle and with a small job.
 
-    python benchmarks/run.py cluster/large_ring [--nodes 5 30 70] [--seconds 240]
+    python benchmarks/run.py cluster/large_ring [--nodes 5 30 70] [--seconds 300]
 
 Each ring is started with ``map-reduce cluster --slots 1``. The job is a ``group_by`` of 200,000
 small pairs, and its answer is checked. It runs twice undisturbed: the first run also starts the
@@ -31,8 +31,10 @@ from map_reduce.session.node_process import program_command
 PAIRS = 200_000
 KEYS = 1_000
 KILLED = 2
-SETTLE_S = 3.0
-IDLE_S = 5.0
+SETTLE_S = 65.0
+"""The threads and connections with which a ring has formed take this long to end."""
+
+IDLE_S = 10.0
 POLL_S = 0.02
 STOP_S_MAX = 10.0
 RUNS = ("first", "second", "with kills")
@@ -154,7 +156,7 @@ def measure_ring(count: int, seconds: float, logs: Path | None) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--nodes", type=int, nargs="+", default=[5, 30, 70], help="at least 5")
-    parser.add_argument("--seconds", type=float, default=240.0, help="time limit for each ring")
+    parser.add_argument("--seconds", type=float, default=300.0, help="time limit for each ring")
     parser.add_argument("--logs", type=Path, help="a folder in which to keep the nodes' logs")
     parser.add_argument("--job", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()

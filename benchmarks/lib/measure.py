@@ -119,6 +119,7 @@ def isolated_environment() -> Iterator[dict[str, str]]:
             "TMPDIR": folder,
             "MAP_REDUCE_CLUSTER_FILE": str(Path(folder, "cluster.json")),
             "PYTHONWARNINGS": "ignore",
+            "PYTHONDONTWRITEBYTECODE": "",  # or every process would compile the package again
             "RAY_USAGE_STATS_ENABLED": "0",
             "SPARK_LOCAL_IP": "127.0.0.1",
         }
