@@ -112,7 +112,8 @@ def start_stopping(server, folder):
 
     # Parts of two runs would have different ranges of the random keys, and so repeat numbers.
     shuffled = server.read(range(ITEMS)).map(pay, concurrency=2).map(draw).sort()
-    ordered = shuffled.map(lambda item: wait_to_go(1, item)).sort(lambda item: item[1])
+    # A step could wait in a reduce task, which reads no parts. Keys are computed in map tasks.
+    ordered = shuffled.sort(lambda item: wait_to_go(1, item[1]))
     handle = ordered.map(lambda item: wait_to_go(2, item[1])).start()
     eventually((folder / "waits-1").exists, WAIT_S)
     return handle
