@@ -32,7 +32,7 @@ from map_reduce.client.handle import JobHandle
 from map_reduce.client.history.records import find_job_to_cancel
 from map_reduce.client.launch import find_submitted
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.errors import ClusterError, ConfigError, JobLostError
+from map_reduce.errors import ClusterError, ConfigError, JobError, JobLostError
 from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
 from map_reduce.session.cluster import Session
@@ -151,12 +151,12 @@ def _open_results(
 ) -> Iterator[JobHandle | PipelineHandle[Any]]:
     """Yield the handle of a job whose results stay on the cluster after they are fetched.
 
-    Raises as :func:`_cancel`, and ConfigError for a loop, or if the cluster runs another minor
-    version of Python, because results are pickled.
+    Raises as :func:`_cancel`, JobError for a loop, and ConfigError if the cluster runs another
+    minor version of Python, because results are pickled.
     """
     with _open_job(address, certs, id_prefix) as (session, _, status):
         if status.is_loop:
-            raise ConfigError(
+            raise JobError(
                 f"{_job_label(status)} is a loop of server.map or an executor. Its results go only "
                 "to its script, so there is nothing to fetch; `map-reduce show` shows its progress"
             )

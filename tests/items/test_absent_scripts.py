@@ -110,7 +110,7 @@ def test_the_loop_of_a_script_that_is_cut_off_can_be_cancelled(node, server, is_
     next(results)
     [job] = eventually(server.jobs)
     target = [job.id[:8], "--address", str(node.address)]
-    assert main(["fetch", *target]) != 0
+    assert main(["fetch", *target]) == 1
     assert "only to its script" in capsys.readouterr().err
     is_cut_off.set()
     eventually(lambda: list_phases(server) == ["cancelled"])
