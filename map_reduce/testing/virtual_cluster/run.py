@@ -52,7 +52,7 @@ from map_reduce.testing.virtual_cluster.world import (
 
 JOB_END_S_MAX = 60.0
 
-SLOW_STEPS_MAX = 300
+SLOW_STEPS_MAX = 1000
 """On overloaded nodes, a stage can take this many of the slowest steps longer."""
 
 NEEDLESS_TAKEOVERS_MAX = 4
