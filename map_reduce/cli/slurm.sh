@@ -131,12 +131,11 @@ survey_hosts() {
 }
 
 # On each host: run a node until it is told to stop. Standard input is the authority for its certificate.
-# Arguments: NAME=ADDRESS for each host that is used.
+# Arguments: the addresses of these hosts, in Slurm's order.
 run_node() {
-    local host own flags=()
-    for host; do
-        [ "${host%=*}" != "$SLURMD_NODENAME" ] || own=${host#*=}
-        flags+=(--join "${host#*=}:$MR_PORT")
+    local address own=${*:SLURM_NODEID+1:1} flags=()
+    for address; do
+        flags+=(--join "$address:$MR_PORT")
     done
     folder=$(mktemp -d)
     trap 'rm -rf "$folder"' EXIT
@@ -205,13 +204,12 @@ export MR_HANDOVER_S_MAX=${MR_HANDOVER_S_MAX:-0} # all nodes end together
 unset MR_CERTS_FOLDER MAP_REDUCE_ADDRESS
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 hosts_min=$((${#hosts[@]} / 2 + 1))
-addresses=() named=() seeds=() used= nodes=
+addresses=() seeds=() used= nodes=
 survey_hosts
 [ ${#addresses[@]} -ge $hosts_min ] ||
     fail "only ${#addresses[@]} of ${#hosts[@]} hosts can be used; the reasons are above"
 for number in "${!addresses[@]}"; do
     used+=${used:+,}${hosts[number]}
-    named+=("${hosts[number]}=${addresses[number]}")
     seeds+=("${addresses[number]}:$MR_PORT")
 done
 
@@ -222,7 +220,7 @@ tar -c -C "$folder/certs" . >"$folder/authority"
 map-reduce certs issue --client client --folder "$folder/certs" >/dev/null
 map-reduce certs issue node --host localhost --folder "$folder/certs" >/dev/null # stops the ring
 
-become_srun "$used" run_node "${named[@]}" <"$folder/authority" &
+become_srun "$used" run_node "${addresses[@]}" <"$folder/authority" &
 nodes=$!
 export MAP_REDUCE_CLUSTER_FILE=$folder/cluster.json
 (SECONDS=0 && await_ring) >&2 &

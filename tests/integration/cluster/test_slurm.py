@@ -52,7 +52,11 @@ SRUN = """
 names=${1#--nodelist=}
 while [ "$1" != bash ]; do shift; done
 cat >"$0.$$"
-for name in ${names//,/ }; do SLURMD_NODENAME=$name "$@" <"$0.$$" & done
+number=0
+for _ in ${names//,/ }; do
+    SLURM_NODEID=$number "$@" <"$0.$$" &
+    number=$((number + 1))
+done
 wait
 """
 
@@ -159,7 +163,9 @@ def choose_addresses(commands: Path, hosts: int, **environ: str) -> list[str]:
     script = (ROOT / "map_reduce/cli/slurm.sh").read_text(encoding="utf-8")
     (commands / "slurm.sh").write_text(script.replace("PATIENCE_S=20", "PATIENCE_S=1"))
     result = run(commands, "bash", commands / "slurm.sh", "true", **job, **environ)
-    return re.findall(r" [\d.]+=([\d.]+)", result.stderr.partition("nodes: ")[2])
+    return re.findall(
+        r" (\d+(?:\.\d+){3})", result.stderr.partition("nodes: ")[2].partition("\n")[0]
+    )
 
 
 @pytest.mark.parametrize(
