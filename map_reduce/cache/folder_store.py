@@ -148,7 +148,7 @@ class FolderStore:
         with open(stored, "rb", opener=DELETABLE) as file:  # it outlasts its eviction
             if read_entry(entry.key, entry.name, file, target):
                 return True
-            log.info("the cache entry %s is damaged, and is deleted", stored)
+            log.info("the cache entry %s is damaged; deleting it", stored)
             if os.path.samestat(os.fstat(file.fileno()), os.stat(stored)):
                 discard_file(stored)
         return False
@@ -286,8 +286,8 @@ class FolderStore:
     def _warn(self, verb: str, error: OSError) -> None:
         if self._warned.acquire(blocking=False):
             log.warning(
-                "cannot %s the cache in %s: %s. The job goes on, but its work may be done again. "
-                "MR_CACHE_FOLDER chooses another folder",
+                "cannot %s the cache in %s: %s. The job continues, but its work may be repeated. "
+                "Set MR_CACHE_FOLDER to use another folder",
                 verb,
                 self._root,
                 error.strerror or error,

@@ -94,7 +94,7 @@ class RingStore:
             for ref in self._requests.find([*filter(is_key, dict.fromkeys(keys))]):
                 refs[ref.name] = ref
         except ClusterError as error:
-            log.warning("cannot search the cache, so work may be done again: %s", error)
+            log.warning("cannot search the cache, so work may be repeated: %s", error)
         latest: dict[tuple[str, str], BlockRef] = {}
         parsed = ((names.parse_cache_entry(name), name) for name in refs)
         for entry, name in sorted((entry, name) for entry, name in parsed if entry is not None):
@@ -204,8 +204,8 @@ class RingStore:
             warned, self._warned_job_id = self._warned_job_id, owner.job_id
             if warned != owner.job_id:
                 log.warning(
-                    "cannot store work of job %s in the cache: %s. The job goes on, but its work "
-                    "may be done again",
+                    "cannot store work of job %s in the cache: %s. The job continues, but its work "
+                    "may be repeated",
                     owner.job_id,
                     error,
                 )

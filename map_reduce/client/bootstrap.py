@@ -94,7 +94,7 @@ def _describe_other_python(found: ClusterLocation, python: str) -> str:
 
     return (
         f"the cluster at {found.addresses[0]} ({found.source}) runs Python {python}, and this is "
-        f"Python {PYTHON}; functions can be sent only between equal minor versions. Run this "
+        f"Python {PYTHON}; functions can be sent only within the same minor version. Run this "
         f"program with Python {python}. Or, to give the nodes Python {PYTHON}, "
         f"{upgrade_nodes(find_origin(found.addresses), at_once=True)}"
     )
@@ -112,7 +112,7 @@ def _warn_of_unreached_cluster(found: ClusterLocation) -> None:
     address = found.addresses[0]
     raise_warning(
         "the cluster cannot be reached (`map-reduce status` says why), so jobs run on this "
-        "machine, and the cluster's cache is out of reach. To insist on the cluster, write "
+        "machine, and the cluster's cache is unavailable. To require the cluster, write "
         f'ServerInterface("{address}") or set {ADDRESS_VARIABLE}={address}'
     )
 

@@ -449,7 +449,7 @@ def explain_estimated_calls(
         msgspec.structs.replace(sample, text=f"{sample.text}; map was called for {called} of them"),
         combines=job.combine is not None,
     )
-    advice = f"the times leave out the job's calls of map, which are about {calls:,}"
+    advice = f"the times do not include the job's calls to map (about {calls:,})"
     if policy.rate_per_s:
         advice += f"; at its rate they take at least {format_duration(calls / policy.rate_per_s)}"
     return dataclasses.replace(explanation, advice=(advice,))
@@ -515,7 +515,7 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
         share = explanation.partitions.largest / explanation.partitions.total
         advice.append(
             (f"in stage {shuffling[0].label}, " if stages else "")
-            + f"one partition has {share:.0%} of what is shuffled: one key has far more values "
+            + f"one partition has {share:.0%} of the shuffled data: one key has far more values "
             "than the others, and one reduce task gets all of them"
             + ("" if combines or stages else "; a combiner, if the job allows one, makes it small")
         )
@@ -535,14 +535,14 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
         and explanation.map_tasks.skew > TASK_SKEW_HIGH
     ):
         advice.append(
-            f"one map task took {format_duration(explanation.map_tasks.largest)}, the middle one "
+            f"one map task took {format_duration(explanation.map_tasks.largest)}, the median one "
             f"{format_duration(explanation.map_tasks.median)}"
         )
     if 0 < explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
         advice.append(
             f"there are {explanation.slots} slots and "
             f"{_format_count(explanation.splits.count, 'split')}: a compressed "
-            "file is one split, several files are several"
+            "file is a single split, so use several files"
         )
     return advice + _advice_on_time(explanation, combines)
 
@@ -572,7 +572,7 @@ def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str
         (
             _share_without_writing(explanation),
             "grouping takes",
-            "let map return fewer or smaller pairs"
+            "have map return fewer or smaller pairs"
             + (", or pass combine=" if combines is False else ""),
         ),
     )

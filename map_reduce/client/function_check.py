@@ -93,7 +93,7 @@ class FunctionCheck:
             BadKeyError: the keys cannot be ordered.
             FunctionError: the functions do not unpickle.
         """
-        sampled, problem = None, "it takes too long"
+        sampled, problem = None, "it took too long"
         if self._options.gpus_per_worker:
             problem = "samples get no GPUs"
         try:
@@ -145,7 +145,7 @@ class FunctionCheck:
             pause_s *= 2
         # Without a cluster, a worker is only slow to start, and the user has nothing to repair.
         level = logging.INFO if self._session.is_embedded else logging.WARNING
-        text = "job %s: no node has checked its functions within %g s"
+        text = "job %s: no node checked its functions within %g s"
         log.log(level, text, self._job_id, CHECK_S_MAX)
         return None
 

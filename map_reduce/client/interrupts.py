@@ -87,7 +87,7 @@ def _cancel_all(session: Session, fallback: str) -> None:
                 JobPoller(session, job.id, None).send(CancelJob(job.id))
                 cancelled.append(job)
     except ClusterError as error:  # the node was closed meanwhile, and its jobs ended
-        fallback = f"interrupted; the node in this process has ended with its jobs ({error})"
+        fallback = f"interrupted; the node in this process stopped, and so did its jobs ({error})"
     if cancelled:
         verb = "is" if len(cancelled) == 1 else "are"
         print_notice(f"interrupted; {_format_jobs(cancelled)} {verb} cancelled")
@@ -134,6 +134,6 @@ def warn_of_unfinished(jobs: Iterable[StartedJob]) -> None:
     """Warn of jobs that have not ended, because their node is about to close."""
     for job in find_unfinished(jobs):
         print_notice(
-            f"job {short_id(job.id)} ({printable(job.name)}) has not ended, and stops now because "
-            "this script ends: wait for it with result(), save() or wait()"
+            f"job {short_id(job.id)} ({printable(job.name)}) has not finished, and is stopped "
+            "because this script is exiting: wait for it with result(), save() or wait()"
         )

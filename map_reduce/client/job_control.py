@@ -440,7 +440,7 @@ class JobControl(StoredInput):
 
     def _check_not_released(self) -> None:
         if self._monitor.is_released:
-            raise JobError(f"the results of job {self.id} were released, so they are deleted")
+            raise JobError(f"the results of job {self.id} were released, so they no longer exist")
 
     def _preview(self, status: JobStatus) -> Iterable[tuple[Any, ...]]:
         """Return the first results, as the rows of a notebook's table."""

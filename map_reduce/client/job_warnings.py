@@ -12,9 +12,9 @@ EXAMPLE_CHARACTERS_MAX = 400
 
 
 _OPENINGS = {
-    "records": "every record that was tried has failed: ",
-    "keys": "every key that was tried has failed: ",
-    "items": "every record has failed or given no item, so nothing is left: ",
+    "records": "every record that was tried failed: ",
+    "keys": "every key that was tried failed: ",
+    "items": "every record failed or produced no item, so nothing is left: ",
 }
 
 
@@ -46,7 +46,7 @@ def _count(tally: Tally) -> str:
     parts = [f"{count:,} {noun}{'s' * (count > 1)}" for count, noun in counts if count]
     verb = "was" if tally.records_skipped + tally.keys_skipped == 1 else "were"
     copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
-    equal = f" ({copies:,} as equal to a failed item)" if copies else ""
+    equal = f" ({copies:,} for being equal to a failed item)" if copies else ""
     return f"{' and '.join(parts)}{equal} {verb}"
 
 
@@ -55,8 +55,8 @@ def _describe_lost_items(tally: Tally) -> str:
         return ""
     items = "1 other item was" if count == 1 else f"{count:,} other items were"
     return (
-        f"At least {items} discarded too, because a bad record takes along all items that were "
-        "made from it. To keep them, write rebalance() after the flat_map, or read the members of "
+        f"At least {items} discarded too, because all items made from a bad record are dropped "
+        "with it. To keep them, add rebalance() after the flat_map, or read the members of "
         "archives as records. "
     )
 

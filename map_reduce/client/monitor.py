@@ -105,7 +105,7 @@ class JobMonitor:
         if self._final_status is not None and not first_part and position is None:
             return self._final_status
         if self.is_released:
-            raise JobError(f"job {self._job_id} was released before its end")
+            raise JobError(f"job {self._job_id} was released before it finished")
         try:
             self._session.check_usable()
         except ClusterError as error:
@@ -138,7 +138,7 @@ class JobMonitor:
     def timeout_error(self, timeout_s: float | None) -> JobTimeoutError:
         """Return the error for a wait that has timed out."""
         return JobTimeoutError(
-            f"job {self._job_id} has not ended within {timeout_s:g} s; it is still running"
+            f"job {self._job_id} did not finish within {timeout_s:g} s; it is still running"
         )
 
     def wait(
@@ -231,8 +231,8 @@ class JobMonitor:
             status.waiting_for, [str(member) for member in self._session.last_members]
         )
         text = (
-            f"job {short_id(self._job_id)} waits for {nodes}: most nodes with its state do not "
-            "answer. Start them again; if they are lost for good, delete the job: "
+            f"job {short_id(self._job_id)} is waiting for {nodes}: most nodes with its state do "
+            "not answer. Start them again; if they are lost for good, delete the job: "
             f"map-reduce release {short_id(self._job_id)}{self._session.flags}"
         )
         _warn(bar, text)

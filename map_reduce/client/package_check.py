@@ -66,13 +66,13 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
     if differences and is_strict:
         raise ConfigError(
             f"the job was not started, because its packages differ: {'; '.join(differences)}. "
-            f"To cure this, {cure}"
+            f"To fix this, {cure}"
         )
     borrowed = _describe_borrowed(nodes)
     if policy != "ignore":
         effect = "Tasks avoid the nodes that lack a package. " if avoided else ""
         _warn_once(
-            session, "the job's packages differ", differences, f"{effect}To cure this, {cure}"
+            session, "the job's packages differ", differences, f"{effect}To fix this, {cure}"
         )
         limit = "Nodes on other machines cannot do that, and need them installed"
         _warn_once(session, "nodes borrow packages from your script's environment", borrowed, limit)
@@ -115,13 +115,13 @@ def _refuse(absent: list[NeededModule], origin: advice.ClusterOrigin) -> ConfigE
         here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "
         cure = (
             f"{here}{advice.match_packages(origin)}. If the job itself makes the module "
-            'importable, as through sys.path, pass Options(on_package_mismatch="ignore")'
+            'importable, e.g. via sys.path, pass Options(on_package_mismatch="ignore")'
         )
     else:
         cure = advice.install(*packages, origin=origin)
     reasons = ", and ".join(f"{need.module}, which it needs {need.purpose}" for need in absent)
     return ConfigError(
-        f"the job was not started, because no node has {reasons}. To cure this, {cure}"
+        f"the job was not started, because no node has {reasons}. To fix this, {cure}"
     )
 
 

@@ -32,7 +32,7 @@ def seed_job(job: Job, sources: Sequence[Any]) -> Job:
     if isinstance(job.map, PerTask) or isinstance(job.reduce, PerTask):
         raise ConfigError(
             "a function for whole tasks cannot have a seed, because the cluster decides what a "
-            "task is; leave out Options(seed=), or use functions of one record"
+            "task is; remove Options(seed=), or use functions that take one record"
         )
     function = job.map
     if not maps.is_ready_made(function):

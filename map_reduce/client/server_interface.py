@@ -581,10 +581,12 @@ class ServerInterface:
         from map_reduce.client import launch
 
         if not 0 < sample <= 1:
-            raise ConfigError(f"sample is {sample!r}; it is a share of the input, such as 0.01")
+            raise ConfigError(
+                f"sample must be a fraction of the input in (0, 1], such as 0.01, got {sample!r}"
+            )
         job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
         self._session.check_usable()
-        with one_run(), self._reporting_interrupt("nothing runs on"):
+        with one_run(), self._reporting_interrupt("nothing is left running"):
             return launch.estimate_job(
                 self._session, job, data, sample, _choose_submit(job), keeper=self
             )

@@ -441,7 +441,7 @@ class _Submission:
             if len(data) > SPEC_BYTES_MAX:
                 raise InputError(
                     f"the list of the job's {len(splits)} files and splits takes {len(data)} "
-                    f"bytes; the limit is {SPEC_BYTES_MAX}. Pass fewer, longer files, or run "
+                    f"bytes; the limit is {SPEC_BYTES_MAX}. Pass fewer, larger files, or run "
                     "several jobs"
                 )
             self.pending.flush()
@@ -467,7 +467,7 @@ class _Submission:
             )
             self.job_id = self._certificate.name
             self._block_numbers = itertools.count()
-            log.warning("job %s is submitted again, as job %s", old_id, self.job_id)
+            log.warning("job %s was resubmitted as job %s", old_id, self.job_id)
             if spec.dataset:
                 self.dataset_splits = self._copy_blocks(
                     spec.dataset, old_id, self.put_dataset_block

@@ -22,7 +22,7 @@ from concurrent.futures import Executor, Future
 from typing import Any, NamedTuple, Protocol
 
 SPARK_CONNECT = (
-    "Spark Connect cannot run jobs of map-reduce: it has no RDDs and no SparkContext. Pass a "
+    "Spark Connect cannot run map-reduce jobs: it has no RDDs and no SparkContext. Pass a "
     "classic SparkSession or spark://HOST:7077; on Databricks, use a dedicated cluster"
 )
 

@@ -316,7 +316,7 @@ def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Sou
 
 def sources_lost(sources: Sequence[Source]) -> Failed:
     """The outcome that makes the scheduler run the maps of these sources again."""
-    failure = Failure(ClusterError.__name__, "the engine has lost the output of a map")
+    failure = Failure(ClusterError.__name__, "the engine lost the output of a map")
     return Failed(failure, retry=True, lost_sources=tuple(sources))
 
 

@@ -132,7 +132,7 @@ class DaskEngine:
         holders = self._client.sync(self._client.scheduler.who_has, keys=kept.keys)
         copies = {holders[each.key][0]: each for each in kept.futures if holders.get(each.key)}
         if not copies:
-            raise BlockMissingError("no worker of Dask has the bytes")
+            raise BlockMissingError("no Dask worker has the data")
         holder = next(iter(copies))
         if not kept.is_replicated:
             copies = {holder: self._copy(kept, holder)}
@@ -215,7 +215,7 @@ async def _fetch(worker: Any, cuts: Sequence[Cut]) -> dict[Cut, bytes]:
     wanted: dict[str, list[Cut]] = {}
     for cut in cuts:
         if not (addresses := [address for key in cut[0] for address in holders.get(key, ())]):
-            raise ClusterError("no worker of Dask has the output of an earlier task")
+            raise ClusterError("no Dask worker has the output of an earlier task")
         address = worker.address if worker.address in addresses else random.choice(addresses)
         wanted.setdefault(address, []).append(cut)
     here = wanted.pop(worker.address, [])
@@ -241,7 +241,7 @@ async def _take_copy(
 ) -> None:
     """Fetch bytes, and keep them for a client. ``Client.scatter`` makes the same two requests."""
     if checksum is not None and zlib.crc32(dask_worker.data[whole[0][0]][0]) != checksum:
-        raise BlockMissingError("Dask has lost the output of a task, and has computed another")
+        raise BlockMissingError("Dask lost the output of a task and recomputed it")
     pieces = await _fetch(dask_worker, [whole])
     sizes = dask_worker.update_data({key: (b"", pieces[whole])})["nbytes"]
     await dask_worker.scheduler.update_data(

@@ -107,7 +107,7 @@ class RayEngine:
         cpus = _list_nodes()
         copies = tuple(copy for copy in kept if copy.node in cpus)
         if not copies:
-            raise BlockMissingError("no node of Ray has the bytes")
+            raise BlockMissingError("no Ray node has the data")
         if len(copies) == 1 and (others := [node for node in cpus if node != copies[0].node]):
             node = random.choice([node for node in others if cpus[node]] or others)
             there = NodeAffinitySchedulingStrategy(node, soft=False)

@@ -227,7 +227,7 @@ class SparkBatch:
             parts += self._engine.context.runJob(rows, part, [number])
         told = b"".join(parts)
         if zlib.crc32(told) != checksum:
-            raise ClusterError("Spark has lost the result of a task while it was fetched")
+            raise ClusterError("Spark lost the result of a task while it was being fetched")
         return told
 
     def _rows(self) -> Any:

@@ -73,7 +73,7 @@ def resolve_engine(target: Any) -> Engine:
         return _opener("ray")("")
     if type(target) is int:
         raise ConfigError(
-            f"{target} is not the address of a cluster; for this number of worker processes, write "
+            f"{target} is not the address of a cluster; for that many worker processes, write "
             f'ServerInterface("embedded", slots={target})'
         )
     raise ConfigError(
@@ -150,7 +150,7 @@ def _greet_worker(engine: Engine) -> host.WorkerVersions:
         ) from error
     raise NoNodeError(
         f"the engine has had no workers for {FIRST_WORKER_S_MAX:.0f} s; start one, or let the "
-        "cluster scale by itself"
+        "cluster autoscale"
     )
 
 

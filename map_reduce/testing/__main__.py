@@ -22,23 +22,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "them at random while blocks are stored, and check the ring, the blocks and lookups.",
     )
     parser.add_argument("--nodes", type=int, default=8, help="nodes of the ring (default 8)")
-    parser.add_argument("--seconds", type=float, default=25.0, help="of faults (default 25)")
     parser.add_argument(
-        "--seed", action=StoreOnce, type=int, help="of the faults drawn (default: a new one)"
+        "--seconds", type=float, default=25.0, help="duration of the faults (default 25)"
+    )
+    parser.add_argument(
+        "--seed", action=StoreOnce, type=int, help="seed for the random faults (default: a new one)"
     )
     instead = parser.add_mutually_exclusive_group()
     instead.add_argument(
         "--bootstrap",
         action="store_true",
-        help="instead, start all nodes at once and kill the one that they join in the middle",
+        help="instead, start all nodes at once and kill the one that they join halfway through",
     )
     instead.add_argument(
         "--records",
         action="store_true",
-        help="instead, use records while nodes of a ring of five come and go, with their memory "
-        "and without, and check whether the history could have happened",
+        help="instead, use records while nodes of a ring of five come and go, with or without "
+        "their data, and check that the history is linearizable",
     )
-    parser.add_argument("--rounds", type=int, default=1, help="rings, one after another")
+    parser.add_argument("--rounds", type=int, default=1, help="number of rings to test in turn")
     options = parser.parse_args(arguments)
     failed = 0
     for number in range(options.rounds):

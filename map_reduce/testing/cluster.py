@@ -169,7 +169,7 @@ class ChaosCluster:
         """Return a client of a running node. Raises NoNodeError if none answers."""
         addresses = [str(node.address) for node in self.running]
         if not addresses:
-            raise NoNodeError("no node of this cluster runs")
+            raise NoNodeError("no node of this cluster is running")
         return ServerInterface(addresses[0], quiet=True)
 
     def access(self) -> Session:
@@ -289,7 +289,7 @@ class ChaosCluster:
             shutil.rmtree(node.data_folder, ignore_errors=True)
         join = [other.address for other in self.running]
         if not join:
-            raise NoNodeError("no node of this cluster runs that could be joined")
+            raise NoNodeError("no node of this cluster is running, so there is none to join")
         self._start_again(node, join, keep_data)
 
     def restart_all(self) -> None:
@@ -405,7 +405,7 @@ class ChaosCluster:
     def dump_stacks(self) -> None:
         """Have the running nodes write their threads' stacks to the log, one after another."""
         for node in self.running:
-            self._log.write(f"what node {node.number} ({node.address}) is at:\n".encode())
+            self._log.write(f"stacks of node {node.number} ({node.address}):\n".encode())
             self._log.flush()
             begin, until_s = self.log_path.stat().st_size, time.monotonic() + DUMP_S_MAX
             os.kill(node.pid, signal.SIGUSR1)

@@ -105,7 +105,7 @@ def run_under_chaos(
             except MapReduceError as error:
                 problem = f"the job ended with {type(error).__name__}: {error}"
         if not problem and result != expected:
-            problem = "the answer is not that of the sequential run: " + describe_difference(
+            problem = "the answer differs from the sequential run: " + describe_difference(
                 result, expected
             )
         problem = problem or injector.problem

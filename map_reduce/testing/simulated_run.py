@@ -150,12 +150,12 @@ class _SimulatedJob:
             result.update(zip(keys, values, strict=True))
         if result != self.expected:
             differences = describe_difference(result, self.expected)
-            return f"the answer is not that of the sequential run: {differences}"
+            return f"the answer differs from the sequential run: {differences}"
         if self._sorts and repr(list(result)) != repr(list(self.expected)):
-            return "the results are not in the order of keys"
+            return "the results are not sorted by key"
         if self._counters is not None and counters != self._counters:
             differences = describe_difference(counters, self._counters)
-            return f"the counters are not those of the sequential run: {differences}"
+            return f"the counters differ from the sequential run: {differences}"
         return None
 
     def describe_failure(self, plan: JobPlan, violation: str) -> str:
@@ -164,7 +164,7 @@ class _SimulatedJob:
         lines = [f"seed {plan.seed}: {_without_rule_number(violation)}"]
         if (without_faults := self.run(plan.keeping(())).violation) is not None:
             lines.append(
-                f"it also fails without any fault of a node: {_without_rule_number(without_faults)}"
+                f"it also fails without any node fault: {_without_rule_number(without_faults)}"
             )
         else:
             kept = plan.keeping(shrink(len(plan.acts), partial(self._fails, plan)))

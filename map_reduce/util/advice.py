@@ -1,7 +1,7 @@
 """Says how to change the nodes of a cluster, in the way that fits how the cluster was made.
 
 The environments that ``up`` makes have no pip, and an embedded node has no "every node". So no
-other module words such advice. Most functions return a clause that can follow "To cure this, ".
+other module words such advice. Most functions return a clause that can follow "To fix this, ".
 
 A node and its workers know their cluster's *origin* from their environment: :func:`own_origin`. A
 client hears it from the nodes (``NodePackages``), or reads it in the cluster file if it cannot talk

@@ -27,8 +27,8 @@ LOCK_NAME = "owner.lock"
 ADVICE = {
     errno.ENOSPC: "free some space there",
     errno.EDQUOT: "free some space there",
-    errno.EROFS: "see that its disk is in order",
-    errno.EACCES: "let this node's user write there",
+    errno.EROFS: "check its disk",
+    errno.EACCES: "give this node's user write access",
 }
 
 

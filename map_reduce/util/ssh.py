@@ -59,7 +59,7 @@ def find_cause(output: str, status: int | None) -> str:
     if causes and f"Stdio forwarding request failed: {NOT_OPENED}" in causes[-1]:
         return "its jump host cannot connect to it, or forbids that"
     if lines and not causes:
-        return "its jump host or proxy has made no connection to it"
+        return "its jump host or proxy did not connect to it"
     return (causes or [f"status {status}"])[-1]
 
 

@@ -65,7 +65,7 @@ def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | No
         return values[mark]
     if len(set(values.values())) > 1:
         raise DecimalMarkError(
-            f"which can be {values['.']} or {values[',']}; say which sign is the decimal mark, "
+            f"which can be {values['.']} or {values[',']}; specify the decimal mark "
             "with decimal='.' or decimal=','"
         )
     own, value = next(iter(values.items()))

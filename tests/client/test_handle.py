@@ -180,7 +180,7 @@ def test_a_waiting_client_warns_once_of_missing_nodes(
     job._session.peers.with_timeout = lambda timeout_s: SimpleNamespace(send=refuse)
     job.wait()
     assert len(caplog.messages) == 1
-    assert "job a job waits for gone:9: most nodes with its state" in caplog.text
+    assert "job a job is waiting for gone:9: most nodes with its state" in caplog.text
 
 
 def test_a_job_used_as_a_collection_points_to_its_result_method(clock: Clock) -> None:

@@ -196,7 +196,7 @@ def test_files_that_had_their_names_before_a_save_was_killed_stop_no_other(tmp_p
     assert len([*(tmp_path / "out").iterdir()]) == 3
     (tmp_path / "out" / ".saving").write_text(json.dumps(["part-00000.txt"]))
     (tmp_path / "out" / "mine").touch()
-    with pytest.raises(OutputError, match="there is mine"):
+    with pytest.raises(OutputError, match="it contains mine"):
         saved(tmp_path, "text")
 
 
@@ -273,7 +273,7 @@ def test_unfinished_files_of_an_earlier_release_do_not_block_a_save(tmp_path):
 
 def test_a_folder_with_files_is_not_written_to(tmp_path):
     (tmp_path / "mine").write_text("x")
-    with pytest.raises(OutputError, match=r"not empty \(there is mine\)"):
+    with pytest.raises(OutputError, match=r"not empty \(it contains mine\)"):
         open_destination(tmp_path).check()
     with pytest.raises(OutputError, match="is a file, but results are saved in a folder"):
         open_destination(tmp_path / "mine").check()

@@ -55,7 +55,9 @@ def test_files_appear_together(s3: S3Server) -> None:
     addresses = saved(s3, parts())
     assert addresses == [f"s3://books/out/part-0000{number}.txt" for number in range(3)]
     assert list(stored_objects(s3).values()) == [b"a\t1\nb\t2\n", b"", b"c\t3\n"]
-    with pytest.raises(OutputError, match=r"s3://books/out is not empty \(there is part-00000.txt"):
+    with pytest.raises(
+        OutputError, match=r"s3://books/out is not empty \(it contains part-00000.txt"
+    ):
         saved(s3)
 
 
@@ -134,7 +136,7 @@ def test_unusable_destinations_are_refused(s3: S3Server, tmp_path: Path) -> None
     with pytest.raises(OutputError, match=r"cannot save results in s3://none/out: .*bucket"):
         open_destination("s3://none/out", s3.options).check()
     with pytest.raises(
-        OutputError, match=r"in folders, at s3://, gs:// and hdfs://; save them in a folder"
+        OutputError, match=r"in folders or at s3://, gs:// and hdfs://; save them in a folder"
     ):
         open_destination("https://127.0.0.1/out")
     with refusing() as nobody:

@@ -151,7 +151,7 @@ def test_too_many_killers_of_one_task_are_enough():
         fail(cluster, failed_at("map", position, sure=True))
     assert cluster.ending is None
     fail(cluster, failed_at("map", KNOWN_BAD_MAX, sure=True))
-    assert "101 records of one task have each made an attempt fail" in failure_of(cluster).message
+    assert "101 records of one task each caused an attempt to fail" in failure_of(cluster).message
 
 
 @pytest.mark.parametrize("cause", ["", "WorkerDiedError"])

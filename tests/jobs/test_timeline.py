@@ -103,7 +103,7 @@ def test_slow_tasks_are_listed_with_the_reason() -> None:
     assert timeline.waiting + len(cluster.scheduler.attempts) == 40
     assert {slow.why for slow in timeline.slow} <= {
         "runs",
-        "waits on its node for a free slot",
+        "waiting for a free slot on its node",
     }
     assert [slow.for_s for slow in timeline.slow if slow.why == "runs"] == [1.0, 1.0]
 

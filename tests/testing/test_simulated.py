@@ -70,7 +70,7 @@ def test_a_job_that_sorts_does_so_whoever_dies():
     simulated = simulate(LINES, spread, collect, sort=True, seeds=range(12))
     assert list(simulated.result) == sorted(simulated.result)
     assert simulated.takeovers >= 1
-    with pytest.raises(AssertionError, match="not in the order of keys"), unsorted():
+    with pytest.raises(AssertionError, match="not sorted by key"), unsorted():
         simulate(LINES, spread, collect, sort=True, seeds=range(3))
 
 
@@ -104,9 +104,9 @@ def test_a_function_with_state_is_detected():
         simulate(LINES, numbered, first, seeds=range(6, 20))
     reported = str(raised.value)
     assert re.match(
-        r"seed \d+: the answer is not that of the sequential run: \d+ keys wrong", reported
+        r"seed \d+: the answer differs from the sequential run: \d+ keys wrong", reported
     )
-    assert "without any fault of a node" in reported
+    assert "without any node fault" in reported
     seed = int(re.search(r"again: simulate\(..., seeds=\[(\d+)\]\)", reported)[1])
     with pytest.raises(AssertionError, match=f"seed {seed}: the answer"):
         simulate(LINES, numbered, first, seeds=[seed])
@@ -118,7 +118,7 @@ def test_counters_that_differ_are_reported():
         seen.append(number)
         return [(line, 1)]
 
-    with pytest.raises(AssertionError, match=r"the counters are not .*1 keys wrong: 'new'"):
+    with pytest.raises(AssertionError, match=r"the counters differ .*1 keys wrong: 'new'"):
         simulate(LINES, uneven, total, seeds=range(9))
 
 

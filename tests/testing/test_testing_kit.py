@@ -121,9 +121,9 @@ def test_nodes_log_their_stacks_and_their_decisions():
         assert cluster.running == cluster.nodes
         log = cluster.log_path.read_text()
         for node in cluster.nodes:
-            _, reported, stacks = log.partition(f"what node {node.number} ({node.address}) is at:")
+            _, reported, stacks = log.partition(f"stacks of node {node.number} ({node.address}):")
             assert reported
-            assert "most recent call first" in stacks.partition("what node")[0]
-            assert "in serve" in stacks.partition("what node")[0]
+            assert "most recent call first" in stacks.partition("stacks of node")[0]
+            assert "in serve" in stacks.partition("stacks of node")[0]
         assert re.search(r"AttemptEnded map task 0.*ReduceOutput, so: ", log)
         assert "secret" not in log

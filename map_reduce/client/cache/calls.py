@@ -133,8 +133,8 @@ def _advise(parts: Mapping[str, bytes]) -> str:
     if _VERSION_PART in parts:
         return "If the stored answers are still right, stop this run and undo the change"
     return (
-        "To use the stored answers, stop this run and undo the change. To keep answers over such "
-        'changes from then on, give the calls a version, such as version="1"'
+        "To use the stored answers, stop this run and undo the change. To keep answers across such "
+        'changes in the future, give the calls a version, such as version="1"'
     )
 
 

@@ -57,7 +57,7 @@ def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCod
     if unknown := describe_unknown(parts):
         warn(
             f"{unknown}. So no later run can take this work from the cache, and its calls are made "
-            "again. Make such an object, for example a client, in a function with @per_worker "
+            "again. Create such an object (a client, say) in a function with @per_worker "
             "(docs/guides/run-a-model.md), or give the step a version="
         )
     for step, own in changes.items():
@@ -86,7 +86,7 @@ def warn_of_new_start(
     )
     if any(name.startswith(VARIABLE_PART) for name in changed):
         advice += (
-            ". A variable counts only if the function's code names it. So if it does not affect "
+            ". A variable counts only if the function's code names it. If it does not affect "
             "the results, let a library read it, as tempfile.gettempdir() reads TMPDIR"
         )
     warn(

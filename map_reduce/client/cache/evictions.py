@@ -39,5 +39,5 @@ class EvictionWatch:
                 "make those calls again. To keep them, raise MR_CACHE_MB_MAX (now "
                 f"{self._store.limit_bytes() >> 20:,}; on a cluster, set it on every node) or, if "
                 "the cache's disk is nearly full, free space there. `map-reduce cache` shows what "
-                "takes the room"
+                "is using the space"
             )

@@ -18,7 +18,7 @@ ENTRY_FORMAT = 1
 """Raise this if entries change, or the partition of a key does."""
 
 _COMBINED = "stored for another reduce or combine function"
-_MOVED = "moved, and its origins or bad records name the earlier place"
+_MOVED = "moved, and its origins or bad records refer to the old location"
 _HAS_SKIPPED = "stored without its bad records, which this run does not skip"
 
 

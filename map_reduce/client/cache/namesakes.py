@@ -202,8 +202,8 @@ def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:
         for number, code in enumerate([*differences][:OFFERS_MAX])
     )
     return redact(
-        f"the cache has answers of {name.title} with this version, but this run does not use them, "
-        f"and makes all calls again. {offers} If you want new answers, let it run, or change the "
+        f"the cache has answers of {name.title} with this version, but this run does not use them "
+        f"and repeats all calls. {offers} If you want new answers, let it run, or change the "
         "version"
     )
 

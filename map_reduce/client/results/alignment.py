@@ -91,8 +91,8 @@ def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns
         return FileColumns([], [])
     if not (part.columns or rule.has_header):
         raise OutputError(
-            "the files that the tasks have written cannot get a header, because their rows differ "
-            f"in form or have more than {PART_COLUMNS_MAX} columns. Let reduce return a dict for "
+            "the files written by the tasks cannot be given a header, because their rows differ "
+            f"in shape or have more than {PART_COLUMNS_MAX} columns. Have reduce return a dict for "
             "each key, or start the job without save_as"
         )
     columns = part.columns or columns_of_names(read_csv_header(path, part.packing))

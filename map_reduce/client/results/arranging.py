@@ -178,8 +178,8 @@ class ArrangingDestination:
 
     def _append_error(self, reason: str) -> OutputError:
         return OutputError(
-            f"cannot append to {self}: {reason}. The folder is unchanged. Save as the earlier run "
-            "did, or name another folder"
+            f"cannot append to {self}: {reason}. The folder is unchanged. Save the way the earlier "
+            "run did, or choose another folder"
         )
 
 

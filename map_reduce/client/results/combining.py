@@ -74,7 +74,7 @@ def fit_csv(
     old, new = (_first_row(path, packing) for path in (model, paths[0]))
     if not has_header:
         if len(old) != len(new):
-            raise OutputError(f"its files have {len(old)} columns, but the results {len(new)}")
+            raise OutputError(f"its files have {len(old)} columns, but the results have {len(new)}")
         return
     _check_same_names(old, new)
     if old != new:

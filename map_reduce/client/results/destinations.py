@@ -61,7 +61,7 @@ def open_place(
 
     if path.partition("://")[0].lower() not in (*store.OBJECT_STORES, *storage_hdfs.SCHEMES):
         raise OutputError(
-            f"results cannot be saved at {redact_address(path)!r}, only in folders, at s3://, "
+            f"results cannot be saved at {redact_address(path)!r}, only in folders or at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"
         )
     address, encoded = path.rstrip("/"), encode_storage_options(storage_options)

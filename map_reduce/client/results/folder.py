@@ -119,8 +119,8 @@ class FolderDestination:
                 path.touch(exist_ok=False)
             except FileExistsError:
                 raise OutputError(
-                    f"two files in {self} would be {name!r}, because its disk treats some letters "
-                    "as equal, such as a and A; choose other names for by= or partition_by="
+                    f"two files in {self} would be named {name!r}, because its disk treats some "
+                    "letters as equal, such as a and A; choose other names for by= or partition_by="
                 ) from None
             self._access[name] = _describe_access(path)
         self._names.append(name)

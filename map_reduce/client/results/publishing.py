@@ -38,7 +38,7 @@ PART = re.compile(
 """The names of the files of a save, below its folder. Other programs use such names too."""
 
 UNMARKED = (
-    "it lacks the mark of save: a version before 0.4.0 or another program has written it, or it "
+    "it lacks the mark that save leaves: a version before 0.4.0 or another program wrote it, or it "
     "was changed or copied since then"
 )
 """Why a file is not replaced."""
@@ -99,22 +99,22 @@ def find_earlier(destination: Destination, names: Iterable[str], mode: str) -> l
     if found and mode == "error":
         advice = "" if others else ", or pass mode='overwrite' or mode='append'"
         raise OutputError(
-            f"{destination} is not empty (there is {found[0]}); name an empty folder, or one that "
-            f"does not exist yet{advice}"
+            f"{destination} is not empty (it contains {found[0]}); choose an empty folder, or one "
+            f"that does not exist yet{advice}"
         )
     if others:
         raise OutputError(
-            f"{destination} has {others[0]}, which is no numbered part of an earlier save, so "
-            f"mode={mode!r} leaves the folder alone; move that away, or name another folder"
+            f"{destination} contains {others[0]}, which is not a numbered part of an earlier save, "
+            f"so mode={mode!r} leaves the folder alone; move it away, or choose another folder"
         )
     return found
 
 
 def unmarked_error(destination: Destination, name: str) -> OutputError:
     return OutputError(
-        f"{destination} has {name}, which is not replaced, because {UNMARKED}. Nothing was "
+        f"{destination} contains {name}, which was not replaced because {UNMARKED}. Nothing was "
         "deleted. If you do not need its files, delete the folder once: what save writes there "
-        "afterwards can be overwritten. Or name another folder"
+        "afterwards can be overwritten. Or choose another folder"
     )
 
 

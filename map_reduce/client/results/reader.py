@@ -80,7 +80,7 @@ class ResultReader:
         """Raise JobError if the tasks have written files instead of pairs."""
         if saved_as := saved_format(status):
             raise JobError(
-                f"the tasks of job {self._job_id} have written its results as {saved_as} files, "
+                f"the tasks of job {self._job_id} wrote its results as {saved_as} files, "
                 "because of save_as: fetch them with save(folder), or start it without save_as"
             )
 
@@ -89,11 +89,11 @@ class ResultReader:
         saved_as = saved_format(status)
         if by_key:
             raise ConfigError(
-                f"job {self._job_id} has save_as, so its tasks have already written its files, and "
-                "these are not one for each key. To use by=, start the job without save_as"
+                f"job {self._job_id} uses save_as, so its tasks already wrote its files, and "
+                "not as one file per key. To use by=, start the job without save_as"
             )
         if format not in ("", saved_as):
             raise ConfigError(
-                f"the tasks of job {self._job_id} have written its results as {saved_as}, because "
+                f"the tasks of job {self._job_id} wrote its results as {saved_as}, because "
                 f"of save_as; they cannot be saved as {format}. Start it without save_as"
             )

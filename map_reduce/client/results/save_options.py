@@ -42,11 +42,11 @@ def check_save_options(
     modes = get_args(SaveMode)
     if mode not in modes:
         raise ConfigError(
-            f"mode is {shown(mode)}; it is 'error', 'overwrite' or 'append'"
+            f"mode must be 'error', 'overwrite' or 'append', got {shown(mode)}"
             f"{did_you_mean(str(mode), modes)}"
         )
     if not isinstance(single_file, bool):
-        raise ConfigError(f"single_file is {shown(single_file)}; it is True or False")
+        raise ConfigError(f"single_file must be True or False, got {shown(single_file)}")
     names = check_partition_by(partition_by)
     rows = _check_limit("rows_per_file", rows_per_file, "100_000")
     size_bytes = _check_limit("bytes_per_file", bytes_per_file, "500_000_000 for 500 MB")
@@ -58,9 +58,7 @@ def check_save_options(
     }
     for other, is_given in needs_folder.items():
         if single_file and is_given:
-            raise ConfigError(
-                f"{other} needs a folder with several files; leave out single_file=True"
-            )
+            raise ConfigError(f"{other} needs a folder with several files; remove single_file=True")
     return SaveOptions(mode, names, single_file, rows, size_bytes)
 
 
@@ -69,7 +67,7 @@ def _check_limit(name: str, limit: object, example: str) -> int | None:
         return None
     if isinstance(limit, bool) or not isinstance(limit, Integral) or int(limit) < 1:
         raise ConfigError(
-            f"{name} is {shown(limit)}; it is an int of at least 1, such as {example}"
+            f"{name} must be an int of at least 1, such as {example}, got {shown(limit)}"
         )
     return int(limit)
 
@@ -81,8 +79,8 @@ def check_partition_by(partition_by: str | Sequence[str] | None) -> tuple[str, .
         return ()
     if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
         raise ConfigError(
-            f"partition_by is {shown(partition_by)}; it is the name of a column, or a list of "
-            "names. To compute a column, use assign(year=…) first"
+            f"partition_by must be a column name or a list of names, got {shown(partition_by)}. "
+            "To compute a column, use assign(year=…) first"
         )
     for name in names:
         if names.count(name) > 1:
@@ -103,14 +101,14 @@ def choose_format(
     by_ending = format_by_ending(path)
     if options.single_file and not (format or by_ending) and os.path.splitext(path)[1]:
         raise ConfigError(
-            f"no format has the ending of {os.path.basename(path)!r}; use .csv, .jsonl, .parquet "
-            "or .txt, or pass format="
+            f"no format matches the extension of {os.path.basename(path)!r}; use .csv, .jsonl, "
+            ".parquet or .txt, or pass format="
         )
     if options.single_file and format and by_ending:
         ending = file_ending(format)
         if ending != file_ending(by_ending):
             raise ConfigError(
-                f"the format is {format}, but {os.path.basename(path)!r} has the ending of "
-                f"{by_ending}; let the name end with .{ending}"
+                f"the format is {format}, but {os.path.basename(path)!r} has the extension of "
+                f"{by_ending}; use a name that ends with .{ending}"
             )
     return format or by_ending or ("csv" if has_header else "jsonl")

@@ -68,7 +68,7 @@ class StoreFile(StoreDestination):
         if overwrites and not self._is_s3:
             raise OutputError(
                 f"{self} cannot be overwritten as a single file, because only local disks and S3 "
-                "keep the mark of an earlier save; leave out single_file=True, or mode='overwrite'"
+                "keep the mark of an earlier save; remove single_file=True or mode='overwrite'"
             )
 
     def check(self) -> None:
@@ -108,8 +108,8 @@ def _is_folder_error(place: Destination) -> OutputError:
 def _check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -> None:
     if not overwrites:
         advice = "pass mode='overwrite'" if is_ours else "delete it"
-        raise OutputError(f"{place} exists already; {advice}, or choose another name")
+        raise OutputError(f"{place} already exists; {advice}, or choose another name")
     if not is_ours:
         raise OutputError(
-            f"{place} is not overwritten, because {UNMARKED}; delete it, or choose another name"
+            f"{place} was not overwritten because {UNMARKED}; delete it, or choose another name"
         )

@@ -68,8 +68,8 @@ class ReachableFile(NamedTuple):
 
     def lost_error(self, reason: str) -> OutputError:
         return OutputError(
-            f"a task has written a file into {self.file.folder}, but it cannot be read there "
-            f"({reason}). Another save can have deleted it. Run the pipeline again"
+            f"a task wrote a file to {self.file.folder}, but it cannot be read there "
+            f"({reason}). Another save may have deleted it. Run the pipeline again"
         )
 
 

@@ -296,7 +296,9 @@ class Executor:
             stopped = [each for each in self._uploads.items() if each[0] not in running]
         for attempt, uploads in stopped:
             if not uploads.wait(JOURNALS_WAIT_S):
-                log.warning("the last answers of %s are not stored, and can be repeated", attempt)
+                log.warning(
+                    "the last answers of %s were not stored; calls may be repeated", attempt
+                )
                 return
 
     def delete_stage_data(self, message: DeleteStageData) -> Message:

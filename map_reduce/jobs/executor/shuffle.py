@@ -202,7 +202,7 @@ class ShuffleClient:
                 raise LostSource(lost, _missing_block(lost))
             if len(reply.data) != length_bytes:
                 raise ProtocolError(
-                    f"{run.node} sent {len(reply.data)} bytes of map outputs, asked for "
+                    f"{run.node} sent {len(reply.data)} bytes of map outputs, expected "
                     f"{length_bytes}"
                 )
         except LostSource:

@@ -189,7 +189,7 @@ class JobMaster:
         try:
             needs_thread = self._mailbox.put(event)
         except MailboxFull:
-            log.error("job %s: %d events wait; one was dropped", self.job_id, EVENTS_MAX)
+            log.error("job %s: %d events are waiting; one was dropped", self.job_id, EVENTS_MAX)
             return False
         if needs_thread:
             self._context.run(ThreadGroup.EVENTS, self._work())
@@ -302,7 +302,7 @@ class JobMaster:
                     *(self.job_id, epoch, lease.master, lease.epoch),
                 )
         except MapReduceError as error:
-            log.warning("job %s: its master on this node gives up: %s", self.job_id, error)
+            log.warning("job %s: its master on this node gave up: %s", self.job_id, error)
         except Exception as error:  # a defect in this library, which the next master would hit too
             log.exception("job %s: unexpected error in its master", self.job_id)
             yield from self._fail(f"its master failed: {type(error).__name__}: {error}")
@@ -441,7 +441,7 @@ class JobMaster:
             journal.restarts = stages.restarts
             self._replace_scheduler(stages, journal, elapsed_s - stages.elapsed_s)
         log.warning(
-            "job %s: the engine has lost data between stages with its workers. The job starts "
+            "job %s: the engine lost workers that held data between stages. The job starts "
             "again at stage %d, and keeps such data on this machine from now on",
             *(self.job_id, stages.number),
         )

@@ -43,7 +43,7 @@ TICK_S_MIN, TICK_S_MAX = 0.25, 1.0
 TICKS_PER_S_MAX = 200
 """Ticks a second of all jobs together, for up to 200 jobs."""
 
-RELEASED = "the job was released before its end"
+RELEASED = "the job was released before it finished"
 
 
 class MasterRegistry:

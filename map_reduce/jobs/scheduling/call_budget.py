@@ -143,15 +143,17 @@ class CallBudget:
         text = f"{self._limits.step} needs more calls than calls_max={self._limits.calls_max:_}. "
         if self._has_losses:
             text += (
-                "A worker or a node was lost, and all calls that it was allowed count as made, so "
-                "there can have been fewer. "
+                "A worker or a node was lost, and all calls allotted to it count as made, so "
+                "the actual number may be lower. "
             )
         if self._limits.cache_key:
-            text += "The answers so far are in the cache: run it again to go on, or raise calls_max"
+            text += (
+                "The answers so far are in the cache: run it again to resume, or raise calls_max"
+            )
         else:
             text += (
                 "Raise calls_max. With Options(cache=True) or --cache, the answers are kept, and "
-                "each run goes on after the last one"
+                "each run resumes where the last one stopped"
             )
         return Failure(CallLimitError.__name__, text)
 

@@ -65,7 +65,7 @@ def with_unfit_nodes(task: Task, last: Failure) -> Failure:
     if len(task.unfit) < 2:
         return last
     names = _named_nodes(sorted(node.address for node in task.unfit))
-    message = f"{last.message}\nThe task has failed on every node that could run it: {names}."
+    message = f"{last.message}\nThe task failed on every node that could run it: {names}."
     return Failure(last.kind, message, last.exception, last.output, last.call)
 
 
@@ -125,9 +125,9 @@ def no_node_with_packages(seconds: float) -> Failure:
 def no_gpus(gpus: int) -> Failure:
     return Failure(
         NoNodeError.__name__,
-        f"the job has gpus_per_worker={gpus}, but no node has that many GPUs. A node has those "
-        "that MR_GPUS lists when it starts, or else CUDA_VISIBLE_DEVICES, or else all of NVIDIA "
-        "on its machine. Start a node with enough GPUs, or leave the option out.",
+        f"the job has gpus_per_worker={gpus}, but no node has that many GPUs. A node uses the GPUs "
+        "listed in MR_GPUS when it starts, or else in CUDA_VISIBLE_DEVICES, or else all NVIDIA "
+        "GPUs on its machine. Start a node with enough GPUs, or remove the option.",
     )
 
 

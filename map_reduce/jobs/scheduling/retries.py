@@ -130,7 +130,7 @@ class RetryPolicy:
         if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
             return self._too_many(known)
         if len(known) > KNOWN_BAD_MAX:
-            what = f"{len(known)} records of one task have each made an attempt fail, and at most"
+            what = f"{len(known)} records of one task each caused an attempt to fail, and at most"
             return too_many_bad(f"{what} {KNOWN_BAD_MAX} may be", known)
         return None
 

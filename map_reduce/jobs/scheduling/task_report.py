@@ -64,7 +64,7 @@ def _waits_for(scheduler: JobScheduler) -> str:
         path = get_split_path(scheduler.spec.splits[task.index])
         return f"none of the nodes that can read {path} is in the ring"
     if ledger.maps_missing and not scheduler.map_queue:
-        return f"{ledger.maps_missing:,} map tasks must end first"
+        return f"{ledger.maps_missing:,} map tasks must finish first"
     return "all slots are busy"
 
 
@@ -91,13 +91,13 @@ def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
     if quiet_s > QUIET_SHARE * scheduler.limits.node_silence_s_max:
         return f"its node has not answered for {quiet_s:.0f} s"
     if attempt.waits:
-        return "waits on its node for a free slot"
+        return "waiting for a free slot on its node"
     if attempt.behind_others_s:
-        return "waits on its node for a slot that another job has"
+        return "waiting for a slot that another job is using on its node"
     if not attempt.taken and for_s > STILL_S:
         return "its node has not confirmed that it started"
     if others := [other.node.member for other in task.attempts if other is not attempt]:
-        return f"also runs on {others[0]}, because it takes long; the first result counts"
+        return f"also runs on {others[0]}, because it is slow; the first result counts"
     if task.endings:
         return f"started again: {len(task.endings)} failed before, the last with {_last(attempt)}"
     if task.losses:
@@ -108,7 +108,7 @@ def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
         return f"reads {attempt.size_bytes / usual_bytes:.1f} times as much as an average task"
     still_s = now_s - max(attempt.since_s, attempt.progressed_s)
     if not isinstance(task, ReduceTask) and attempt.bytes_done and still_s > STILL_S:
-        return f"has processed only one or few records for {still_s:.0f} s"
+        return f"has processed at most a few records in {still_s:.0f} s"
     if expected_s and for_s > LARGE * expected_s:
         return f"takes {for_s / expected_s:.1f} times as long as others of its size"
     return "runs"

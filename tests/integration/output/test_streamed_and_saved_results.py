@@ -155,7 +155,7 @@ def test_files_that_tasks_have_written_are_those_that_the_client_would(
     by_tasks = server.startup(TEXT, numbers, reduce, save_as=format, **asked)
     again = server.attach(by_tasks.id)
     for reads in (by_tasks.result, by_tasks.stream, again.result, lambda: by_tasks.as_source()):
-        with pytest.raises(JobError, match=f"have written its results as {format}.*save"):
+        with pytest.raises(JobError, match=f"wrote its results as {format}.*save"):
             reads()
     with pytest.raises(ConfigError, match=f"as {format}.*cannot be saved as pickle"):
         by_tasks.save(tmp_path / "tasks", "pickle")

@@ -110,12 +110,12 @@ def test_if_everything_has_failed_that_is_said_first(server):
         texts.distinct().map(int, concurrency=2).collect,
         lambda: texts.map(int).take(1),
     ):
-        assert only_warning(run).startswith("every record that was tried has failed: 2 bad")
+        assert only_warning(run).startswith("every record that was tried failed: 2 bad")
     no_keys = job(lambda number, text: [(text, text)], lambda key, texts: int(key))
-    assert only_warning(no_keys).startswith("every key that was tried has failed: 2 keys were")
+    assert only_warning(no_keys).startswith("every key that was tried failed: 2 keys were")
     filtered = texts.filter(lambda text: text == "a").map(int)
     for run in (filtered.collect, job(lambda n, text: to_pair(n, text) if n else [], reducers.sum)):
-        assert only_warning(run).startswith("every record has failed or given no item")
+        assert only_warning(run).startswith("every record failed or produced no item")
 
 
 def test_a_filter_makes_it_an_exception_and_the_bad_records_stay_available(server):
