@@ -14,7 +14,7 @@ USAGE = """\
 usage: python -m map_reduce.mrjob PROGRAM.py [ARGUMENT ...]
        python -m map_reduce.mrjob -m MODULE [ARGUMENT ...]
 
-Runs a program that imports mrjob, as it is. For its tests: -m unittest, or -m pytest."""
+Runs a program that imports mrjob, unchanged. For its tests: -m unittest, or -m pytest."""
 
 
 def main(arguments: list[str]) -> int:

@@ -98,7 +98,9 @@ class ShellCommand:
             counter(name).add(amount)
         if status and not self._may_fail:
             error_text = b"".join(self._error_lines).decode("utf-8", "replace").rstrip()
-            how = f"ended with status {status}" if status > 0 else f"was killed by signal {-status}"
+            how = (
+                f"exited with status {status}" if status > 0 else f"was killed by signal {-status}"
+            )
             if status == 1 and not error_text and "grep" in self._text:
                 error_text = "this is grep's status if no line matches; add `|| true` to accept it"
             raise RuntimeError(

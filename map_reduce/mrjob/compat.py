@@ -67,7 +67,7 @@ def jobconf_from_dict(jobconf: Mapping[str, Any], name: str, default: Any = None
 
 def _version_key(version: str) -> list[int]:
     if not isinstance(version, str):
-        raise TypeError(f"a version is a string such as '2.7.1', not {version!r}")
+        raise TypeError(f"version must be a string such as '2.7.1', got {version!r}")
     return [int(number) for number in re.findall(r"\d+", version)]
 
 

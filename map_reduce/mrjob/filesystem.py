@@ -84,7 +84,7 @@ class Filesystem:
     def touchz(self, path: str) -> None:
         """Create an empty file. Raises OSError if there is one with contents."""
         if self.du(path):
-            raise OSError(f"{path!r} exists, and is not empty")
+            raise OSError(f"{path!r} exists and is not empty")
         _open(path, "wb").close()
 
     def rm(self, path_glob: str) -> None:

@@ -216,7 +216,7 @@ class MRJob:
 
     def _beside_program(self, paths: Sequence[str], name: str) -> list[str]:
         if isinstance(paths, str):
-            raise TypeError(f"{name} is a list of paths, not a string")
+            raise TypeError(f"{name} must be a list of paths, not a string")
         script = self.mr_job_script()
         folder = os.path.dirname(script) if script else os.curdir
         return [os.path.join(folder, os.path.expanduser(os.path.expandvars(p))) for p in paths]
@@ -236,7 +236,7 @@ class MRJob:
         totals, by group and name. ``counter`` is mrjob's name for ``counter_name``."""
         counter_name = counter if counter_name is None else counter_name
         if not isinstance(amount, int):
-            raise TypeError(f"a counter accepts only whole numbers, not {amount!r}")
+            raise TypeError(f"a counter's amount must be an integer, got {amount!r}")
         # Hadoop separates the two by a comma.
         name = ",".join(str(part).replace(",", ";") for part in (group, counter_name))
         if self._mrjob.task is not None:
@@ -414,7 +414,9 @@ class MRJob:
 def _find_step(job: MRJob, number: int, role: str) -> MRStep:
     steps = job.steps()
     if not 0 <= number < len(steps):
-        raise ValueError(f"there is no step {number}: the program has {len(steps)}, from 0 on")
+        raise ValueError(
+            f"there is no step {number}: the program has {len(steps)}, numbered from 0"
+        )
     if role != "mapper" and not steps[number].has(role):
         raise ValueError(f"step {number} has no {role}")
     return steps[number]

@@ -19,7 +19,7 @@ CLUSTERS = ("hadoop", "emr", "dataproc", "spark")
 
 
 REFUSED = {
-    "--libjars": "there is no Java here; write the step in Python, or run this program with mrjob",
+    "--libjars": "Java is not available; write the step in Python, or run this program with mrjob",
 }
 
 
@@ -78,7 +78,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "args", nargs="*", metavar="FILE", help="paths, patterns or folders; - is standard input"
     )
     add = parser.add_argument
-    add("-h", "--help", action="store_true", help="show this text")
+    add("-h", "--help", action="store_true", help="show this help")
     add("-q", "--quiet", action="store_true", help="write nothing to standard error")
     add("-v", "--verbose", action="store_true", help="write more to standard error")
     add(
@@ -103,7 +103,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         ("--py-files", "PATHS", "send these Python modules or zip files"),
         (
             *("--setup", "COMMAND"),
-            "run this in each worker process; paths with # at their end are sent: FILE#, FOLDER/#",
+            "run this in each worker process; paths that end in # are sent: FILE#, FOLDER/#",
         ),
     ):
         add(name, action="append", dest=_DESTS.get(name), default=[], metavar=what, help=help)
@@ -118,7 +118,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="read this file instead of ~/.mrjob.conf",
     )
-    add("--no-conf", action="store_const", const=[], dest="conf_paths", help="read no such file")
+    add("--no-conf", action="store_const", const=[], dest="conf_paths", help="read no config file")
     add("--label", metavar="NAME", help="name of the job, instead of the program's name")
     add(
         "--num-cores",

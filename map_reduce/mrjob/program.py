@@ -54,7 +54,7 @@ class Program:
         files can be imported, also from zip files."""
         if is_in_script():
             raise FunctionError(
-                "a program for mrjob changes the variables and the folder of its process, so it "
+                "an mrjob program changes its process's environment and working directory, so it "
                 'cannot run with the address "inline". Use "embedded", or pass -r local'
             )
         working_folder = folder / WORKING_FOLDER

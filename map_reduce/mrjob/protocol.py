@@ -36,7 +36,9 @@ class _KeyAndValue:
     def read(self, line: bytes) -> tuple[Any, Any]:
         written, tab, value = line.partition(TAB)
         if not tab:
-            raise ValueError(f"{type(self).__name__} reads a key, a tab and a value, not {line!r}")
+            raise ValueError(
+                f"{type(self).__name__} expected a key, a tab and a value, got {line!r}"
+            )
         last = self._last
         if last is None or last[0] != written:
             last = self._last = written, self._loaded(written)

@@ -133,10 +133,10 @@ class MRJobRunner:
         Raises:
             StepFailedException: the run has failed. The error can also be caught by its type in
                 this library, and an exception of the program by its own type.
-            ValueError: it has run already.
+            ValueError: it has already run.
         """
         if self._has_run:
-            raise ValueError("this runner has run already; call make_runner() for another run")
+            raise ValueError("this runner has already run; call make_runner() for another run")
         self._counters = []
         steps = self._job.steps()
         try:
@@ -363,7 +363,7 @@ class MRJobRunner:
         streams = self._job._mrjob.streams
         if not streams:
             if sys.stdin.isatty():
-                log.info("reading standard input, because no file is named; Ctrl-D ends it")
+                log.info("reading standard input, because no file was given; Ctrl-D ends it")
             return STANDARD_INPUT
         path = self._temporary_path("stdin")
         with open(path, "wb") as file:

@@ -123,13 +123,13 @@ class SetupCommands:
                 stderr=subprocess.STDOUT,
             )
         except OSError as error:
-            raise ConfigError(f"the commands of --setup could not be started: {error}") from error
+            raise ConfigError(f"the --setup commands could not be started: {error}") from error
         finally:
             os.close(lock)
         output = done.stdout.decode("utf-8", "replace").strip()
         if done.returncode or not dump_file.exists():
             raise ConfigError(
-                f"a command of --setup ended with status {done.returncode}"
+                f"a --setup command exited with status {done.returncode}"
                 f"{': ' if output else ''}{output[-ERROR_CHARACTERS:]}\n"
                 f"  the commands: {'; '.join(self._lines)}"
             )

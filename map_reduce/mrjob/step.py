@@ -69,7 +69,7 @@ class MRStep:
     def __init__(self, **functions: Any) -> None:
         if unknown := functions.keys() - {*FUNCTIONS, "jobconf"}:
             raise TypeError(
-                f"MRStep has no argument {min(unknown)!r}; it has {', '.join(FUNCTIONS)}"
+                f"MRStep has no argument {min(unknown)!r}; it accepts {', '.join(FUNCTIONS)}"
             )
         defined = {name: value for name, value in functions.items() if value is not None}
         self.jobconf: dict[str, Any] = dict(defined.pop("jobconf", {}))

@@ -175,7 +175,7 @@ class UploadedFiles:
         ending = next((end for end in ARCHIVE_FORMATS if file.path.endswith(end)), "")
         if not ending:
             raise ConfigError(
-                f"{file.path!r} is not an archive: its name ends in none of "
+                f"{file.path!r} is not an archive: its name must end in one of "
                 f"{', '.join(ARCHIVE_FORMATS)}"
             )
         packed = Path(file.path)

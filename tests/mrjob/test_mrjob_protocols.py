@@ -70,5 +70,5 @@ def test_json_is_that_of_the_standard_library(value):
 
 
 def test_a_line_without_a_tab_is_reported():
-    with pytest.raises(ValueError, match="a key, a tab and a value, not b'abc'"):
+    with pytest.raises(ValueError, match="a key, a tab and a value, got b'abc'"):
         protocols.JSONProtocol().read(b"abc")

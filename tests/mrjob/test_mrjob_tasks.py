@@ -42,7 +42,7 @@ def test_a_command_counts_as_on_hadoop(capfd):
 
 def test_only_filters_can_fail():
     assert through(ShellCommand("grep a", may_fail=True), [b"b"]) == []
-    with pytest.raises(RuntimeError, match=r"'grep a' ended with status 1: .*\|\| true"):
+    with pytest.raises(RuntimeError, match=r"'grep a' exited with status 1: .*\|\| true"):
         through(ShellCommand("grep a"), [b"b"])
 
 
