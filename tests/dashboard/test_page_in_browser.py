@@ -213,7 +213,7 @@ def test_a_link_is_for_one_browser(browser: Any, script: Any) -> None:
     context.set_default_timeout(WAIT_MS)
     page = context.new_page()
     page.goto(link)
-    page.get_by_text("This page opens by its link").wait_for()
+    page.get_by_text("This page needs a link").wait_for()
     context.close()
 
 

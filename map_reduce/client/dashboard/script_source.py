@@ -50,7 +50,7 @@ class ScriptSource:
         if kind in ("job", "prints"):
             raise JobLostError("no running script has this job")
         if question == "ring":
-            raise NoNodeError("no cluster is known here, so there is no ring to see")
+            raise NoNodeError("no cluster is known here, so there is no ring to show")
         raise KeyError(question)
 
     def cancel(self, job_id: str) -> None:

@@ -216,7 +216,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _cancel(self, job_id: str) -> None:
         if not names.is_job_id(job_id):
-            self._send_text(HTTPStatus.BAD_REQUEST, "this is not the id of a job")
+            self._send_text(HTTPStatus.BAD_REQUEST, "this is not a job id")
             return
         try:
             self._source.cancel(job_id)

@@ -71,7 +71,7 @@ def serve(
             cluster = ClusterSource(session, format_cluster(session.cluster_id))
         server = DashboardServer(ScriptSource(cluster), port=port, reached_by=host_names)
         cleanup.callback(server.close)
-        print(f"The page opens once by this link, until Ctrl-C:\n\n    {server.link()}\n")
+        print(f"Open the page with this one-time link (Ctrl-C to stop):\n\n    {server.link()}\n")
         sys.stdout.flush()
         if browser and has_screen():
             cleanup.enter_context(open_in_browser(server.link()))

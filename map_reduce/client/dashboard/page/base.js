@@ -77,7 +77,7 @@ export const cancelJob = (id) => ask("cancel", { method: "POST", body: id });
 
 const OLD_S = 15;
 const SLOW = "The cluster is slow to answer.";
-const NO_ANSWER = "The dashboard does not answer: its program has ended, or the connection to it is cut.";
+const NO_ANSWER = "The dashboard does not answer: its program exited, or the connection was lost.";
 
 /**
  * Repeat a question while the page is visible. Returns a function that stops this.
@@ -160,7 +160,7 @@ function roughly(seconds, round) {
 }
 
 export function left(span) {
-  if (!span) return "too early to say how long it takes";
+  if (!span) return "too early to estimate the time";
   const [low, high] = [roughly(span[0], Math.floor), roughly(span[1], Math.ceil)]; // so the span only grows
   if (low.join() === high.join()) return `about ${low.join(" ")} left`;
   return `${low[1] === high[1] ? low[0] : low.join(" ")} to ${high.join(" ")} left`;

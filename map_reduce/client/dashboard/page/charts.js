@@ -172,5 +172,5 @@ export function flame(stacks, width) {
     }
   };
   draw(root, 0, 0);
-  return s("svg", { width, height: deepest * high, role: "img", "aria-label": "In which functions the time went" }, boxes);
+  return s("svg", { width, height: deepest * high, role: "img", "aria-label": "Time spent in each function" }, boxes);
 }

@@ -147,7 +147,7 @@ function drawTrouble(about) {
   const { nodes, waits } = about;
   return [
     nodes.length > 0 && h("p", {}, h("strong", {}, `This job has used ${nodes.length > 1 ? "nodes that have" : "a node that has"} a problem: `), user(nodes.join(", ")), ". Work that is lost there runs again on other nodes."),
-    waits.length > 0 && h("p", {}, h("strong", {}, "This job cannot go on until more of these nodes answer: "), user(waits.join(", ")), ". They store its state."),
+    waits.length > 0 && h("p", {}, h("strong", {}, "This job cannot continue until more of these nodes answer: "), user(waits.join(", ")), ". They store its state."),
   ];
 }
 
@@ -192,7 +192,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const share = ([done, total]) => (phase === "done" ? 1 : total ? done / total : 0);
   const mapped = progress.bytes_total && share(progress.maps) < 1 ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
-  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waits for a node to start it" : progress.is_open ? "open for more items" : left(span);
+  const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waiting for a node to start it" : progress.is_open ? "open for more items" : left(span);
   const { calls } = progress;
   const hasLaterStages = pipeline && pipeline.current < pipeline.count;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
@@ -201,7 +201,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
     ["map", `map: ${percent(parts[0])} of the input, ${many(progress.maps[0], "task")} done`],
     ["reduce", progress.reduces[1] > 0 ? `reduce: ${count(progress.reduces[0])} of ${many(progress.reduces[1], "task")} done` : `reduce: ${phase === "done" ? "done" : "not started"}`]);
   return [
-    h("div", { class: `far ${phase}${pipeline ? " whole" : ""}`, role: "progressbar", "aria-label": "How far it is", "aria-valuenow": Math.round(progress.fraction * 100) },
+    h("div", { class: `far ${phase}${pipeline ? " whole" : ""}`, role: "progressbar", "aria-label": "Progress", "aria-valuenow": Math.round(progress.fraction * 100) },
       parts.map((done) => h("span", {}, h("i", { "--part": done })))),
     h("div", { class: "under" },
       position,
@@ -283,7 +283,7 @@ function drawPartitions(about) {
     h("h2", {}, stage ? `Partitions of stage ${stage}` : "Partitions", h("small", {}, `the largest has ${skew.toFixed(1)} times the mean`)),
     bars(sizes, half, size, name),
     legend(["map", "data for one group of keys"], ["dashed", "mean"]),
-    !stage && reduce.count > 0 && h("p", { class: "note" }, `They make ${many(reduce.count, "reduce task")}, ${reduce.count > 1 ? `of ${size(reduce.median)} in the middle and ${size(reduce.largest)} at most` : `of ${size(reduce.largest)}`}.`),
+    !stage && reduce.count > 0 && h("p", { class: "note" }, `They make ${many(reduce.count, "reduce task")}, ${reduce.count > 1 ? `of ${size(reduce.median)} at the median and ${size(reduce.largest)} at most` : `of ${size(reduce.largest)}`}.`),
   ];
 }
 
@@ -317,7 +317,7 @@ function drawCost({ at, report, explanation, progress, memory, over }) {
       figure("input read", size(report.read_bytes || progress.bytes_done)),
       told && figure("shuffled", size(report.shuffled_bytes), "from map to reduce"),
       memory > 0 && figure("memory", size(memory), "of all workers, at most"),
-      told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "it did not fit in memory" : "all fitted in memory"),
+      told && figure("spilled to disk", size(report.spilled_bytes), report.spilled_bytes ? "it did not fit in memory" : "everything fit in memory"),
       told && figure("processor time", time(report.cpu_s), shares !== "" && shares),
       told && figure("tasks restarted", count(report.repeated), `of ${many(report.attempts, "start")}`)),
     report.cache && h("p", { class: "next" }, h("strong", {}, "Cache: "), user(report.cache)),
@@ -354,7 +354,7 @@ function drawRuns(about) {
   if (!about) return [];
   const most = Math.max(about.time_s, ...about.runs.map((run) => run.time_s));
   return [
-    h("h2", {}, "Other runs of the same name"),
+    h("h2", {}, "Other runs with the same name"),
     h("div", { class: "scroll" }, h("table", {}, about.runs.map((run) => h("tr", {},
       h("td", { class: "one" }, h("a", { href: `#/job/${run.id}` }, clock(run.ended_at_s))), h("td", {}, state(run.state)),
       h("td", { class: "n" }, time(run.time_s)), h("td", { class: "wide" }, h("div", { class: "took" }, h("i", { "--part": run.time_s / most }))),
@@ -378,7 +378,7 @@ function prints(id) {
         show({ lines: values.lines });
         if (atEnd) lines.scrollTop = lines.scrollHeight;
       }
-      note.textContent = problem || [!values.lines.length && "Nothing yet, or nobody keeps it any more.", values.before > 0 && `${many(values.before, "line")} before these: ${values.rest}`, values.silent?.length > 0 && `No answer from ${values.silent.join(", ")}`].filter(Boolean).join(" ");
+      note.textContent = problem || [!values.lines.length && "No output yet, or it is no longer stored.", values.before > 0 && `${many(values.before, "line")} before these: ${values.rest}`, values.silent?.length > 0 && `No answer from ${values.silent.join(", ")}`].filter(Boolean).join(" ");
     });
   } }, h("summary", {}, "What its tasks print"), note, lines));
 }

@@ -16,7 +16,7 @@ export function jobsView(main, told) {
   const show = () => {
     if (!values) return;
     const { jobs, nodes, slots, busy, silent, scripts, more } = values;
-    now.textContent = [nodes > 0 && many(nodes, "node"), silent > 0 && `${count(silent)} of them without an answer`, nodes > 0 && `${count(busy)} of ${many(slots, "task slot")} busy`, scripts > 0 && `${many(scripts, "script")} with jobs inside`].filter(Boolean).join(", ");
+    now.textContent = [nodes > 0 && many(nodes, "node"), silent > 0 && `${count(silent)} of them not answering`, nodes > 0 && `${count(busy)} of ${many(slots, "task slot")} busy`, scripts > 0 && `${many(scripts, "script")} with jobs inside`].filter(Boolean).join(", ");
     const words = sought.value.toLowerCase().split(/\s+/);
     const found = jobs.filter((job) => words.every((word) => matches(job, word)));
     const at = (ended) => found.filter((job) => ENDED.includes(job.state) === ended);

@@ -36,7 +36,7 @@ function showDoor() {
   close = () => {};
   showHealth([]);
   main.replaceChildren(h("section", { class: "card" },
-    h("h1", {}, "This page opens by its link"),
+    h("h1", {}, "This page needs a link"),
     h("p", {}, "A link works once, in one browser. To get another one:"),
     h("pre", {}, "map-reduce dashboard"),
     h("p", {}, "or server.dashboard() in Python, or the button Link above, in a browser where the page is open.")));
@@ -87,7 +87,7 @@ document.getElementById("share").addEventListener("click", async () => {
     main.prepend(box);
     field.select();
   } catch (error) {
-    told({ problem: error.message || "Open the page by its link first." });
+    told({ problem: error.message || "Open the page with its link first." });
   }
 });
 

@@ -168,7 +168,7 @@ function drawAbout({ ring, chosen }) {
       h("p", {}, "The nodes form a ring, and each is responsible for the arc that ends at it. Inputs and results are stored ", copies, ring.replicas > 2 ? ", so they survive if one fails." : ". If a node fails, jobs can be lost."),
       ring.short > 0 && h("p", {}, `${count(ring.short)} of ${many(ring.blocks, "piece")} of data have too few copies. The nodes are making them.`),
       !ring.copies_known && h("p", {}, "To count the copies in a cluster of this size, run ", h("code", {}, "map-reduce ring"), "."),
-      h("p", { class: "note" }, "Choose a node to see its jobs, its last warnings, and who has copies of its data."),
+      h("p", { class: "note" }, "Choose a node to see its jobs, its last warnings, and which nodes have copies of its data."),
     ];
   }
   const row = (name, ...value) => h("tr", {}, h("th", {}, name), h("td", {}, value));
@@ -213,9 +213,9 @@ function drawTable({ ring, chosen, sought }, choose) {
     node.known && size(node.bytes),
   ];
   const missingCells = (node) => [numbered("", user(node.address)), [h("span", { class: "state failed" }, node.is_frozen ? "frozen" : node.distrust ? "not trusted" : "missing"), h("small", {}, `since ${moment(node.since_s * 1000)}`)], ...COLUMNS.slice(2).map(() => null)];
-  if (!nodes.length && !missing.length) return h("p", { class: "note" }, "No node has an address like that.");
+  if (!nodes.length && !missing.length) return h("p", { class: "note" }, "No node has a matching address.");
   return [
     table(COLUMNS, [...missing.map(missingCells), ...listed.map(cells)]),
-    nodes.length > listed.length && h("p", { class: "note next" }, `${count(nodes.length - listed.length)} more are not shown. Type a part of an address to find one.`),
+    nodes.length > listed.length && h("p", { class: "note next" }, `${count(nodes.length - listed.length)} more are not shown. Type part of an address to find one.`),
   ];
 }
