@@ -38,7 +38,7 @@ def clear_cache(options: argparse.Namespace) -> int:
             if not jobs:
                 hint = did_you_mean(options.name, [job.label for job in listing.jobs])
                 raise ConfigError(
-                    f"the cache in {listing.place} has no job with the name {options.name!r}"
+                    f"the cache in {listing.place} has no job named {options.name!r}"
                     + (hint or "; `map-reduce cache` lists the names")
                 )
         cache.clear(options.name)
@@ -51,7 +51,7 @@ def clear_cache(options: argparse.Namespace) -> int:
 def _open_cache(options: argparse.Namespace) -> Iterator[ManagedStore]:
     """Open the cache that a job would use."""
     if options.scripts and options.address is not None:
-        raise ConfigError("--scripts and --address both say which cache; use only one of them")
+        raise ConfigError("--scripts and --address both select a cache; use only one of them")
     if options.scripts or find_cluster(options.address) is None:
         yield open_folder_cache(NodeConfig.from_environment())
         return

@@ -34,9 +34,9 @@ def issue_certs(options: argparse.Namespace) -> int:
     from map_reduce.transport import authority
 
     if bool(options.name) == bool(options.client):
-        raise ConfigError("name either a NODE, or a client with --client NAME")
+        raise ConfigError("specify either NODE or --client NAME")
     if options.days < 1:
-        raise ConfigError(f"--days is {options.days}; it must be at least 1")
+        raise ConfigError(f"--days must be at least 1, got {options.days}")
     role = Role.CLIENT if options.client else Role.NODE
     hosts = [*options.host, *_expand_networks(options.network)]
     if role is Role.CLIENT and hosts:
@@ -50,7 +50,7 @@ def issue_certs(options: argparse.Namespace) -> int:
         renew=options.renew,
     )
     print(
-        f"copy {target} to the machine that uses it, and name the folder there with "
+        f"copy {target} to the machine that uses it, and point to the folder there with "
         "MR_CERTS_FOLDER or --certs"
     )
     return 0
@@ -61,7 +61,7 @@ def renew_certs(options: argparse.Namespace) -> int:
     from map_reduce.transport import authority
 
     if options.days < 1:
-        raise ConfigError(f"--days is {options.days}; it must be at least 1")
+        raise ConfigError(f"--days must be at least 1, got {options.days}")
     for target in authority.renew_due(_certs_folder(options), options.within, options.days):
         print(f"renewed; copy it to the machine that uses it: {target}")
     return 0
@@ -82,7 +82,7 @@ def roll_over_authority(options: argparse.Namespace) -> int:
     for member in folders:
         print(f"  {member}")
     if options.finish and (outdated := authority.find_outdated_folders(folder)):
-        print("these have certificates of the old authority, which no machine accepts any longer.")
+        print("these have certificates from the old authority, which no machine accepts any more.")
         print("Renew them, and copy them again:")
         where = shlex.quote(str(folder))
         for member in outdated:
@@ -117,7 +117,7 @@ def _expand_networks(networks: Sequence[str]) -> list[str]:
             raise ConfigError(f"--network {text} is not a network: {error}") from error
         if len(hosts) + network.num_addresses > NETWORK_HOSTS_MAX:
             raise ConfigError(
-                f"--network {text}: a certificate names at most {NETWORK_HOSTS_MAX} addresses, "
+                f"--network {text}: a certificate can list at most {NETWORK_HOSTS_MAX} addresses, "
                 "because it is sent at every handshake; use a smaller network, or issue a "
                 "certificate for each node"
             )

@@ -13,7 +13,7 @@ from map_reduce.session.cluster_command import run_detached, run_in_foreground
 def start_cluster(options: argparse.Namespace) -> int:
     """Run a ring of nodes on this machine."""
     if options.nodes < 1:
-        raise ConfigError(f"--nodes is {options.nodes}; a ring has at least one")
+        raise ConfigError(f"--nodes must be at least 1, got {options.nodes}")
     if not 0 <= options.port <= (65536 - options.nodes if options.port else 0):
         raise ConfigError(f"--port {options.port} is too high for {options.nodes} ports")
     if not options.detach:

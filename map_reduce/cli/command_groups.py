@@ -7,7 +7,7 @@ import textwrap
 
 GROUPS = {
     "run jobs": ("run", "fetch", "cancel", "release", "cache"),
-    "look at jobs": ("jobs", "show", "logs", "replay", "dashboard"),
+    "inspect jobs": ("jobs", "show", "logs", "replay", "dashboard"),
     "set up a cluster": ("up", "down", "cluster", "node", "stop", "use", "certs", "slurm-script"),
     "check a cluster": ("status", "ring", "ping", "doctor"),
 }

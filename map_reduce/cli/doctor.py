@@ -87,9 +87,9 @@ def _all_pass(results: list[CheckResult]) -> bool:
 def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     yield CheckResult(f"map-reduce {describe_this_build()}, Python {platform.python_version()}")
     if native.compiled is None:  # it is optional, so this is no problem
-        advice = "install a C compiler and Python's headers, and then map-reduce again"
+        advice = "install a C compiler and Python's headers, then reinstall map-reduce"
         if IS_WINDOWS:
-            advice = "install Microsoft's C++ Build Tools, and then map-reduce again"
+            advice = "install Microsoft's C++ Build Tools, then reinstall map-reduce"
         if os.environ.get("MAP_REDUCE_COMPILED") == "0":
             advice = "unset MAP_REDUCE_COMPILED"
         if native.IS_FREE_THREADED:
@@ -115,8 +115,8 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     yield CheckResult(workers, 1 if advice else 0, advice)
     _, hard = open_files_limits()
     if hard < OPEN_FILES_MIN:
-        advice = "raise the limit (ulimit -n, LimitNOFILE= of systemd)"
-        yield CheckResult(f"a process may open {hard} files only", 1, advice)
+        advice = "raise the limit (ulimit -n, or LimitNOFILE= in systemd)"
+        yield CheckResult(f"a process can open only {hard} files", 1, advice)
     yield from _check_disks(config)
     yield from (CheckResult(note, is_note=True) for note in LIMITATIONS)
     if not IS_WINDOWS:
@@ -141,7 +141,7 @@ def _check_spelling(environ: Mapping[str, str]) -> Iterator[CheckResult]:
     for name in environ:
         if name.startswith(ENVIRONMENT_PREFIX) and name not in settings:
             for setting in difflib.get_close_matches(name, settings, 1, 0.85):
-                yield CheckResult(f"{name} is no setting", EXIT_USAGE, f"name it {setting}")
+                yield CheckResult(f"{name} is not a setting", EXIT_USAGE, f"rename it to {setting}")
 
 
 def _check_disks(config: NodeConfig) -> Iterator[CheckResult]:
@@ -155,11 +155,11 @@ def _check_disks(config: NodeConfig) -> Iterator[CheckResult]:
     for kind, folder in folders.items():
         if not os.access(folder, os.W_OK | os.X_OK):
             advice = "choose another folder with TMPDIR or MR_DATA_FOLDER"
-            yield CheckResult(f"the {kind} folder {folder} cannot be written to", 1, advice)
+            yield CheckResult(f"the {kind} folder {folder} is not writable", 1, advice)
         elif shortage := DiskSpaceMonitor([folder], config.disk_keep_mb).shortage():
             yield CheckResult(shortage, EXIT_STATUSES["disk"], "free some space in it")
         else:
-            yield CheckResult(f"the {kind} folder {folder} has room")
+            yield CheckResult(f"the {kind} folder {folder} has enough free space")
 
 
 def _check_credentials(config: NodeConfig, certs: Path | None) -> Iterator[CheckResult]:
@@ -180,7 +180,8 @@ def _check_expiry(identity: Credentials) -> CheckResult:
         return CheckResult("this user's token can be used on loopback")
     days = (identity.loaded.ends_at_s - time.time()) / 86400
     text = (
-        f"the certificates in {identity.folder} are of {identity.loaded.own}, for {days:.0f} days"
+        f"the certificates in {identity.folder} belong to {identity.loaded.own} "
+        f"and are valid for {days:.0f} days"
     )
     if days < WARN_DAYS:
         return CheckResult(text, EXIT_STATUSES["certificates"], ADVICE["certificates"])
@@ -224,7 +225,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     origin = find_origin(member.address for member in report.nodes)
     pythons = {node.python for node in report.nodes.values()}
     if pythons - {PYTHON}:
-        text = f"the nodes run Python {', '.join(sorted(pythons))}, and this is Python {PYTHON}"
+        text = f"the nodes run Python {', '.join(sorted(pythons))}, but this is Python {PYTHON}"
         restart = upgrade_nodes(origin, at_once=True)
         advice = f"use the nodes' Python here; or, to give them Python {PYTHON}, {restart}"
         yield CheckResult(text, 1, advice)
@@ -249,7 +250,7 @@ def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterato
         yield CheckResult(f"the nodes run map-reduce {own}, as this machine does")
     elif places:
         text = f"the nodes run map-reduce {min(places)}, and this machine has {own}"
-        yield CheckResult(f"{text}\n         they work together; {advice}", is_note=True)
+        yield CheckResult(f"{text}\n         they are compatible; {advice}", is_note=True)
 
 
 def _check_packages(found: EnvironmentDifferences) -> Iterator[CheckResult]:
@@ -258,11 +259,11 @@ def _check_packages(found: EnvironmentDifferences) -> Iterator[CheckResult]:
         text = "\n           ".join(["packages have different versions:", *found.versions])
         yield CheckResult(text, 1, found.cure)
     if found.missing:
-        heading = "some packages are not everywhere, and tasks avoid nodes that lack one of theirs:"
+        heading = "some nodes lack packages, and tasks that need them avoid those nodes:"
         text = "\n           ".join([heading, *found.missing])
         yield CheckResult(f"{text}\n         if jobs need them, {found.cure}", is_note=True)
     if found.silent:
-        text = f"no list of packages came from {list_nodes(found.silent)}"
+        text = f"no package list was received from {list_nodes(found.silent)}"
         yield CheckResult(text, is_note=True)
     elif found.compared and not (found.versions or found.missing):
         yield CheckResult("the nodes have the same packages as this environment")

@@ -81,8 +81,8 @@ class Notation(NamedTuple):
             return parse_number(value, self.decimal or self.recognised)
         except DecimalMarkError:
             raise ValueError(
-                f"the value of {shown(value)} depends on the decimal mark; say which one all "
-                "numbers have, with --decimal , or --decimal ."
+                f"the value of {shown(value)} depends on the decimal mark; specify the mark "
+                "for all numbers with --decimal , or --decimal ."
             ) from None
         except ValueError:
             return value
@@ -244,7 +244,7 @@ def _split(record: Any, separator: str | None) -> _NumberedFields:
 def _as_line(record: Any) -> Any:
     if not isinstance(record, str | bytes):
         raise TypeError(
-            'the records are rows, and not lines: write row in place of line, or row["line"] for a '
+            'the records are rows, not lines: write row instead of line, or row["line"] for a '
             "column of that name"
         )
     return record
@@ -253,7 +253,7 @@ def _as_line(record: Any) -> Any:
 def _as_row(record: Any) -> Any:
     if isinstance(record, str):
         raise TypeError(
-            "the records are lines, which have no columns: write line or f[1] in place of row, or "
+            "the records are lines, which have no columns: write line or f[1] instead of row, or "
             "add --input-format csv or --input-format jsonl"
         )
     return record
@@ -569,7 +569,7 @@ def _unknown_name_error(text: str, flag: str, name: str, known: tuple[str, ...])
         problem += "a function or a module"
     else:
         problem += f"not defined{did_you_mean(name, known + MODULES)}"
-    problem += f"; it can use {', '.join(known)}, and modules such as re, math and json"
+    problem += f"; an expression can use {', '.join(known)}, and modules such as re, math and json"
     if "row" in known:
-        problem += f'. For a column write row["{name}"], and for a text "{name}"'
+        problem += f'. For a column write row["{name}"], and for a string "{name}"'
     return FunctionError(problem)

@@ -73,7 +73,7 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
     add("--table", action="store_true", help="print an aligned table (default on a terminal)")
     add("--tsv", action="store_true", help="print TSV with a header")
     add("--csv", action="store_true", help="print CSV with a header")
-    add("--json", action="store_true", help="print one [key, value] on each line")
+    add("--json", action="store_true", help="print one [key, value] per line")
     add = command.add_argument
     add(
         "--output",
@@ -85,7 +85,7 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
         "--format",
         action=StoreOnce,
         metavar="|".join(FORMATS),
-        help="format of these files (default: by the ending, or jsonl); csv.gz is compressed",
+        help="format of these files (default: from the extension, or jsonl); csv.gz is compressed",
     )
     add(
         "--mode",
@@ -134,7 +134,7 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
 def add_job_argument(command: argparse.ArgumentParser) -> None:
     """Add the argument that names a job, and the flags that name its cluster."""
     command.add_argument(
-        "job", metavar="JOB", help="id of the job, or the beginning of it (see map-reduce jobs)"
+        "job", metavar="JOB", help="id of the job, or a prefix of it (see map-reduce jobs)"
     )
     add_cluster_flags(command)
 

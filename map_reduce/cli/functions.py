@@ -133,7 +133,9 @@ def _load_inline(text: str, role: str, notation: Notation) -> Inline:
     function = Inline(text, role, PARAMETERS.get(role, ()), notation)
     allowed = (1, 2) if role == "map" else (len(wanted),)
     if is_lambda(text) and len(function.parameters) not in allowed:
-        raise FunctionError(f"--{role} {text!r}: begin it with lambda {', '.join(wanted)}:")
+        raise FunctionError(
+            f"--{role} {text!r}: the function must start with lambda {', '.join(wanted)}:"
+        )
     return function
 
 
@@ -172,7 +174,7 @@ def load_exception(text: str) -> type[BaseException]:
         found = getattr(builtins, text, None)
     if not (isinstance(found, type) and issubclass(found, BaseException)):
         raise FunctionError(
-            f"--retry-on {text!r}: name a class of exceptions, as in OSError, "
+            f"--retry-on {text!r}: expected an exception class, such as OSError, "
             "urllib.error.URLError or FILE.py:NAME"
         )
     return found
@@ -198,7 +200,7 @@ def _ready_made(text: str, role: str, notation: Notation) -> Callable[..., Any] 
         example = next(name for name in names if name.startswith(f"{call[1]}("))
         raise FunctionError(
             f"--{role} {text!r}: write numbers without quotes and strings in quotes, as in "
-            f"{example}, and put the whole argument into the other kind of quotes for the shell; "
+            f"{example}, and wrap the whole argument in the other kind of quotes for the shell; "
             "for your own function write FILE.py:NAME or MODULE:NAME"
         ) from None
     if call[1] == "fields" and len(arguments) < 2:

@@ -61,9 +61,9 @@ def ring(
         ConfigError: ``wait_s`` or ``nodes`` makes no sense.
     """
     if not wait_s >= 0:  # nan, too
-        raise ConfigError(f"--wait is {wait_s:g}; it is a time in seconds, at least 0")
+        raise ConfigError(f"--wait must be at least 0 seconds, got {wait_s:g}")
     if nodes is not None and nodes < 1:
-        raise ConfigError(f"--nodes is {nodes}; a cluster has at least 1 node")
+        raise ConfigError(f"--nodes must be at least 1, got {nodes}")
     until_s = time.monotonic() + wait_s
     pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
     announced, report = "", None
@@ -120,7 +120,7 @@ def ping(
     if address is None:
         config = NodeConfig.from_environment()
         if not config.port:
-            raise ConfigError("name the node with --address, or with MR_HOST and MR_PORT")
+            raise ConfigError("specify the node with --address, or with MR_HOST and MR_PORT")
         address = str(Address(own_host(config.host), config.port))
     try:
         text, findings = _ask_node(address, certs, alive=alive)

@@ -56,7 +56,7 @@ def files_from_flags(
         arguments["types"] = _parse_types(arguments["types"])
     if unknown := arguments.keys() - inspect.signature(INPUT_FORMATS[format]).parameters.keys():
         flag = min(unknown).replace("_", "-")
-        raise ConfigError(f"--{flag} is not for --input-format {format}")
+        raise ConfigError(f"--{flag} cannot be used with --input-format {format}")
     if "missing" in arguments and "types" not in arguments:
         raise ConfigError("--missing is for columns with a type; add --types infer")
     if format == "bytes":

@@ -113,9 +113,7 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
         nodes = format_missing_nodes(
             status.waiting_for, [str(member) for member in session.last_members]
         )
-        reason = f"; it will end when enough of its nodes are back: it waits for {nodes}" * bool(
-            nodes
-        )
+        reason = f"; it will end when enough nodes are back (waiting for {nodes})" if nodes else ""
         raise ClusterError(
             f"{_job_label(status)} was cancelled, but is still running after "
             f"{CANCEL_S_MAX:g} s{reason}"
@@ -135,12 +133,12 @@ def _release(address: str | None, certs: Path | None, id_prefix: str) -> str:
             try:
                 source.status()
             except JobLostError:
-                return f"{_job_label(status)} is released: its data and results are deleted"
+                return f"{_job_label(status)} was released: its data and results were deleted"
             except ClusterError:  # some nodes are silent
                 break
             pause.wait(POLL_S)
         return (
-            f"{_job_label(status)} is released: its data and results will be deleted as soon as "
+            f"{_job_label(status)} was released: its data and results will be deleted as soon as "
             "the nodes that know it answer"
         )
 
@@ -162,8 +160,8 @@ def _open_results(
             )
         if session.python != PYTHON:
             raise ConfigError(
-                f"the cluster runs Python {session.python}, and this is Python {PYTHON}; results "
-                "can be read only with an equal minor version"
+                f"the cluster runs Python {session.python}, but this is Python {PYTHON}; results "
+                "can only be read with the same minor version"
             )
         submitted, status = find_submitted(session, status.job_id)
         handle_type = PipelineHandle if status.progress.stages else JobHandle

@@ -29,7 +29,7 @@ def run_node(options: argparse.Namespace) -> int:
         if options.memory is not None:
             if options.memory < WORKER_MEMORY_MB_MIN:
                 raise ConfigError(
-                    f"--memory is {options.memory}; a node needs {WORKER_MEMORY_MB_MIN} MiB or more"
+                    f"--memory must be at least {WORKER_MEMORY_MB_MIN} MiB, got {options.memory}"
                 )
             os.environ[NODE_MEMORY_VARIABLE] = f"{os.getpid()} {options.memory}"
             undo.callback(os.environ.pop, NODE_MEMORY_VARIABLE)

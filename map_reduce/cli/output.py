@@ -33,7 +33,7 @@ from map_reduce.writers.values import json_encoder
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.handle import PipelineHandle
 
-SKIP_ADVICE = "To leave up to ten such records and keys out: --on-bad-record skip:10"
+SKIP_ADVICE = "To skip up to ten such records and keys: --on-bad-record skip:10"
 RESULTS_AT_A_TIME = 1 << 14
 _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
 
@@ -48,7 +48,7 @@ def prepare_output(options: argparse.Namespace) -> None:
     """
     folder, format, top, header = options.output, options.format, options.top, options.write_header
     if top is not None and top < 1:
-        raise ConfigError(f"--top is {top}; it is the number of results to print, at least 1")
+        raise ConfigError(f"--top must be at least 1, got {top}")
     if top is not None and folder is not None:
         raise ConfigError("--top prints results; to write them to a file, use > FILE, not --output")
     if format is not None:
@@ -56,7 +56,7 @@ def prepare_output(options: argparse.Namespace) -> None:
         if folder is None and choose_style(options) != "csv-raw":
             print(
                 "map-reduce: --format is for files: without --output FOLDER, results are printed "
-                "as lines of text, or as --csv, --tsv or --json says",
+                "as lines of text, unless you pass --csv, --tsv or --json",
                 file=sys.stderr,
             )
     if header and folder is None:
@@ -66,13 +66,13 @@ def prepare_output(options: argparse.Namespace) -> None:
     if saving != SaveOptions() and (folder is None or options.by is not None):
         raise ConfigError(
             "--mode, --single-file, --partition-by, --rows-per-file and --bytes-per-file need "
-            "--output, without --by"
+            "--output and cannot be used with --by"
         )
     if folder is not None:
         chosen = choose_format(folder, format or "", saving, has_header=bool(header))
         open_destination(folder, None, saving, chosen).check()
     elif options.by is not None:
-        raise ConfigError("--by chooses a file for each result, so it needs a folder: --output")
+        raise ConfigError("--by chooses a file for each result, so it needs --output FOLDER")
 
 
 def choose_save_options(options: argparse.Namespace) -> SaveOptions:
@@ -98,7 +98,7 @@ def save_output(
         if options.partition_by:
             raise ConfigError(
                 f"--partition-by needs rows, but job {short_id(job.id)} has keys and values. "
-                "For a file for each key, use --by"
+                "To save one file per key, use --by"
             )
         if options.rows_per_file or options.bytes_per_file:
             raise ConfigError(
@@ -125,7 +125,7 @@ def check_bad_records_file(path: str | None) -> None:
     existing = next(filter(os.path.exists, (file, *file.parents)))  # missing folders are made
     if existing.is_dir() == (existing == file) or not os.access(existing, os.W_OK):
         raise OutputError(
-            f"--bad-records: {path} cannot be written; name a file in a folder that you can change"
+            f"--bad-records: {path} cannot be written; choose a file in a writable folder"
         )
 
 
@@ -188,8 +188,8 @@ def choose_style(options: argparse.Namespace) -> str:
 def _as_pair(item: Any) -> tuple[Any, Any]:
     if not isinstance(item, tuple | list) or len(item) != 2:
         raise OutputError(
-            f"--top ranks pairs of a key and a value, but the pipeline has the item {shown(item)}. "
-            "Leave out --top"
+            f"--top ranks (key, value) pairs, but the pipeline produced the item {shown(item)}. "
+            "Remove --top"
         )
     return item[0], item[1]
 
@@ -209,7 +209,7 @@ def plain_warnings() -> Iterator[None]:
 def write_job_started(job: JobControl, flags: str, out: TextIO) -> None:
     """Write the id of a job that runs on a cluster, and the command that cancels it."""
     cancel = f"map-reduce cancel {short_id(job.id)}{flags}"
-    out.write(f"map-reduce: job {job.id} has begun; to end it: {cancel}\n")
+    out.write(f"map-reduce: job {job.id} started; to cancel it: {cancel}\n")
 
 
 def write_next_steps(job: JobControl, flags: str, out: TextIO) -> None:
@@ -247,7 +247,9 @@ def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
                 f"--top: the results cannot be ranked: {error}. Run it without --top"
             ) from error
         if ordered and type(ordered[0][1]) is str:
-            advice = "Make the values numbers, as fields(1, number=2) and float(…) do"
+            advice = (
+                "Convert the values to numbers, for example with fields(1, number=2) or float(…)"
+            )
             warn_of_numerals([value for _, value in ordered], "--top", advice)
         best = (ordered + nans + nones)[:count]
     return best

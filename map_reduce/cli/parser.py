@@ -107,13 +107,13 @@ def _add_job_commands(commands: Any) -> None:
     show.add_argument("--json", action="store_true", help="print JSON for programs")
     show.set_defaults(command=command_in("history", "show_job"))
 
-    logs = commands.add_parser("logs", help="show the output that a job has printed")
-    logs.add_argument("--follow", action="store_true", help="continue until the job has ended")
+    logs = commands.add_parser("logs", help="show what a job printed")
+    logs.add_argument("--follow", action="store_true", help="keep printing until the job ends")
     add_job_argument(logs)
     logs.set_defaults(command=command_in("history", "show_logs"))
 
     replay = commands.add_parser(
-        "replay", help="call a function again with the record that it failed at"
+        "replay", help="call a function again with the record on which it failed"
     )
     replay.add_argument(
         "--pdb", action="store_true", help="open the debugger at the line that fails"
@@ -145,7 +145,7 @@ def _add_cluster_commands(commands: Any) -> None:
     cluster = commands.add_parser("cluster", help="run a ring of nodes on this machine")
     cluster.add_argument("--nodes", type=int, default=3, help="number of nodes (default 3)")
     cluster.add_argument("--port", type=int, default=0, help="first port (default: free ones)")
-    cluster.add_argument("--slots", type=int, help="number of worker processes of each node")
+    cluster.add_argument("--slots", type=int, help="number of worker processes per node")
     cluster.add_argument("--detach", action="store_true", help="run the cluster in the background")
     cluster.set_defaults(command=command_in("cluster", "start_cluster", needs_posix="cluster"))
 
@@ -162,7 +162,7 @@ def _add_cluster_commands(commands: Any) -> None:
         type=float,
         default=0.0,
         metavar="S",
-        help="wait up to S seconds until everything is in order",
+        help="wait up to S seconds until the cluster is healthy",
     )
     ring.add_argument("--nodes", type=int, help="number of nodes that the cluster should have")
     ring.add_argument(
@@ -180,7 +180,7 @@ def _add_cluster_commands(commands: Any) -> None:
     ping.set_defaults(command=command_in("health", "check_node", needs_posix="ping"))
 
     doctor = commands.add_parser(
-        "doctor", help="find problems of this machine and its cluster, and say how to fix them"
+        "doctor", help="find problems with this machine and its cluster, and suggest fixes"
     )
     add_cluster_flags(doctor, "node or client")
     doctor.set_defaults(command=_run_doctor)
@@ -198,7 +198,7 @@ def _add_cluster_commands(commands: Any) -> None:
         action="append",
         default=[],
         metavar="HOST",
-        help="reach the nodes through ssh to this host; repeat it to name others in case it fails",
+        help="reach the nodes through ssh to this host; repeat it to add fallback hosts",
     )
     add_ssh_flags(use)
     use.add_argument("--forget", action="store_true", help="forget the cluster")
@@ -250,7 +250,7 @@ def _add_node(commands: Any) -> None:
     add(
         "--metrics-address",
         metavar="HOST:PORT",
-        help="serve /metrics and /health at this address, or port of loopback (MR_METRICS_ADDRESS)",
+        help="serve /metrics and /health at this address, or loopback port (MR_METRICS_ADDRESS)",
     )
     add_certs_flag(node, "node")
     add("--ready-fd", type=int, help=argparse.SUPPRESS)
@@ -274,7 +274,7 @@ def _run_node(options: argparse.Namespace) -> int:
 
 def _add_dashboard(commands: Any) -> None:
     """Add the command that serves the dashboard."""
-    command = commands.add_parser("dashboard", help="open a page about jobs and the ring")
+    command = commands.add_parser("dashboard", help="open a web page that shows jobs and the ring")
     add_cluster_flags(command)
     command.add_argument(
         "--port", type=int, default=0, help="port of the page (default: a free one)"
@@ -291,20 +291,20 @@ def _add_dashboard(commands: Any) -> None:
 
 
 def _add_certs(commands: Any) -> None:
-    """Add the commands that make and show certificates."""
-    certs = commands.add_parser("certs", help="make and show certificates")
+    """Add the commands that create and show certificates."""
+    certs = commands.add_parser("certs", help="create and show certificates")
     actions = certs.add_subparsers(metavar="ACTION", required=True)
 
-    init = actions.add_parser("init", help="make the authority of a cluster")
+    init = actions.add_parser("init", help="create a cluster's certificate authority")
     init.set_defaults(command=command_in("certs", "init_authority", needs_posix="certs"))
 
-    issue = actions.add_parser("issue", help="make the certificates of a node or a client")
+    issue = actions.add_parser("issue", help="issue certificates for a node or a client")
     issue.add_argument("name", nargs="?", metavar="NODE", help="name of the node")
     issue.add_argument(
         "--client",
         action=StoreOnce,
         metavar="NAME",
-        help="make the certificates of a client instead",
+        help="issue certificates for a client instead",
     )
     issue.add_argument(
         "--host", action="append", default=[], help="address or name of the node; can be repeated"

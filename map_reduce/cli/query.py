@@ -277,7 +277,7 @@ class Query:
 
     def _check_rankings(self, field: int | str, notation: Notation) -> None:
         """Let reducers such as ``max`` warn if they rank the numbers in this field as text."""
-        advice = f"For its numbers write number={field!r} in place of value={field!r}"
+        advice = f"To compare numbers, write number={field!r} instead of value={field!r}"
         checks = TextChecks(f"--map {self._options.map!r}", notation.decimal or "", advice)
         wrapped = {
             name: steps.RankingOfTexts(part, checks)
@@ -324,7 +324,7 @@ class Query:
             except FunctionError as error:
                 if _CODE.search(text) or REFERENCE.fullmatch(text):
                     raise
-                self.doubts[flag] = f"If you mean an expression, and not a column: {error}"
+                self.doubts[flag] = f"If you mean an expression rather than a column: {error}"
                 names = split_reducers(text) if flag == "key" else [text.strip()]
         first_words = {re.split(r"[ .-]", name)[0] for name in names}
         is_column = has_rows and "line" in first_words
@@ -340,7 +340,7 @@ class Query:
                 columns if len(columns) > 1 else columns[0], self._notation.separator
             )
         if len(columns) > 1:
-            raise ConfigError(f"--value takes one column, but got {text!r}; run each by itself")
+            raise ConfigError(f"--value takes one column, got {text!r}; run one command per column")
         return self._pick(columns[0], columns[0])
 
     def _pick(self, key: Any, value: int | str) -> maps.Fields:
@@ -386,10 +386,10 @@ class Query:
 def _check_flags(options: argparse.Namespace) -> None:
     if options.map is not None and (options.key, options.value) != (None, None):
         raise ConfigError(
-            "--map gives keys and values, as --key and --value do; use either --map or these"
+            "--map cannot be used with --key or --value, because it already gives keys and values"
         )
     if options.total and options.key is not None:
-        raise ConfigError("--total gives one result for all keys; leave out --key or --total")
+        raise ConfigError("--total gives one result for all keys; remove --key or --total")
     needs_reduce = {
         "--total": options.total or None,
         "--combine": options.combine,

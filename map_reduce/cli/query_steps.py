@@ -189,16 +189,16 @@ class WithNumber:
             if self.keeps_missing:
                 return [(key, value, None)]
             if self.text_reducer:
-                self._warn(f"does not get the missing value {shown(value)}")
+                self._warn(f"does not receive the missing value {shown(value)}")
             return []
         if self.text_reducer and number is not value and ZERO_PADDED.match(value):
-            self._warn(f"gets {shown(value)} as the number {number}")
+            self._warn(f"receives {shown(value)} as the number {number}")
         return [(key, number, value) if self.for_aggregate else (key, number)]
 
     def _warn(self, seen: str) -> None:
         warn(
             f"--reduce {self.text_reducer} {seen}, because another reducer or --top needs numbers. "
-            "For the values as they are written, run this reducer by itself",
+            "To use the values as they are written, run this reducer on its own",
             subject="values of several reducers",
         )
 

@@ -48,13 +48,13 @@ def run_job(options: argparse.Namespace) -> int:
     if options.on is not None:
         if options.address is not None:
             raise ConfigError(
-                "--on and --address both say where to run the job; use only one of them"
+                "--on and --address both select where the job runs; use only one of them"
             )
         options.address = options.on
     cache = _cache_from_flags(options)
     if options.bad_records is not None and options.on_bad_record == "fail":
         raise ConfigError(
-            "--bad-records saves the records that are skipped, so allow some: add "
+            "--bad-records saves skipped records, but skipping is not enabled; add "
             "--on-bad-record skip, or a limit such as skip:1%"
         )
     check_bad_records_file(options.bad_records)
@@ -62,15 +62,14 @@ def run_job(options: argparse.Namespace) -> int:
         if cache is not None:
             raise ConfigError(
                 "the cache cannot see what a shell command depends on, so it does not work with "
-                "--mapper, --combiner and --reducer; leave out the flags of the cache, or use --map"
+                "--mapper, --combiner and --reducer; remove the cache flags, or use --map"
             )
         if options.seed is not None:
-            raise ConfigError("--seed does not reach shell commands; leave it out, or use --map")
+            raise ConfigError("--seed has no effect on shell commands; remove it, or use --map")
         if _limits_calls(options):
             raise ConfigError(
                 "a shell command gets all records of a task, so --concurrency, --rate, "
-                "--calls-max, --retry and --retry-on do not work with it; leave them out, or use "
-                "--map"
+                "--calls-max, --retry and --retry-on do not work with it; remove them, or use --map"
             )
         from map_reduce.mrjob.streaming import run_commands  # late: few runs need it
 
@@ -134,28 +133,28 @@ def _is_preview(options: argparse.Namespace, query: Query) -> bool:
 
 def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
     if options.head is not None and options.head < 1:
-        raise ConfigError(f"--head is {options.head}; it is the number of results, at least 1")
+        raise ConfigError(f"--head must be at least 1, got {options.head}")
     if options.head is not None and options.output is not None:
         raise ConfigError(
             "--head prints results; to write them to a file, use > FILE, not --output"
         )
     if options.partition_by and query.has_results_of_job:
-        raise ConfigError("--partition-by needs named columns; use --key in place of --map")
+        raise ConfigError("--partition-by needs named columns; use --key instead of --map")
     if (options.rows_per_file or options.bytes_per_file) and query.has_results_of_job:
         raise ConfigError(
-            "--rows-per-file and --bytes-per-file need named columns; use --key in place of --map"
+            "--rows-per-file and --bytes-per-file need named columns; use --key instead of --map"
         )
     if _limits_calls(options) and not (options.map or options.where):
         raise ConfigError(
-            "--concurrency, --rate, --calls-max, --retry and --retry-on are for the calls of --map "
-            "or --where; leave them out"
+            "--concurrency, --rate, --calls-max, --retry and --retry-on apply only to calls of "
+            "--map or --where; remove them"
         )
     for flag, value in (("--by", options.by), ("--sort-values", options.sort_values)):
         if value is not None and not query.is_plain_job:
             raise ConfigError(
                 f"{flag} needs --reduce and a function that gives pairs, such as --map 'fields(7)' "
                 "or --map 'lambda n, line: [(line, 1)]', without --where and --total; "
-                f"use these, or leave out {flag}"
+                f"use these, or remove {flag}"
             )
 
 
@@ -246,7 +245,7 @@ def _follow(
             checks_order = options.sort and query.has_results_of_job
             first = list(islice(results, KEYS_CHECKED if checks_order else 1))
             if checks_order and all(type(key) is str for key, _ in first):
-                advice = "For the order of numbers, use --key in place of --map"
+                advice = "To sort numerically, use --key instead of --map"
                 warn_of_numerals([key for key, _ in first], "--sort", advice)
             printer.print(chain(first or query.results_of_no_records(), results))
         else:

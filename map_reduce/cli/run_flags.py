@@ -93,7 +93,7 @@ def _add_functions(add: Any) -> None:
         "--reduce",
         action=StoreOnce,
         metavar="REDUCERS",
-        help="ready-made reducers with commas between them, an expression of values, a lambda or "
+        help="a comma-separated list of ready-made reducers, an expression of values, a lambda or "
         "FILE.py:NAME; without it, the records are printed in order",
     )
     add("--total", action="store_true", help="reduce the values of all keys together")
@@ -152,7 +152,7 @@ def _add_input(add: Any) -> None:
         "--begin",
         action=StoreOnce,
         metavar="PATTERN",
-        help="how the first line of a record begins, such as '>'",
+        help="prefix of the first line of a record, such as '>'",
     )
     add(
         "--header",
@@ -164,13 +164,13 @@ def _add_input(add: Any) -> None:
         "--types",
         action=StoreOnce,
         metavar="infer|NAME=TYPE",
-        help="the types of columns of CSV, such as amount=decimal,day=date or infer,zip=str",
+        help="the types of CSV columns, such as amount=decimal,day=date or infer,zip=str",
     )
     add(
         "--missing",
         action=StoreOnce,
         metavar="TEXTS",
-        help="further texts for a missing value in columns with a type, such as N/A,-999",
+        help="additional strings that mean a missing value in typed columns, such as N/A,-999",
     )
     add(
         "--empty-rows",
@@ -189,7 +189,7 @@ def _add_input(add: Any) -> None:
         "--escape",
         action=StoreOnce,
         metavar="SIGN",
-        help=r"what stands before quotes within columns of CSV: '\'",
+        help=r"the character that escapes quotes in CSV fields: '\'",
     )
     add(
         "--no-quotes",
@@ -219,7 +219,7 @@ def _add_job_options(add: Any) -> None:
     add("--seed", type=int, metavar="N", help="draw the same random numbers in every run")
     add("--no-backups", action="store_true", help="do not start slow tasks a second time")
     add("--profile", action="store_true", help="measure how much time each function takes")
-    add("--dashboard", action="store_true", help="print a link to a page about the job")
+    add("--dashboard", action="store_true", help="print a link to the job's dashboard page")
 
 
 def _add_shell_commands(add: Any) -> None:
@@ -233,10 +233,10 @@ def _add_shell_commands(add: Any) -> None:
 
 
 def _add_calls(add: Any) -> None:
-    add("--concurrency", type=int, metavar="N", help="the most calls of map in flight")
-    add("--rate", metavar="N/TIME", help="the most calls of map in a time, such as 600/min")
-    add("--calls-max", type=int, metavar="N", help="the most calls of map in all, with retries")
-    add("--retry", type=int, metavar="N", help="the most calls for a record, with the first one")
+    add("--concurrency", type=int, metavar="N", help="maximum number of concurrent map calls")
+    add("--rate", metavar="N/TIME", help="maximum rate of map calls, such as 600/min")
+    add("--calls-max", type=int, metavar="N", help="maximum total of map calls, including retries")
+    add("--retry", type=int, metavar="N", help="maximum calls per record, including the first")
     add(
         "--retry-on",
         action="append",
@@ -258,7 +258,7 @@ def _add_cache(add: Any) -> None:
         dest="cache_take_over",
         action="append",
         metavar="CODE",
-        help="use the stored results that a warning has offered with this code",
+        help="use the stored results that a warning offered under this code",
     )
     add(
         "--depends-on",

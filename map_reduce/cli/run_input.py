@@ -23,7 +23,7 @@ def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
     has_lines = options.input_format in (None, "lines") and options.separator is not None
     separator = options.separator.replace("\\t", "\t") if has_lines else None
     if options.decimal not in (None, ".", ","):
-        raise ConfigError(f"--decimal is {options.decimal!r}; it can be . or ,")
+        raise ConfigError(f"--decimal must be '.' or ',', got {options.decimal!r}")
     return Query(options, Notation(separator, options.decimal, recognised))
 
 

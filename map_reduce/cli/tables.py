@@ -196,7 +196,7 @@ class _FormulaGuard:
             self.protect(name)
         if self._count:
             print(
-                f"map-reduce: --csv has changed {self._count:,} of the cells: text that a "
+                f"map-reduce: --csv changed {self._count:,} of the cells: text that a "
                 f"spreadsheet would run as a formula, such as {shown(self._first)}, has a leading "
                 "apostrophe. For the unchanged text, add --format csv-raw",
                 file=sys.stderr,

@@ -46,11 +46,11 @@ class TextChecks:
 
     where: str
     mark: str
-    advice: str = "Write num(…) around each field for its number, or str(…) if you mean the text"
+    advice: str = "Wrap each field in num(…) to use its number, or in str(…) if you mean the text"
 
     def add(self, left: Any, right: Any) -> Any:
         if type(left) is type(right) is str and any(self._readings((left, right))):
-            self._warn(f"+ joins the texts {shown(left)} and {shown(right)}")
+            self._warn(f"+ joins the strings {shown(left)} and {shown(right)}")
         return left + right
 
     def multiply(self, left: Any, right: Any) -> Any:

@@ -41,7 +41,7 @@ def run_up(options: argparse.Namespace) -> int:
         deployment = apply_flags(known, changes, options.env)
         problems = up.bring_up(deployment, named, options.wait, _show)
     if os.environ.get(ADDRESS_VARIABLE):
-        _show(f"{ADDRESS_VARIABLE} is set, and decides which cluster scripts use; unset it")
+        _show(f"{ADDRESS_VARIABLE} is set and overrides which cluster scripts use; unset it")
     return _report(problems)
 
 
@@ -60,7 +60,9 @@ def _explain_interruption() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        _report(["interrupted, and some nodes may be stopped; run the same command again to go on"])
+        _report(
+            ["interrupted, and some nodes may be stopped; run the same command again to resume"]
+        )
         raise
 
 
@@ -72,14 +74,14 @@ def _read_hosts(path: Path | None) -> list[SshHost]:
     except OSError as error:
         raise ConfigError(f"--hosts {path} cannot be read: {error.strerror}") from error
     if not hosts:
-        raise ConfigError(f"--hosts {path} names no host; write one on each line")
+        raise ConfigError(f"--hosts {path} lists no hosts; write one per line")
     return hosts
 
 
 def _read_common_flags(options: argparse.Namespace) -> dict[str, Any]:
     """Check the flags of both commands, and return what they change in the deployment."""
     if not options.wait >= 0:  # nan, too
-        raise ConfigError(f"--wait is {options.wait:g}; it is a time in seconds, at least 0")
+        raise ConfigError(f"--wait must be at least 0 seconds, got {options.wait:g}")
     return read_ssh_flags(options)
 
 

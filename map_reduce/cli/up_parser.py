@@ -20,7 +20,9 @@ def add_up_and_down(commands: Any) -> None:
     )
     add = up.add_argument
     add("names", nargs="*", metavar="HOST", help="as for ssh; HOST=ADDRESS names a node's address")
-    add("--hosts", action=StoreOnce, type=Path, metavar="FILE", help="a file with a host per line")
+    add(
+        "--hosts", action=StoreOnce, type=Path, metavar="FILE", help="a file with one host per line"
+    )
     add(
         "--packages",
         choices=("none", "extras", "all"),
@@ -31,7 +33,7 @@ def add_up_and_down(commands: Any) -> None:
         action="store_const",
         dest="packages",
         const="all",
-        help="send all packages of this machine, in their versions; the same as --packages all",
+        help="send all packages of this machine, at the same versions; the same as --packages all",
     )
     add("--requirements", action=StoreOnce, metavar="FILE", help="packages to install, as for pip")
     add(
@@ -43,7 +45,7 @@ def add_up_and_down(commands: Any) -> None:
         "--init",
         action=StoreOnce,
         metavar="LINE",
-        help="a line of shell to run first on those hosts, such as 'module load python'",
+        help="a shell command to run first on those hosts, such as 'module load python'",
     )
     add("--port", type=int, help="the first of the two ports of each node (default 9000)")
     add("--folder", help="folder on the hosts (default ~/.local/share/map-reduce)")
@@ -52,12 +54,12 @@ def add_up_and_down(commands: Any) -> None:
         action="append",
         default=[],
         metavar="NAME[=VALUE]",
-        help="a variable for the nodes and your functions, such as MR_SLOTS=4; without a value, it "
-        "has this machine's; can be repeated",
+        help="a variable for the nodes and your functions, such as MR_SLOTS=4; without a value, "
+        "this machine's is used; can be repeated",
     )
     up.set_defaults(command=command_in("up", "run_up", needs_posix="up"))
 
-    down = commands.add_parser("down", help="stop the cluster that up has set up")
+    down = commands.add_parser("down", help="stop the cluster that map-reduce up started")
     down.add_argument("names", nargs="*", metavar="HOST", help="remove only these hosts")
     down.add_argument(
         "--delete-data", action="store_true", help="also delete data, programs and certificates"

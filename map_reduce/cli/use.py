@@ -38,7 +38,7 @@ def choose_cluster(options: argparse.Namespace) -> int:
     if options.forget:
         print(_forget(options.source))
     elif not options.addresses:
-        raise ConfigError("name the addresses of some nodes, or --forget")
+        raise ConfigError("specify the address of at least one node, or --forget")
     else:
         route, certs = _read_route(options), options.certs_folder
         print(_remember(options.addresses, certs, route, options.nodes, options.source))

@@ -34,7 +34,7 @@ def test_a_call_is_retried_for_an_exception_of_the_job(tmp_path, capfd):
     ("flags", "says"),
     [
         (["--map", "words", "--reduce", "sum", "--rate", "10"], "600/min"),
-        (["--map", "words", "--reduce", "sum", "--retry-on", "print"], "class of exceptions"),
+        (["--map", "words", "--reduce", "sum", "--retry-on", "print"], "an exception class"),
         (["--mapper", "cat", "--retry", "3"], "use --map"),
     ],
 )

@@ -69,7 +69,7 @@ def test_a_one_liner_agrees_with_its_twin(number, arguments, twin, shell, monkey
     arrange = list if is_ordered else sorted
     assert expected.strip()
     assert arrange(cells(shell(arguments))) == arrange(cells(expected))
-    assert not re.search(r"num\(|For the column|by itself", shell.messages)
+    assert not re.search(r"num\(|For the column|on its own", shell.messages)
 
 
 def test_the_first_example_is_what_a_terminal_shows(shell, monkeypatch):

@@ -171,12 +171,12 @@ def test_the_advice_for_a_bare_column_works(shell):
 @pytest.mark.parametrize(
     ("arguments", "status", "says"),
     [
-        ("--map words --key 1", 2, "use either"),
+        ("--map words --key 1", 2, "cannot be used with --key or --value"),
         ("--head 0", 2, "at least 1"),
         ("--head 1 --output o", 2, "use > FILE"),
         ("--csv --output o", 2, "use > FILE"),
         ("--top 1", 2, "use --head"),
-        ("--rate 1/s", 2, "leave them out"),
+        ("--rate 1/s", 2, "remove them"),
         ("--map 'lambda: 1'", 1, "lambda line:"),
         ("--map 'line[1:'", 1, "not a Python expression"),
         ("--reduce count,meen", 1, "did you mean 'mean'"),

@@ -53,7 +53,10 @@ def test_files_without_rows_have_their_columns(shell):
         ("--single-file", "need --output"),
         ("--rows-per-file 5", "need --output"),
         ("--map words --reduce count --output o --bytes-per-file 500", "use --key"),
-        ("--map words --reduce count --output o --by str --mode append", "without --by"),
+        (
+            "--map words --reduce count --output o --by str --mode append",
+            "cannot be used with --by",
+        ),
         ("--map words --reduce count --output o --partition-by word", "use --key"),
     ],
 )

@@ -16,4 +16,4 @@ def test_a_seed_repeats_the_draws(shell, numbers):
 
 
 def test_shell_commands_refuse_a_seed(shell, numbers):
-    assert "--seed does not reach" in shell(f"{numbers} --mapper cat --seed 0", status=2)
+    assert "--seed has no effect" in shell(f"{numbers} --mapper cat --seed 0", status=2)

@@ -173,7 +173,7 @@ def _files(working_folder):
             "7\n",
             ": 2",
         ),
-        ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not get the missing"),
+        ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not receive the missing"),
     ],
 )
 def test_commands(shell, arguments, expected, says):

@@ -63,7 +63,10 @@ def test_errors_say_what_to_write(shell, arguments, says):
     [
         ("days.csv --types n=money", "The types are int, "),
         ("days.csv --missing x --key n", "add --types infer"),
-        ("calls.jsonl --input-format jsonl --types infer", "not for --input-format jsonl"),
+        (
+            "calls.jsonl --input-format jsonl --types infer",
+            "cannot be used with --input-format jsonl",
+        ),
     ],
 )
 def test_refusals(shell, arguments, says):

@@ -14,7 +14,7 @@ from map_reduce.system import IS_WINDOWS
 from map_reduce.util.user_folders import ADDRESS_VARIABLE, INLINE
 
 HOW_TO_START = (
-    "Windows can have none, but WSL can" if IS_WINDOWS else "start one with: map-reduce cluster"
+    "on Windows, clusters need WSL" if IS_WINDOWS else "start one with: map-reduce cluster"
 )
 
 
@@ -38,9 +38,9 @@ def open_cluster(
         if discovered.binding or error.untrusted or error.ssh_problems:
             raise
         raise NoNodeError(
-            f"{discovered.source} names a cluster of which no node answers at "
-            f"{' or '.join(map(str, discovered.addresses))}. Start its nodes, or a new cluster "
-            "on this machine: map-reduce cluster"
+            f"{discovered.source} names a cluster, but no node answers at "
+            f"{' or '.join(map(str, discovered.addresses))}. Start its nodes, or start a new "
+            "cluster on this machine: map-reduce cluster"
         ) from error
 
 

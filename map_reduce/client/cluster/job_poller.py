@@ -124,7 +124,7 @@ class JobPoller:
             return None
         if answered and not silent:
             raise JobLostError(
-                f"no node knows job {self._job_id} any more: its results were released, or have "
+                f"no node knows job {self._job_id} any more: its results were released or have "
                 "expired. Submit the job again"
             )
         problem = "the nodes that may know it do not answer" if answered else "no node answers"

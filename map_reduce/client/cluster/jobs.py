@@ -161,7 +161,7 @@ def resolve_job_id(
     if len(wanted) == ID_LENGTH:
         return wanted
     if not wanted:  # an empty shell variable must not select the only job
-        raise ConfigError("name a job by its id, or by the beginning of its id")
+        raise ConfigError("specify a job by its id, or by a prefix of its id")
     jobs = {
         job_id: name for job_id, name in list_names(wanted).items() if job_id.startswith(wanted)
     }
@@ -176,6 +176,6 @@ def resolve_job_id(
     candidates = [f"{job_id[:length]} ({printable(name)})" for job_id, name in jobs.items()]
     more = f" and {len(jobs) - CANDIDATES_MAX} more" if len(jobs) > CANDIDATES_MAX else ""
     raise ConfigError(
-        f"{prefix!r} is the beginning of {len(jobs)} jobs; write more of the id: "
+        f"{prefix!r} matches {len(jobs)} jobs; use a longer prefix of the id: "
         f"{', '.join(candidates[:CANDIDATES_MAX])}{more}"
     )

@@ -69,8 +69,9 @@ class Outage:
         if is_silent and self.length_s > PROBE_AFTER_S and _is_cut_off(self._session):
             if self._cut_off_s is None:
                 self._warn(
-                    "no node of the cluster answers; has this machine lost its network? Jobs go "
-                    f"on without it, and this script waits up to {CUT_OFF_S_MAX / 60:g} minutes"
+                    "no node of the cluster answers; has this machine lost its network? Jobs keep "
+                    "running without it, and this script will wait up to "
+                    f"{CUT_OFF_S_MAX / 60:g} minutes"
                 )
             self._cut_off_s = time.monotonic()
         elif is_slow:
@@ -88,9 +89,9 @@ class Outage:
         if self._slow_s != self._failed_s:  # the latest failure was not due to slow nodes
             return JobLostError(text)
         return JobLostError(
-            f"{text}. Its nodes accept connections, so they are overloaded or frozen, and can "
-            "still have it. Check the load of their machines; `map-reduce ring` shows which of "
-            "them answer"
+            f"{text}. Its nodes accept connections, so they are overloaded or frozen, and may "
+            "still have the job. Check the load on their machines; `map-reduce ring` shows which "
+            "of them answer"
         )
 
 

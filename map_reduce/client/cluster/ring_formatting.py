@@ -95,7 +95,7 @@ def _format_row(report: RingReport, place: Place, numbers: dict[Member, str], wi
     predecessor = "-" if place.predecessor is None else _label(place.predecessor, numbers)
     successors = "cut off" if place.cut_off else _format_successors(place, numbers)
     if place.standing != "member":
-        successors = f"is no member: {place.standing}"
+        successors = f"not a member: {place.standing}"
     return (
         f"{numbers[place.member]:>4} {entry['address']:<{width}}{entry['id'][:8]:<10}"
         f"{entry['arc_share']:>6.1%}{entry['keys_owned']:>8}{entry['keys_short_of_copies']:>7}"
@@ -148,14 +148,17 @@ def _format_suspicions(report: RingReport) -> list[str]:
     return [
         f"{place.member} {verb} {', '.join(map(str, members))}"
         for place in report.census.places
-        for verb, members in (("gets no answer from", place.suspects), ("has given up", place.dead))
+        for verb, members in (
+            ("gets no answer from", place.suspects),
+            ("has given up on", place.dead),
+        )
         if members
     ]
 
 
 def _format_flaws(report: RingReport) -> list[str]:
     lines = [f"broken: {without_rule(text)}" for text in report.wrong]
-    lines += [f"not in order: {text}" for text in report.flaws[:FLAWS_SHOWN_MAX]]
+    lines += [f"problem: {text}" for text in report.flaws[:FLAWS_SHOWN_MAX]]
     if (more := len(report.flaws) - FLAWS_SHOWN_MAX) > 0:
-        lines.append(f"not in order: {more} more; --json lists them")
+        lines.append(f"problems: {more} more; --json lists them")
     return lines

@@ -64,7 +64,7 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
             if time.monotonic() > deadline_s:
                 names = ", ".join(str(node.member) for node in waiting)
                 raise ClusterError(
-                    f"these nodes were told to stop, but still run after {STOP_S_MAX:g} s: {names}"
+                    f"these nodes did not stop within {STOP_S_MAX:g} s of the request: {names}"
                 )
             time.sleep(STOP_POLL_S)
         remove_cluster_file(cluster_file_path(), session.cluster_id)
@@ -76,7 +76,7 @@ def _describe_stopped(count: int) -> str:
 
 
 def _stop_by_signal(address: str | None) -> int:
-    """Stop nodes that cannot be asked, through the ``map-reduce cluster`` that has started them.
+    """Stop nodes that cannot be asked, through the ``map-reduce cluster`` that started them.
 
     Return their number; 0 if they were started in another way. Raises ClusterError.
     """
@@ -87,7 +87,7 @@ def _stop_by_signal(address: str | None) -> int:
     if not _is_cluster_command(known.pid):
         raise ClusterError(
             f"the nodes at {', '.join(known.addresses)} run another version, and process "
-            f"{known.pid} is no longer the map-reduce cluster that has started them; stop each "
+            f"{known.pid} is no longer the map-reduce cluster that started them; stop each "
             f"with kill PID. If they are not yours, run map-reduce use --forget"
         )
     with contextlib.suppress(ProcessLookupError):
@@ -96,7 +96,7 @@ def _stop_by_signal(address: str | None) -> int:
     while _is_cluster_command(known.pid):
         if time.monotonic() > deadline_s:
             raise ClusterError(
-                f"process {known.pid} was told to stop its nodes, but still runs after "
+                f"process {known.pid} was asked to stop its nodes, but is still running after "
                 f"{STOP_S_MAX:g} s"
             )
         time.sleep(STOP_POLL_S)
@@ -114,7 +114,7 @@ def send_admin_request(session: Session, member: Member, message: Message, comma
         session.peers.request(member.address, message, Done)
     except Refused as error:
         raise Refused(
-            f"{error}. Only a node's certificate allows this: name the folder of one, as in "
+            f"{error}. Only a node's certificate allows this: pass a node's folder, as in "
             f"map-reduce {command} --certs NODE_FOLDER"
         ) from error
 

@@ -124,7 +124,7 @@ class JobLog:
 
 
 def _omission_notice(before: WrittenLine, count: int) -> WrittenLine:
-    text = f"… {count:,} lines of this node were left out here …"
+    text = f"… {count:,} lines from this node were omitted here …"
     return WrittenLine("cut", 0, 0, 0, COMPARED_LINES_MAX, before.at_s, text, False)
 
 

@@ -163,7 +163,7 @@ class JobRecord:
         rows += [("calls", format_calls(progress.calls))] if progress.calls else []
         rows += [("counter", f"{name} {count:,}") for name, count in self.counters.items()]
         if self.counters and self.state != "done":
-            rows.append(("", "counters are those of finished tasks; records include running ones"))
+            rows.append(("", "counters cover finished tasks; records include running tasks too"))
         rows += [("warning", text) for _, text in self._tally.warnings]
         if self.skipped_total:
             rows.append(("skipped", f"{self.skipped_total:,} records and keys"))

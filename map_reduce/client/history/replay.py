@@ -78,7 +78,7 @@ def select_call(calls: list[FailedCall], number: int) -> FailedCall:
             "record was longer than 16 KiB (1 KiB if it was skipped), or contained a secret"
         )
     if not 1 <= number <= len(calls):
-        raise ConfigError(f"there is no failed record {number}; there are {len(calls)}")
+        raise ConfigError(f"there is no failed record {number}; choose one from 1 to {len(calls)}")
     return calls[number - 1]
 
 

@@ -128,7 +128,7 @@ def test_run_saves_files_in_a_folder_that_is_empty(folder):
     [
         (["run", "absent.txt", "--map", "words", "--reduce", "sum"], "absent.txt"),
         (["run", "text.txt", "--map", "words", "--reduce", "jobs.py:total"], "FILE.py:NAME"),
-        (["cluster", "--nodes", "0"], "at least one"),
+        (["cluster", "--nodes", "0"], "at least 1"),
         (["node", "--host", "0.0.0.0"], "certificates"),
         (["node", "--slots", "0"], "MR_SLOTS"),
     ],

@@ -61,7 +61,7 @@ def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
         assert isinstance(record.error, ValueError)
         with pytest.raises(JobLostError, match="no job is known"):
             server.record("0" * 64)
-        with pytest.raises(ConfigError, match="name a job by its id"):
+        with pytest.raises(ConfigError, match="specify a job by its id"):
             server.record("")
 
     capsys.readouterr()

@@ -101,7 +101,7 @@ def test_fetch_release_and_cancel_take_the_beginning_of_an_id(
     assert (tmp_path / "out" / "part-00000.csv").read_text() == "a,1\nb,2\n"
     assert "had already ended: it is done" in command("cancel", beginning)
     assert server.attach(beginning).id == job.id
-    assert "is released" in command("release", beginning)
+    assert "was released" in command("release", beginning)
     forgotten(server, job.id)
     assert "has no job" in command("release", beginning, status=1)
     with pytest.raises(JobLostError, match="has no job"):
@@ -159,11 +159,11 @@ def test_a_beginning_of_several_ids_names_them(server: ServerInterface, command:
         job = server.startup(["a"], words, total)
         jobs[job.id] = job
     both = [job_id for job_id in jobs if job_id[0] == job.id[0]]
-    with pytest.raises(ConfigError, match="is the beginning of 2 jobs") as error:
+    with pytest.raises(ConfigError, match="matches 2 jobs") as error:
         server.attach(job.id[0])
     assert all(job_id[:8] in str(error.value) for job_id in both)
-    assert "is the beginning of 2 jobs" in command("cancel", job.id[0], status=2)
-    assert "name a job by its id" in command("cancel", "", status=2)
+    assert "matches 2 jobs" in command("cancel", job.id[0], status=2)
+    assert "specify a job by its id" in command("cancel", "", status=2)
 
 
 def test_every_state_of_a_job_is_valid_json(
@@ -262,7 +262,7 @@ def test_the_doctor_says_what_is_wrong_and_what_to_do(
     assert f"chmod o-w {tmp_path}" in output
     assert "map-reduce certs issue NAME --host 192.0.2.1" in output
     assert "map-reduce cluster --nodes 3 --detach" in output
-    assert "MR_SLOT is no setting\n         do: name it MR_SLOTS" in output
+    assert "MR_SLOT is not a setting\n         do: rename it to MR_SLOTS" in output
     assert "3 to fix" in output
 
 
@@ -279,8 +279,8 @@ def test_ctrl_c_ends_the_client_and_not_the_job(
         cwd=tmp_path,
     ) as client:
         assert client.stderr is not None
-        begun = next(line for line in client.stderr if "has begun" in line)
-        found = re.search(r"job ([0-9a-f]{64}) has begun.* map-reduce cancel ([0-9a-f]+) ", begun)
+        begun = next(line for line in client.stderr if "started; to cancel" in line)
+        found = re.search(r"job ([0-9a-f]{64}) started.* map-reduce cancel ([0-9a-f]+) ", begun)
         assert found is not None
         client.send_signal(signal.SIGINT)
         output = client.stderr.read()

@@ -66,14 +66,14 @@ def test_a_finished_pipeline_is_shown_fetched_and_released(server, command, tmp_
     assert (tmp_path / "out" / "part-00000.jsonl").read_text() == '["a",50]\n["b",49]\n'
     by = ("--output", tmp_path / "by", "--by", "builtins:str")
     assert "is a pipeline" in command("fetch", job.id, *by, status=2)
-    assert "is released" in command("release", job.id)
+    assert "was released" in command("release", job.id)
     assert {past.id: past.stages for past in server.history()}[job.id] == stages
 
 
 def test_items_that_are_no_pairs_are_printed_but_not_ranked(server, command):
     job = server.read([1]).map(lambda number: print("saw", number) or {"n": number}).start()
     assert json.loads(command("fetch", job.id, "--json")) == {"n": 1}
-    assert "ranks pairs" in command("fetch", job.id, "--top", 1, status=1)
+    assert "ranks (key, value) pairs" in command("fetch", job.id, "--top", 1, status=1)
     assert "saw 1" in command("logs", job.id, "--follow")
     assert server.attach(job.id).result(WAIT_S) == [{"n": 1}]
 
