@@ -186,7 +186,7 @@ def answer_comparison(inventory: Inventory, message: CompareArc) -> Message:
     """A member's immediate answer to CompareArc."""
     arc = Arc.read(message.after, message.upto)
     if arc is None:
-        return No("an identifier has 20 bytes")
+        return No("an identifier must have 20 bytes")
     if inventory.digest(arc) == message.digest:
         return ArcEqual()
     count = inventory.count(arc)
@@ -222,7 +222,7 @@ def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDi
         elif not isinstance(reply, ArcEqual):
             raise Refused(f"{peer} did not compare its blocks: {reply}")
     if todo:
-        raise ProtocolError(f"{peer}: comparing blocks found no end in {ASKS_MAX} requests")
+        raise ProtocolError(f"{peer}: comparing blocks did not finish in {ASKS_MAX} requests")
     remote_names = {ref.name for ref in remote}
     return ArcDifference(
         tuple(ref for ref in local if ref.name not in remote_names),

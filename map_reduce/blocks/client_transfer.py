@@ -91,7 +91,7 @@ class Upload:
             holders = [member for member in group if ref in self._stored[member]]
             if not is_acknowledged(group, holders):
                 problems = [
-                    self._problems.get(member, f"{member} still waits for more of it")
+                    self._problems.get(member, f"{member} is still waiting for more of it")
                     for member in group
                     if member not in holders
                 ]

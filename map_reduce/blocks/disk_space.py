@@ -75,8 +75,8 @@ class DiskSpaceMonitor:
                 disk = self._measure(folder)
             except OSError as error:
                 return (
-                    f"nothing can be written to {folder}: {error.strerror}; see that its disk is "
-                    "mounted and in order, then restart this node"
+                    f"nothing can be written to {folder}: {error.strerror}; check that its disk "
+                    "is mounted and working, then restart this node"
                 )
             keep_bytes = self._kept_free(disk)
             if folder in self._full:
@@ -84,7 +84,8 @@ class DiskSpaceMonitor:
             if disk.free_bytes - more_bytes < keep_bytes and more_bytes:
                 return (
                     f"{_mib(more_bytes)} do not fit on the disk of {folder}: "
-                    f"{_mib(disk.free_bytes)} are free, of which the node keeps {_mib(keep_bytes)}"
+                    f"{_mib(disk.free_bytes)} are free, of which the node reserves "
+                    f"{_mib(keep_bytes)}"
                 )
             if disk.free_bytes < keep_bytes:
                 self._full |= {folder}

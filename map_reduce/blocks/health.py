@@ -97,12 +97,12 @@ class BlocksHealth(NamedTuple):
 def answer_summaries(inventory: Inventory, message: GetArcs) -> Message:
     """A member's immediate answer to GetArcs."""
     if len(message.arcs) > ARCS_MAX:
-        return No(f"one request is about {ARCS_MAX} arcs at most")
+        return No(f"a request can cover at most {ARCS_MAX} arcs")
     summaries = []
     for ends in message.arcs:
         arc = Arc.read(ends.after, ends.upto)
         if arc is None:
-            return No("an identifier has 20 bytes")
+            return No("an identifier must have 20 bytes")
         summaries.append(_summary(inventory, arc))
     return ArcSummaries(tuple(summaries))
 

@@ -231,7 +231,7 @@ class BlockRepair:
         if problems:
             texts = "; ".join(problems[:5])
             log.info(
-                "%s leaves before it could hand over all blocks: %s", self._peers.member, texts
+                "%s is leaving without having handed over all blocks: %s", self._peers.member, texts
             )
         return problems
 
@@ -274,7 +274,9 @@ class BlockRepair:
                 self._can_store_ends = True
             except OSError as error:
                 if self._can_store_ends:  # else each job would add a line while the disk is full
-                    log.warning("ends of jobs cannot be written to disk at the moment: %s", error)
+                    log.warning(
+                        "the list of ended jobs cannot be written to disk at the moment: %s", error
+                    )
                 self._can_store_ends = False
         self._end_job(job.job_id, job.blocks)
 

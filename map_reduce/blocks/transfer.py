@@ -102,7 +102,7 @@ def send(ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES) -> Bloc
             return
         offset += len(data)
         has_more = bool(data) and offset < ref.size_bytes
-    raise Refused(f"{peer} received all of block {ref.name}, but still waits for more")
+    raise Refused(f"{peer} received all of block {ref.name}, but is still waiting for more")
 
 
 def receive(

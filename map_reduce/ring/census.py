@@ -102,7 +102,7 @@ def _find_silent(
     return tuple(
         SilentMember(
             member,
-            failures.get(member.address, "it has been restarted since"),
+            failures.get(member.address, "it has since been restarted"),
             member.address in untrusted,
         )
         for member in sorted(named, key=lambda member: member.identifier)

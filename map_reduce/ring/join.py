@@ -83,5 +83,5 @@ def _ask_neighbours(peer: Member) -> Procedure[Neighbours]:
                 )
             return reply
         if not isinstance(reply, Busy):
-            raise Refused(f"{peer} refused to name its neighbours: {reply}")
+            raise Refused(f"{peer} refused to list its neighbours: {reply}")
     raise Refused(f"{peer}, the node to join, is busy; try again in a few seconds")

@@ -371,7 +371,7 @@ class RingState:
         others = [str(member) for member in self._whole_ring or self.successors]
         return (
             f"{self.me} is cut off: no other node of its ring answers, and it serves nothing until "
-            f"one does. Start {' and '.join(others)} again; if they are lost for good, restart "
+            f"one does. Start {' and '.join(others)} again; if they are permanently lost, restart "
             f"{self.me}"
         )
 
@@ -381,7 +381,7 @@ class RingState:
             return self._refusal() or Done()
         self.heard_from(notifier)
         if self.believed_dead(notifier):
-            return No(f"{notifier} has left the ring, or has restarted since")
+            return No(f"{notifier} has left the ring, or has since restarted")
         if notifier.address == self.me.address:
             return No(f"{self.me} is another incarnation of the notifier")
         self.acquaintances.learn([notifier])

@@ -119,7 +119,7 @@ class RingService:
         try:
             self._run_procedure(self._member.leave())
         except MapReduceError as error:
-            log.info("left the ring, but some nodes could not be told: %s", error)
+            log.info("left the ring, but some nodes could not be notified: %s", error)
 
     def locate(self, target: Identifier) -> tuple[Member, ...]:
         """The owner of a place on the ring, and its successors.

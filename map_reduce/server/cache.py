@@ -38,9 +38,9 @@ def open_shared_cache(folder: str) -> ManagedStore:
     """Return the cache in the folder that a ring shares, for a client. Raises ConfigError."""
     if not os.path.isdir(folder):
         raise ConfigError(
-            f"this cluster keeps its cache in {folder} (MR_SHARED_CACHE_FOLDER), and this machine "
-            "has no such folder. Make it on a file system that all nodes see, and run the script "
-            "on a machine that sees it too"
+            f"this cluster keeps its cache in {folder} (MR_SHARED_CACHE_FOLDER), but this machine "
+            "has no such folder. Create it on a file system that all nodes share, and run the "
+            "script on a machine that can access it"
         )
     return open_folder_cache(NodeConfig.from_environment(), folder)
 

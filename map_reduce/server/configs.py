@@ -80,7 +80,7 @@ def crowding(slots: int) -> str:
     fitting = _workers_in_memory()
     if slots <= fitting:
         return ""
-    fewer = f", or fewer workers: MR_SLOTS={max(1, fitting)}" if slots > 1 else ""
+    fewer = f", or use fewer workers: MR_SLOTS={max(1, fitting)}" if slots > 1 else ""
     return "allow more memory" + fewer
 
 
@@ -110,10 +110,12 @@ class _Settings:
             value = getattr(self, setting.name)
             low, high = setting.metadata["low"], setting.metadata["high"]
             if isinstance(value, int | float) and not low <= value <= high:
-                upper = "" if high == math.inf else f" and at most {high:g}"
+                limits = (
+                    f"at least {low:g}" if high == math.inf else f"between {low:g} and {high:g}"
+                )
                 raise ConfigError(
-                    f"{setting.name} ({setting.metadata['variable']}) is {value:g}; "
-                    f"it must be at least {low:g}{upper}"
+                    f"{setting.name} ({setting.metadata['variable']}) must be {limits}, "
+                    f"got {value:g}"
                 )
 
 
@@ -182,13 +184,13 @@ class ClusterConfig(_Settings):
         super().__post_init__()
         if self.successors < self.replicas - 1:
             raise ConfigError(
-                f"successors (MR_SUCCESSORS) is {self.successors}, too few for "
-                f"{self.replicas} replicas; it must be at least {self.replicas - 1}"
+                f"successors (MR_SUCCESSORS) must be at least {self.replicas - 1} for "
+                f"{self.replicas} replicas, got {self.successors}"
             )
         if self.shared_cache_folder and not os.path.isabs(self.shared_cache_folder):
             raise ConfigError(
-                f"shared_cache_folder (MR_SHARED_CACHE_FOLDER) is {self.shared_cache_folder!r}; "
-                "write an absolute path, so that it is the same folder for all nodes and clients"
+                f"shared_cache_folder (MR_SHARED_CACHE_FOLDER) must be an absolute path, so that "
+                f"all nodes and clients use the same folder, got {self.shared_cache_folder!r}"
             )
 
     def settings(self) -> dict[str, int | float | str]:
@@ -264,7 +266,7 @@ class NodeConfig(_Settings):
         "WORKER_FILE_MB_MAX",
         1,
         1 << 30,
-        "MiB of the longest file that a worker process can write",
+        "size in MiB of the largest file that a worker process can write",
     )
     worker_variables: str = _setting(
         "",
@@ -280,7 +282,7 @@ class NodeConfig(_Settings):
         description="user that workers run as, if the node is root; unset: the node's",
     )
     result_ttl_s: float = _setting(
-        3600.0, "RESULT_TTL", 1, 365 * 86400, "seconds that results are kept after a job's end"
+        3600.0, "RESULT_TTL", 1, 365 * 86400, "seconds that results are kept after a job ends"
     )
     repair_interval_s: float = _setting(
         60.0, "REPAIR_INTERVAL", 0.1, 86400, "seconds between two checks for missing copies"
@@ -345,7 +347,7 @@ class NodeConfig(_Settings):
         "CACHE_MB_MAX",
         1,
         1 << 30,
-        "MiB that the cache can take in the cache folder, or on a node of a ring",
+        "MiB that the cache can use in the cache folder, or on a node of a ring",
     )
     gpus: str = _setting(
         "",
@@ -358,7 +360,7 @@ class NodeConfig(_Settings):
         "EXTRA_SLOTS",
         0,
         1,
-        "1: a job starts beside the long tasks of others; 0: it waits until they have made room",
+        "1: a job starts alongside the long tasks of other jobs; 0: it waits for free slots",
     )
     bulk_port: int = _setting(
         0, "BULK_PORT", 0, 65535, "second port to listen on, for bulk data; 0 takes a free one"
@@ -375,13 +377,13 @@ class NodeConfig(_Settings):
         listed = self.gpus.replace(",", " ").split()
         if listed and listed != ["none"] and len(machine.find_gpus(self.gpus)) != len(listed):
             raise ConfigError(
-                f"gpus (MR_GPUS) is {self.gpus!r}; list each GPU once, by its number or UUID, as "
-                "in 0,1; or write none"
+                f"gpus (MR_GPUS) must list each GPU once, by its number or UUID (as in 0,1), or "
+                f"be none, got {self.gpus!r}"
             )
         if 0 < self.worker_memory_mb_max < WORKER_MEMORY_MB_MIN:
             raise ConfigError(
-                f"worker_memory_mb_max (MR_WORKER_MEMORY_MB_MAX) is {self.worker_memory_mb_max}; "
-                f"a worker process needs {WORKER_MEMORY_MB_MIN} MiB, and 0 means no limit"
+                f"worker_memory_mb_max (MR_WORKER_MEMORY_MB_MAX) must be at least "
+                f"{WORKER_MEMORY_MB_MIN} MiB, or 0 for no limit, got {self.worker_memory_mb_max}"
             )
 
 
@@ -397,6 +399,6 @@ def parse_metrics_address(text: str) -> Address | None:
         return Address.parse(f"127.0.0.1:{text}" if text.isdecimal() else text)
     except ConfigError:
         raise ConfigError(
-            f"metrics_address (MR_METRICS_ADDRESS) is {text!r}; write HOST:PORT, as in "
-            "0.0.0.0:9100, or a port on loopback, as in 9100"
+            "metrics_address (MR_METRICS_ADDRESS) must be HOST:PORT (as in 0.0.0.0:9100) or a "
+            f"port on loopback (as in 9100), got {text!r}"
         ) from None

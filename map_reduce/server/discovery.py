@@ -125,7 +125,7 @@ def read_cluster_file(path: Path) -> ClusterFile | None:
     if status.st_uid != user_id() or is_open_to_others(path, status, 0o022):
         raise ConfigError(
             f"cluster file {path} may have been written by another user, who could then receive "
-            "your functions and data; delete it, or set its owner and mode 600"
+            "your functions and data; delete it, or make yourself its owner and set mode 600"
         )
     return decode_cluster_file(data, path)
 

@@ -38,19 +38,19 @@ LOG_AGAIN_S = 24 * 3600.0
 DAY_S = 86400.0
 
 ADVICE = {
-    "records": "free space on full disks, and start the nodes that are missing; if these are lost "
-    "for good, delete the jobs that wait for them with map-reduce release ID",
+    "records": "free space on full disks, and start the nodes that are missing; if they are lost "
+    "permanently, delete the jobs that wait for them with map-reduce release ID",
     "copies": "free space on full disks, and start the nodes that are missing",
     "disk": "map-reduce jobs lists all jobs; map-reduce release ID deletes one with its data",
-    "nodes": "start missing nodes, by map-reduce up or with --join and the address of one that is "
-    "here; restart frozen ones; if they will not return, run map-reduce ring --accept",
+    "nodes": "start missing nodes, with map-reduce up or with --join and the address of a running "
+    "node; restart frozen ones; if they will not return, run map-reduce ring --accept",
     "certificates": "run map-reduce certs renew, and replace the old files with the files that it "
-    "lists; if map-reduce up has set up the cluster, run that again instead",
+    "lists; if map-reduce up set up the cluster, run that again instead",
 }
 """What to do about a problem; the text of a problem with the ring says this itself."""
 
 SLURM_ADVICE = (
-    "a Slurm job cannot replace a host, so it goes on with the others; if it fails, submit it again"
+    "a Slurm job cannot replace a host, so it continues with the others; if it fails, resubmit it"
 )
 
 
@@ -178,7 +178,7 @@ class NodeHealth:
         expires_at_s = self._expires_at_s()
         if expires_at_s is None or (days := (expires_at_s - time.time()) / DAY_S) >= WARN_DAYS:
             return ""
-        return f"the certificates {'end' if days >= 0 else 'ended'} {format_days(days)}"
+        return f"the certificates {'expire' if days >= 0 else 'expired'} {format_days(days)}"
 
 
 def _describe_count(count: NodeCount, missing: Sequence[MissingNode]) -> str:

@@ -55,7 +55,7 @@ def resolve_own_host(host: str, resolve: Resolve = resolve_host) -> Sequence[str
     resolved = resolve(host)
     own = [address for address in resolved if address == host or is_own_address(address)]
     if not own:
-        raise OSError(f"none of this machine: it stands for {' and '.join(resolved)}")
+        raise OSError(f"none on this machine: it resolves to {' and '.join(resolved)}")
     return own
 
 
@@ -106,7 +106,7 @@ def await_name(
         summary = "; ".join(problems)
         if now_s() >= until_s:
             raise ConfigError(
-                f"{summary}, after {NAME_S_MAX:g} s; correct the name, or use an address"
+                f"{summary}, even after {NAME_S_MAX:g} s; correct the name, or use an address"
             )
         if tries == 1:
             log.warning("%s; trying again for up to %g s", summary, NAME_S_MAX)

@@ -84,7 +84,7 @@ class RingJoiner:
                     self._join([address])
                     return True
             except ClusterError as error:
-                log.info("not back in the last ring: %s", error)
+                log.info("could not rejoin the last ring: %s", error)
         return False
 
     def _create(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
@@ -111,7 +111,9 @@ class RingJoiner:
         except NoNodeError as error:
             if error.other_protocol:
                 cure = advice.upgrade_nodes(advice.own_origin(), at_once=True)
-                raise Refused(f"cannot join {error}. For one version everywhere, {cure}") from None
+                raise Refused(
+                    f"cannot join {error}. To run the same version everywhere, {cure}"
+                ) from None
             raise Refused(f"none of the nodes to join answers: {error}") from None
         self._check_compatible(seed, remote)
         return remote.cluster_id
@@ -119,8 +121,8 @@ class RingJoiner:
     def _check_compatible(self, seed: Address, remote: Cluster) -> None:
         if remote.python != PYTHON:
             raise ConfigError(
-                f"this node runs Python {PYTHON}, the ring of {seed} Python {remote.python}; "
-                "functions can be sent only between equal minor versions"
+                f"this node runs Python {PYTHON}, but the ring of {seed} runs Python "
+                f"{remote.python}; functions can be sent only between equal minor versions"
             )
         if problem := self._cluster.differs_from(remote.settings, f"on the ring of {seed}"):
             raise ConfigError(problem)

@@ -48,7 +48,7 @@ class _NodeCollector(Collector):
         yield _with_labels(
             GaugeMetricFamily(
                 "map_reduce_problem",
-                "1 if the node has this problem, named as by map-reduce ping",
+                "1 if the node has this problem, named as in map-reduce ping",
                 labels=["word"],
             ),
             {(word,): word in vitals.problems for word in PROBLEMS},
@@ -80,7 +80,7 @@ def _gauges(vitals: Vitals) -> Iterator[Metric]:
         "disk_free_bytes": ("Free space on the fullest disk of this node", vitals.disk_free_bytes),
     }
     if vitals.certificates_end_at_s is not None:
-        text = "When this node's certificates end, in seconds since 1970"
+        text = "When this node's certificates expire, in seconds since 1970"
         values["certificates_end_seconds"] = text, vitals.certificates_end_at_s
     for name, (text, value) in values.items():
         yield GaugeMetricFamily(f"map_reduce_{name}", text, value)

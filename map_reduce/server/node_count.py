@@ -184,7 +184,7 @@ class NodeCounter:
                 return LastRing(int(text))
             return json_decoder(LastRing).decode(text)
         except (OSError, msgspec.MsgspecError) as error:
-            log.warning("the nodes that the cluster had cannot be read: %s", error)
+            log.warning("the saved list of the cluster's nodes cannot be read: %s", error)
             return LastRing()
 
     def _write(self) -> None:
@@ -195,6 +195,6 @@ class NodeCounter:
                 new.write_bytes(msgspec.json.encode(self.last))
                 os.replace(new, self._path)
             except OSError as error:
-                log.info("the nodes of the cluster could not be written to disk: %s", error)
+                log.info("the list of the cluster's nodes could not be written to disk: %s", error)
                 return
         self._saved = self.last

@@ -120,8 +120,8 @@ def serve(
         announce = partial(print, file=sys.stderr if show_output else sys.stdout, flush=True)
         if advice := crowding(config.slots):
             log.warning(
-                "%d MiB of memory are little for %d slots. If workers fill it, the system can end "
-                "this node: %s",
+                "%d MiB of memory may be too little for %d slots. If workers use it up, the system "
+                "may kill this node: %s",
                 memory_bytes() >> 20,
                 config.slots,
                 advice,
@@ -158,7 +158,7 @@ def exit_within(seconds: float) -> None:
     it soon after, and report a failure."""
 
     def end() -> None:
-        log.warning("stopping takes longer than %g s, so this node ends without the rest", seconds)
+        log.warning("stopping took longer than %g s, so this node exits immediately", seconds)
         logging.shutdown()
         os._exit(0)  # the disk is as after a power cut, and workers end with their node
 

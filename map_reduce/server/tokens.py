@@ -71,8 +71,8 @@ def _read_token(path: Path) -> Token | None:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode) or status.st_uid != user_id():
             raise ConfigError(
-                f"the token file {path} is not a file of this user; choose another one with the "
-                f"environment variable {TOKEN_VARIABLE}"
+                f"the token file {path} is not a file owned by this user; choose another one with "
+                f"the environment variable {TOKEN_VARIABLE}"
             )
         if is_open_to_others(path, status, 0o077):
             raise ConfigError(

@@ -216,7 +216,7 @@ class Session:
         if self._remote:
             raise ConfigError(
                 "the cache needs an embedded node or a ring, but this job would run on Dask, Ray, "
-                "Spark or an executor. Leave out Options(cache=...), or run the job without that "
+                "Spark or an executor. Remove Options(cache=...), or run the job without that "
                 "engine: in this script, or on a ring (`map-reduce cluster`)"
             )
         self._await_closing_loops()
@@ -307,7 +307,7 @@ class Session:
             warn(
                 "nodes of the cluster are slow: they accept connections, but do not answer in "
                 f"time. Their machines may be overloaded, or their processes stopped.{off} This "
-                "script goes on waiting; `map-reduce ring` shows which nodes answer"
+                "script keeps waiting; `map-reduce ring` shows which nodes answer"
             )
 
     def locate(self, target: Identifier) -> tuple[Member, ...]:

@@ -57,7 +57,7 @@ def run_in_foreground(nodes: int, first_port: int, slots: int | None) -> int:
                 for node in running:
                     if node not in now_running:
                         code = node.process.returncode
-                        print(f"node {node.address} has ended ({_describe_exit(code)})", flush=True)
+                        print(f"node {node.address} stopped ({_describe_exit(code)})", flush=True)
                 running = now_running
         finally:
             remove_cluster_file(path, content.cluster_id)
@@ -116,13 +116,13 @@ def refuse_second_cluster(path: Path) -> None:
         session = connect(addresses, transport)
     except NoNodeError as error:
         if error.other_protocol:
-            raise ConfigError(f"{path} names a cluster that still runs. {error}") from None
+            raise ConfigError(f"{path} names a cluster that is still running. {error}") from None
         return  # that cluster has ended
     finally:
         transport.close()
     raise ConfigError(
-        f"a ring of {len(addresses)} that {path} names runs already "
-        f"(cluster {session.cluster_id}); end it with map-reduce stop, or name another file by "
+        f"a ring of {len(addresses)} is already running (cluster {session.cluster_id}, listed in "
+        f"{path}); stop it with map-reduce stop, or choose another file with "
         f"the environment variable {FILE_VARIABLE}"
     )
 

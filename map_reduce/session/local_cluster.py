@@ -108,8 +108,8 @@ class LocalCluster:
                     return session.cluster_id
                 if time.monotonic() > deadline_s:
                     raise NoNodeError(
-                        f"the ring was not ready within {START_S_MAX:g} s; of {len(self.nodes)} "
-                        f"nodes, {len(ring)} have joined it"
+                        f"the ring was not ready within {START_S_MAX:g} s; {len(ring)} of "
+                        f"{len(self.nodes)} nodes joined it"
                     )
                 time.sleep(WHOLE_POLL_S)
         finally:

@@ -105,7 +105,7 @@ class NodeLaunch:
             os.close(self._ready)
         if not line:
             raise NoNodeError(
-                "a node process ended before it was ready"
+                "a node process exited before it was ready"
                 if readable
                 else f"a node process was not ready within {START_S_MAX:g} s"
             )
@@ -122,7 +122,7 @@ def terminate_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
         try:
             process.wait(max(0.0, deadline_s - time.monotonic()))
         except subprocess.TimeoutExpired:
-            log.warning("node process %d did not end in time and was killed", process.pid)
+            log.warning("node process %d did not exit in time and was killed", process.pid)
             process.kill()
             process.wait()
         if process.stdin is not None:

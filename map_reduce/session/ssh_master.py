@@ -234,11 +234,11 @@ class SshMaster:
             return LoginDeniedError(refusal)
         if timeout := explain_timeout(output, self._timeout_s):
             return self._explain_delay(timeout)
-        return TunnelError(f"ssh has failed ({cause}); check that ssh {self.name} works")
+        return TunnelError(f"ssh failed ({cause}); check that ssh {self.name} works")
 
     def _explain_delay(self, cause: str) -> TunnelError:
         advice = self._host.advise_on_masters()
-        return TunnelError(f"ssh has failed ({cause}); {RAISE_TIMEOUT}{advice}")
+        return TunnelError(f"ssh failed ({cause}); {RAISE_TIMEOUT}{advice}")
 
     def release(self) -> None:
         """Close this process's end of the pipe."""

@@ -149,7 +149,7 @@ class Tunnel:
 
     def _explain_end(self, master: Login, mark: int) -> OSError:
         """Return the error for a forwarded connection that has ended before the greeting."""
-        ended = ConnectionLost(f"the connection through {master.name} has ended", midway=False)
+        ended = ConnectionLost(f"the connection through {master.name} was closed", midway=False)
         if isinstance(master, UserMaster):
             return ended
         failures = master.failures_since(mark)
@@ -161,14 +161,14 @@ class Tunnel:
         if failures and all(reason.endswith(REFUSED) for reason in failures):
             return ConnectionRefusedError(REFUSED)
         if failures:
-            return TunnelError(f"{master.name} does not reach it ({make_printable(failures[-1])})")
+            return TunnelError(f"{master.name} cannot reach it ({make_printable(failures[-1])})")
         return ended
 
     def _await_way(self, deadline: float) -> Way:
         if os.getpid() != self._owner_pid:
             raise TunnelError("the tunnel belongs to the parent of this process")
         if isinstance(way := self._way, Login) and not way.is_running:
-            self._lose(way, TunnelError("ssh has ended"))
+            self._lose(way, TunnelError("ssh exited"))
         with self._changed:
             while self._way is None:
                 if self._is_closed:
@@ -185,7 +185,7 @@ class Tunnel:
                 return
             self._way = None
             if isinstance(way, Login):
-                log.info("the tunnel through %s is lost: %s", way.name, error)
+                log.info("the tunnel through %s was lost: %s", way.name, error)
                 self._note_problem(way.name, error)
                 self._pause_if_denied(way.name, error)
             self._begin_search()
@@ -299,7 +299,7 @@ class Tunnel:
                 self._pause_if_denied(name, error)
                 # A host with a second factor denies every new login, so that is not the cause.
                 problem = problem if problem and isinstance(error, LoginDeniedError) else error
-        problem = problem or self._problems.get(name) or TunnelError("it has denied a login")
+        problem = problem or self._problems.get(name) or TunnelError("it denied a login")
         if search == self._searches:  # else it was only slower than another
             self._note_problem(name, problem)
         raise problem.with_traceback(None)

@@ -118,7 +118,7 @@ class UserMaster:
         command = [*self._ssh, "-v", "-W", describe_target(address), "--", self.name]
         with self._lock:
             if self._is_closed:
-                raise TunnelError("your ControlMaster is not used any more")
+                raise TunnelError("your ControlMaster is no longer in use")
             process = subprocess.Popen(
                 command, stdin=data, stdout=data, stderr=messages, start_new_session=True
             )

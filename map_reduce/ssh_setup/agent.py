@@ -100,7 +100,9 @@ def unpack_wheel(wheel: Path, prefix: Path, packages: Path) -> None:
             if entry.is_dir():
                 continue
             if top in ("", "..") or ".." in below:
-                raise StepError(f"{wheel.name} has the path {entry.filename}; use another version")
+                raise StepError(
+                    f"{wheel.name} contains the unsafe path {entry.filename}; use another version"
+                )
             target = packages / entry.filename
             if top.endswith(".data") and len(below) > 1:
                 target = places.get(below[0], prefix / "include").joinpath(*below[1:])
@@ -211,7 +213,7 @@ class HostAgent:
         connection = os.environ.get("SSH_CONNECTION", "").split()
         self._address = address or (connection[2] if len(connection) == 4 else "")
         if not self._address:
-            raise StepError("does not tell its address; name it, as in HOST=ADDRESS")
+            raise StepError("does not report its address; specify it, as in HOST=ADDRESS")
         base = Path.home() / os.path.expanduser(folder)
         self._folder = base / cluster_id / self._address.replace(":", "-")
         existing = next(path for path in (self._folder, *self._folder.parents) if path.exists())
@@ -243,12 +245,12 @@ class HostAgent:
             except OSError as error:
                 if error.errno == errno.EADDRINUSE:
                     raise StepError(
-                        f"port {port} is in use; stop the program that has it, or choose other "
+                        f"port {port} is in use; stop the program that uses it, or choose other "
                         "ports with --port"
                     ) from error
                 raise StepError(
-                    f"cannot listen on {self._address} ({error.strerror}); name an address that "
-                    "the host has, as in HOST=ADDRESS"
+                    f"cannot listen on {self._address} ({error.strerror}); specify one of the "
+                    "host's own addresses, as in HOST=ADDRESS"
                 ) from error
             self._listeners.append(listener)
 
@@ -283,7 +285,7 @@ class HostAgent:
         )
         if done.returncode:
             raise StepError(
-                f"{sys.executable} cannot run map-reduce ({_last_lines(done.stderr)}); name a "
+                f"{sys.executable} cannot run map-reduce ({_last_lines(done.stderr)}); specify a "
                 "complete Python with --python"
             )
         return done.stdout.split()[-1:] == [b"True"]
@@ -353,7 +355,7 @@ class HostAgent:
         _wait_until(lambda: node.poll() is not None, 5.0)  # it is still writing its reason
         self._kill_processes()
         reason = _last_lines(log.read_bytes()[log_start:]) or f"silent for {START_S_MAX:g} s"
-        raise StepError(f"its node does not start ({reason}); see {log} there")
+        raise StepError(f"its node did not start ({reason}); see {log} on that host")
 
     def remove_other_releases(self, release: str) -> None:
         for path in self._folder.glob("releases/*"):
@@ -397,7 +399,7 @@ class HostAgent:
             return not found
 
         if not _wait_until(kill, END_S_MAX):
-            raise StepError("processes of its node do not end; check its disks, or restart it")
+            raise StepError("its node's processes did not exit; check its disks, or restart it")
 
 
 def _reply(**fields: Any) -> None:

@@ -35,7 +35,10 @@ def take_down(
     """
     known = [host.name for host in deployment.hosts]
     if not known:
-        raise ConfigError("up has started no cluster from here; for others, use map-reduce stop")
+        raise ConfigError(
+            "map-reduce up has not started a cluster from this machine; to stop other clusters, "
+            "use map-reduce stop"
+        )
     if unknown := [name for name in names if name not in known]:
         raise ConfigError(f"{unknown[0]!r} is not a host of the cluster: {', '.join(known)}")
     hosts = [host for host in deployment.hosts if not names or host.name in names]
@@ -52,12 +55,12 @@ def take_down(
             if delete_data:
                 fleet.request(name, "delete")
             kept = f"its data stays in {fleet.facts[name].folder}"
-            fleet.say(name, f"is down; {'its data is deleted' if delete_data else kept}")
+            fleet.say(name, f"is down; {'its data was deleted' if delete_data else kept}")
 
         fleet.connect()
         for name in {*names} & {*fleet.failures} - fleet.running:
             del fleet.failures[name]
-            fleet.say(name, f"is removed, but keeps its files; if it returns, run up {name}")
+            fleet.say(name, f"was removed, but keeps its files; if it returns, run up {name}")
         if len(hosts) < len(known):
             problems = _remove_hosts(deployment, fleet, stop, wait_s, show)
         else:
@@ -95,7 +98,7 @@ def _remove_hosts(
             if problems := await_health(
                 deployment, staying, wait_s, show, complete=complete, accept=is_whole
             ):
-                return [*problems, f"{name} is removed; map-reduce ring shows the others"]
+                return [*problems, f"{name} was removed; map-reduce ring shows the others"]
             if is_whole:
                 accept_nodes(deployment, staying)
     return []

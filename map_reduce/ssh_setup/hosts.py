@@ -56,11 +56,11 @@ def parse_host(text: str) -> SshHost:
     if not _DESTINATION.fullmatch(name) or (has_address and not _ADDRESS.fullmatch(address)):
         raise ConfigError(
             f"{text!r} is not a host; write HOST, USER@HOST or USER@HOST=ADDRESS, with letters, "
-            "digits, '.', '_' and '-'; for a file of hosts, write --hosts FILE"
+            "digits, '.', '_' and '-'; for a file of hosts, use --hosts FILE"
         )
     if any(part.count(":") == 1 for part in (name, address)):
         raise ConfigError(
-            f"{text!r} has a port; set the port of ssh in ~/.ssh/config, and that of the nodes "
+            f"{text!r} has a port; set the ssh port in ~/.ssh/config, and the nodes' port "
             "with --port"
         )
     return SshHost(name, address)
@@ -77,7 +77,7 @@ def parse_hosts_file(text: str) -> list[SshHost]:
         try:
             hosts += _parse_line(line)
         except (ConfigError, ValueError) as error:
-            raise ConfigError(f"line {number} of the file of hosts: {error}") from error
+            raise ConfigError(f"line {number} of the hosts file: {error}") from error
     return hosts
 
 
@@ -93,7 +93,9 @@ def _parse_line(line: str) -> list[SshHost]:
             continue
         value = attached if has_value else next(words, None)
         if flag not in HOST_FLAGS or value is None or not hosts:
-            raise ConfigError("write HOST, which --python PROGRAM and --init 'LINE' can follow")
+            raise ConfigError(
+                "expected HOST, optionally followed by --python PROGRAM and --init 'LINE'"
+            )
         flags[flag.removeprefix("--")] = value
     return [host.with_flags(**flags) for host in hosts]
 

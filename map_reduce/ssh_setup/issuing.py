@@ -30,7 +30,7 @@ def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) ->
             authority.issue_to(folder, node.name, Role.NODE, [host.address], VALID_DAYS)
     for renewed in authority.renew_due(folder, RENEW_WITHIN_DAYS, VALID_DAYS):
         if renewed != client and not renewed.name.startswith(NODE_PREFIX):
-            show(f"the certificate of {renewed.name} is renewed; give its holder {renewed}")
+            show(f"the certificate of {renewed.name} was renewed; give {renewed} to its holder")
     return client
 
 

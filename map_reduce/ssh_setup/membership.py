@@ -75,7 +75,7 @@ def await_health(
 def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
     """Connect to the node of the first host, if need be through any of them."""
     address, route = Address(hosts[0].address, deployment.port), route_through(deployment, hosts)
-    location = ClusterLocation((address,), "the hosts of up", True, route=route)
+    location = ClusterLocation((address,), "the hosts of map-reduce up", True, route=route)
     return connect_to_location(location, str(address), node_certs_folder(hosts[0]))
 
 

@@ -128,10 +128,10 @@ class PackageChoice:
         self.chosen |= sources
         self.notes += [f"not sent: {obstacle}" for obstacle in obstacles + unavailable]
         if Path(sys.prefix, "conda-meta").exists():
-            self.notes.append("not sent: conda's programs and libraries that are not for Python")
+            self.notes.append("not sent: conda's non-Python programs and libraries")
         count = len(self._installed.keys() & {*self._required, *self.chosen})
         self.notes.append(
-            f"the nodes get {count} of the {len(self._installed)} packages of this machine"
+            f"the nodes get {count} of the {len(self._installed)} packages on this machine"
         )
 
     def _find_conflicts(self, needs: Iterable[PackageNeed]) -> Iterator[str]:
@@ -145,7 +145,7 @@ class PackageChoice:
                     "change them" if owner == OWN_NAME else f"change them, or add {owner} to them"
                 )
                 yield (
-                    f"{owner} needs {name}{need.specifier}, but the requirements give "
+                    f"{owner} needs {name}{need.specifier}, but the requirements specify "
                     f"{other.version}; {cure}"
                 )
 
@@ -167,7 +167,7 @@ class PackageChoice:
             owners, names = sorted({owner for owner, _ in missing}), sorted(_name_needed(missing))
             return {}, [
                 f"{', '.join(owners)} needs {', '.join(names)} on the hosts only, and pip cannot "
-                "get that; check the package index, or add a wheel to --requirements"
+                "download that; check the package index, or add a wheel to --requirements"
             ]
         wheels = {name: wheel for name, wheel in found.items() if name not in self._required}
         conflicts = [

@@ -121,7 +121,7 @@ def lack_of_room(facts: HostFacts, installed_bytes: int) -> str:
     if facts.free_bytes >= needed:
         return ""
     return (
-        f"has no room: {facts.free_bytes >> 20} MiB are free for {facts.folder}, and "
+        f"is low on disk space: {facts.free_bytes >> 20} MiB are free for {facts.folder}, but "
         f"{needed >> 20} MiB are needed; free some space, or choose another disk with --folder"
     )
 
@@ -131,7 +131,7 @@ def describe_other_cluster(name: str, facts: HostFacts, port: int) -> str:
     return (
         f"port {port} belongs to a cluster that is already there ({facts.other_cluster}). To use "
         "it, run map-reduce certs issue --client NAME --folder "
-        "~/.local/state/map-reduce/deployment/certs on the machine that has set it up, copy the "
+        "~/.local/state/map-reduce/deployment/certs on the machine that set it up, copy the "
         f"new folder to this machine, and run map-reduce use {Address(facts.address, port)} "
         f"--certs FOLDER, with --through {name} if only ssh reaches the host. For a second "
         "cluster, choose other ports with --port"
@@ -150,7 +150,7 @@ def apply_flags(
     environment = {name: value for name, value in environment.items() if value}
     changed = msgspec.structs.replace(deployment, **changes, environment=environment)
     if not 1024 <= changed.port < 65535:
-        raise ConfigError(f"--port is {changed.port}; it must be between 1024 and 65534")
+        raise ConfigError(f"--port must be between 1024 and 65534, got {changed.port}")
     if deployment.is_up and changed.protocol != deployment.protocol:
         raise ConfigError(describe_other_protocol(deployment.protocol))
     before, after = _fixed_while_up(deployment), _fixed_while_up(changed)
@@ -179,7 +179,9 @@ def _read_variable(assignment: str) -> tuple[str, str]:
             f"write {name}=VALUE"
         )
     if re.search("[\ud800-\udfff]", value):
-        raise ConfigError(f"--env {name}: the value is not UTF-8; encode it, such as with base64")
+        raise ConfigError(
+            f"--env {name}: the value is not UTF-8; encode it, for example with base64"
+        )
     return name, value
 
 
@@ -193,11 +195,11 @@ def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
 
 def describe_other_protocol(protocol: int) -> str:
     """Return why the running nodes cannot be changed one after another, and what to do."""
-    text = f"the nodes run {describe_mismatch(protocol)}. No host has been changed"
+    text = f"the nodes run {describe_mismatch(protocol)}. No host was changed"
     if protocol > PROTOCOL_NUMBER:
         return f"{text}. To upgrade this machine, {advice.UPGRADE_CLIENT}"
     upgrade = advice.upgrade_nodes("up", at_once=True)
-    return f"{text}. To upgrade the nodes, {upgrade}; their data stays"
+    return f"{text}. To upgrade the nodes, {upgrade}; their data is kept"
 
 
 def _fixed_while_up(deployment: Deployment) -> dict[str, object]:
@@ -230,7 +232,7 @@ def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -
         link = next(link for link in left if host in (link.source, link.target))
         blamed[host] = (
             f"port {link.port} of {link.target} is closed to {link.source} ({link.reason}); allow "
-            "it in the firewalls, or name another address as in HOST=ADDRESS"
+            "it in the firewalls, or specify another address, as in HOST=ADDRESS"
         )
         left = [link for link in left if host not in (link.source, link.target)]
     return blamed
@@ -246,6 +248,6 @@ def describe_halt(upgraded: Sequence[str], waiting: Sequence[str]) -> str:
     groups = {"upgraded": upgraded, "running as before": waiting}
     states = "; ".join(f"{title}: {', '.join(names)}" for title, names in groups.items() if names)
     return (
-        f"the upgrade has stopped ({states or 'no node runs'}); solve the problem or undo your "
+        f"the upgrade stopped ({states or 'no node runs'}); solve the problem or undo your "
         "change (--env NAME= removes a variable), and run map-reduce up again"
     )

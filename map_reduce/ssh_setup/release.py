@@ -101,7 +101,7 @@ def _list_checksums(source: Path | Contents) -> list[tuple[str, int, int]]:
 def _compare_versions(wheels: Mapping[str, Path]) -> tuple[str, ...]:
     installed = installed_versions()
     return tuple(
-        f"{name} is {version} for the hosts and {installed[name]} on this machine; change the "
+        f"{name} is {version} for the hosts but {installed[name]} on this machine; change the "
         "requirements, or install them here too"
         for name, wheel in sorted(wheels.items())
         if (version := wheel.name.split("-")[1]) != installed.get(name, version)

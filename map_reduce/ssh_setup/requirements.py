@@ -128,7 +128,7 @@ def fetch_one_wheel(platform: HostPlatform, name: str, version: str, downloads: 
                 _run_pip(platform, [*_download_to(wheels, platform), *arguments], Path(scratch))
             except PipError as error:
                 raise HostError(
-                    f"pip finds no wheel of it for {platform.machine}; check the package index, or "
+                    f"pip found no wheel of it for {platform.machine}; check the package index, or "
                     "add another version to --requirements"
                 ) from error
             _keep_only(wheels, kept)
@@ -227,7 +227,7 @@ def _build_projects(platform: HostPlatform, text: str, wheels: Path, start: Path
         if not wheel.name.endswith("-any.whl"):
             raise HostError(
                 f"{wheel.name.partition('-')[0]} has compiled code, which this machine cannot "
-                f"build for Linux on {platform.machine}; name a wheel for the hosts in the "
+                f"build for Linux on {platform.machine}; list a wheel for the hosts in the "
                 "requirements"
             )
         os.replace(wheel, wheels / wheel.name)
@@ -268,6 +268,6 @@ def _run_pip(platform: HostPlatform, arguments: Sequence[str], start: Path) -> N
             timeout=PIP_S_MAX,
         )
     except subprocess.TimeoutExpired:
-        raise HostError(f"pip has not ended in {PIP_S_MAX:g} s; check the package index") from None
+        raise HostError(f"pip did not finish in {PIP_S_MAX:g} s; check the package index") from None
     if done.returncode:
         raise PipError(platform, (done.stdout + done.stderr).decode(errors="replace"))

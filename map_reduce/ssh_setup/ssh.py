@@ -126,25 +126,25 @@ def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str
         where = f"at {host.python}" if host.python else "on its PATH"
         return HostError(
             f"has no Python {version} {where}; install it (without root: uv python install "
-            f"{version}), name it with --python, or load it with --init"
+            f"{version}), specify it with --python, or load it with --init"
         )
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     if status == INIT_FAILED_STATUS:
         return HostError(
-            f"its --init line has failed ({' / '.join(lines[-INIT_LINES_MAX:]) or 'no message'}); "
+            f"its --init line failed ({' / '.join(lines[-INIT_LINES_MAX:]) or 'no message'}); "
             "correct it with map-reduce up HOST --init LINE, or remove it with --init ''"
         )
     cause = find_cause(output, status)
     if status != SSH_FAILED_STATUS:
         cure = f"check that ssh {name} true works"
         if host.init:
-            cure += ", and that the profile of Bash does not end a login shell without a terminal"
-        return HostError(f"its command has ended ({cause}); {cure}")
+            cure += ", and that the Bash profile does not exit in a login shell without a terminal"
+        return HostError(f"its command exited ({cause}); {cure}")
     if refusal := explain_refusal(name, output, cause):
         return HostError(refusal)
     cure = f"check that the host is on, and that ssh {name} works"
     if os.path.isfile(name):
-        cure = f"for a file of hosts, write --hosts {name}"
+        cure = f"for a file of hosts, use --hosts {name}"
     elif "Could not resolve" in cause:
         cure = "correct the name, or describe the host in ~/.ssh/config"
     return HostUnreachableError(f"cannot be reached ({cause}); {cure}")
@@ -170,7 +170,7 @@ class SshConnection:
             self._errors.close()
             raise ConfigError(
                 f"{deployment.ssh[0]} cannot be run ({error.strerror}); install OpenSSH's client, "
-                "or name the program with --ssh"
+                "or specify the program with --ssh"
             ) from error
         assert self._process.stdin is not None
         self._input = self._process.stdin
@@ -229,7 +229,7 @@ class SshConnection:
     def _explain_end(self, limit_s: float) -> HostError:
         self._replies.put(None)  # for later requests
         if (status := self._await_end()) < 0:
-            cure = ", and that its --init line ends" if self._host.init else ""
+            cure = ", and that its --init line finishes" if self._host.init else ""
             return self._explain_delay(f"no answer within {limit_s:g} s", cure)
         self._errors.seek(0)
         output = (self._errors.read() or self._last_output).decode(errors="replace")

@@ -90,7 +90,7 @@ def lock_deployment() -> Iterator[Deployment]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise ConfigError(
-                "another map-reduce up or down is running; wait until it has ended"
+                "another map-reduce up or down is running; wait until it finishes"
             ) from None
         yield read_deployment()
 

@@ -65,7 +65,7 @@ class Rollout:
         fleet, known = self._fleet, {host.name for host in self._deployment.hosts}
         fleet.connect()
         if self._leave_out_taken_hosts() and not fleet.running:
-            return ["nothing has been changed"]  # the user hardly wants a second cluster beside it
+            return ["nothing was changed"]  # the user hardly wants a second cluster beside it
         self._check_addresses()
         self._check_ports()
         client_certs = issue_certificates((fleet.hosts[name] for name in fleet.usable), self._show)
@@ -109,7 +109,7 @@ class Rollout:
                 fleet.fail(name, HostError(f"{text}, or remove one with map-reduce down {owner}"))
             elif len(fleet.hosts) > 1 and Address(host.address, 0).is_loopback:
                 text = f"other hosts cannot reach it at {host.address}"
-                fleet.fail(name, HostError(f"{text}; name its address, as in {name}=ADDRESS"))
+                fleet.fail(name, HostError(f"{text}; specify its address, as in {name}=ADDRESS"))
 
     def _check_ports(self) -> None:
         """Leave out hosts that this machine or others cannot reach, before they harm the ring."""
@@ -152,7 +152,7 @@ class Rollout:
                 text = f"port {port} of {address} is closed to this machine ({why})"
                 fleet.fail(name, HostError(f"{text}, and there is no tunnel through {problem}"))
         if count:
-            self._show("ports of the nodes are closed to this machine, so it goes through ssh")
+            self._show("the nodes' ports are closed to this machine, so it connects through ssh")
         # If all are closed, clients notice it themselves, and also when that changes.
         is_partly_open = 0 < count < len(closed) * len(ports)
         self._deployment = msgspec.structs.replace(self._deployment, needs_tunnel=is_partly_open)
@@ -183,7 +183,7 @@ class Rollout:
                 )
             except HostError as error:
                 if names == fleet.usable:
-                    raise ConfigError(f"{error}. No host has been changed") from error
+                    raise ConfigError(f"{error}. No host was changed") from error
                 for name in names:
                     fleet.fail(name, error)
             else:
@@ -215,8 +215,8 @@ class Rollout:
             if not fleet.request(name, "install", wheels, release=setup.release):
                 fleet.say(
                     name,
-                    "has no compiled part, so jobs are slower there; give the host a C compiler "
-                    "and Python's headers before the next upgrade",
+                    "has no compiled extension, so jobs are slower there; install a C compiler "
+                    "and Python's headers on the host before the next upgrade",
                 )
         if plan.copy_certificates:
             fleet.say(name, "copying certificates")
@@ -287,13 +287,13 @@ class Rollout:
             self._start(name)
         except HostError as error:
             if (earlier := self._fleet.facts[name].running) and name not in self._fleet.running:
-                self._fleet.say(name, "going back to what it ran")
+                self._fleet.say(name, "rolling back to its previous setup")
                 try:
                     if earlier.init != self._setup(name).init:
                         self._fleet.log_in(self._fleet.hosts[name].with_flags(init=earlier.init))
                     self._start_with(name, earlier)
                 except HostError as second:
-                    raise HostError(f"{error}; and it could not go back: {second}") from second
+                    raise HostError(f"{error}; the rollback also failed: {second}") from second
             raise
 
     def _running_hosts(self) -> list[SshHost]:

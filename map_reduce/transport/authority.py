@@ -124,8 +124,8 @@ def roll_over(folder: Path) -> list[Path]:
     old = _read_authority_certificates(folder)
     if len(old) > 1:
         raise ConfigError(
-            f"{folder / AUTHORITIES_NAME} holds {len(old)} authorities, because a roll-over has "
-            "begun; finish it with map-reduce certs roll-over --finish"
+            f"{folder / AUTHORITIES_NAME} holds {len(old)} authorities, because a roll-over is "
+            "in progress; finish it with map-reduce certs roll-over --finish"
         )
     _read_authority(folder)
     authority = new_authority()

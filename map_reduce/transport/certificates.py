@@ -76,7 +76,7 @@ def issue(
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     signing_key = serialization.load_pem_private_key(authority.key, password=None)
     if not isinstance(signing_key, ec.EllipticCurvePrivateKey):
-        raise ConfigError("the authority's key is not one that map-reduce certs init made")
+        raise ConfigError("the authority's key was not created by map-reduce certs init")
     key = ec.generate_private_key(ec.SECP256R1())
     builder = _new_builder(
         _common_name(name), issuer.subject, key.public_key(), days, start or now() - BACKDATED
@@ -117,7 +117,9 @@ def read_holder(certificate: bytes) -> CertificateHolder:
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
         role = Role(uri.removeprefix(ROLE_URI))
     except (ValueError, x509.ExtensionNotFound) as error:
-        raise ConfigError(f"it is not a certificate that map-reduce certs made: {error}") from error
+        raise ConfigError(
+            f"it is not a certificate created by map-reduce certs: {error}"
+        ) from error
     hosts = [*names.get_values_for_type(x509.DNSName)]
     hosts += map(str, names.get_values_for_type(x509.IPAddress))
     return CertificateHolder(role, sorted(hosts), parsed.not_valid_after_utc)
@@ -159,7 +161,7 @@ def _general_name(host: str) -> x509.GeneralName:
         pass
     if "*" in host or ":" in host or not host.isascii() or not host.strip(". "):
         raise ConfigError(
-            f"--host {host!r} is neither an address nor the name of one host; write the address "
+            f"--host {host!r} is neither an address nor the name of one host; use the address "
             "at which nodes reach it, without a port, as in 10.0.0.5 or node1.example.org"
         )
     return x509.DNSName(host)

@@ -247,7 +247,7 @@ class ConnectionPool:
                 return None
             greeting.is_wanted = True
         if not greeting.ended.wait(deadline - time.monotonic()):
-            raise TimeoutError("it accepts connections, but has not greeted yet")
+            raise TimeoutError("it accepts connections, but has not sent its greeting yet")
         return self.take(address)
 
     def _begin_patient_greeting(self, address: Address, plane: str) -> None:

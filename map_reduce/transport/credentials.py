@@ -83,7 +83,7 @@ class Token:
 
     def __init__(self, secret: bytes) -> None:
         if len(secret) != TOKEN_BYTES:
-            raise ConfigError(f"a token has {TOKEN_BYTES} bytes, this one has {len(secret)}")
+            raise ConfigError(f"a token must have {TOKEN_BYTES} bytes, got {len(secret)}")
         self.secret = secret
 
     def __repr__(self) -> str:
@@ -145,7 +145,7 @@ class Certificates:
                         error,
                     )
                 else:
-                    log.info("new certificates are in use, until %s", self._loaded.expires)
+                    log.info("new certificates are in use, valid until %s", self._loaded.expires)
             return self._loaded
 
     def check_listening(self, address: Address) -> None:
@@ -253,13 +253,13 @@ def check_file(path: Path, *, private: bool) -> None:
             status = os.fstat(file.fileno())
     except FileNotFoundError:
         raise ConfigError(
-            f"there is no {path}; a certificates' folder holds {AUTHORITIES_NAME}, "
+            f"there is no {path}; a certificate folder contains {AUTHORITIES_NAME}, "
             f"{CERTIFICATE_NAME} and {KEY_NAME}, as created by map-reduce certs issue"
         ) from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
     if status.st_size > FILE_BYTES_MAX or not stat.S_ISREG(status.st_mode):
-        raise ConfigError(f"{path} is not a file of certificates or keys")
+        raise ConfigError(f"{path} is not a certificate or key file")
     if not private:
         return
     if status.st_uid not in (os.getuid(), 0):
@@ -292,7 +292,7 @@ def _make_context(protocol: int, authorities: Path, certificate: Path, key: Path
             ) from error
         raise ConfigError(
             f"{certificate} and {key} are not a certificate and a key in PEM form, without "
-            f"password; if the two are swapped, swap them back ({error.reason or error})"
+            f"a password; if the two are swapped, swap them back ({error.reason or error})"
         ) from error
     except OSError as error:
         raise ConfigError(f"{certificate} or {key} cannot be read: {error}") from error

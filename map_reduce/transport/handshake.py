@@ -148,12 +148,12 @@ def _authenticate_by_certificate(
     if channel.next_byte(deadline) == PYRO4_TAG[:1]:  # a caller without certificates
         receive_text(channel, (message.MSG_CONNECT,), deadline)
         raise CallerRejected(
-            "this node requires certificates: set MR_CERTS_FOLDER to the folder of yours"
+            "this node requires certificates: set MR_CERTS_FOLDER to your certificate folder"
         )
     try:
         channel.encrypt(certificates.loaded.server, deadline, server_side=True)
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # a busy node lets many wait
-        raise ConnectionLost("the caller has given up", midway=False) from error
+        raise ConnectionLost("the caller gave up", midway=False) from error
     except ssl.SSLError as error:
         raise CallerRejected(explain_handshake_error(error)) from error
     caller = identify_caller(channel.certificate())
@@ -220,7 +220,7 @@ def _introduce_by_token(
     except ConnectionLost as error:
         if error.midway:
             raise
-        hint = "if it requires certificates, set MR_CERTS_FOLDER to the folder of yours"
+        hint = "if it requires certificates, set MR_CERTS_FOLDER to your certificate folder"
         raise ConnectionLost(f"{error} during the greeting; {hint}", midway=False) from error
     if len(words) != 3 or words[0] != PROTOCOL or len(words[1]) != NONCE_CHARACTERS:
         raise ProtocolError("not the greeting of a node of this version")

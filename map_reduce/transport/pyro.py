@@ -214,7 +214,7 @@ class PyroTransport:
         for daemon, loop in zip(self._daemons, self._loops, strict=False):  # empty without serve()
             loop.join(daemon.transportServer.limits.close_s_max)
             if loop.is_alive():
-                log.error("%s: did not end when the transport was closed", loop.name)
+                log.error("%s: did not stop when the transport was closed", loop.name)
         for daemon in self._daemons:
             daemon.close()
 

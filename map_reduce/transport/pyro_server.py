@@ -206,7 +206,7 @@ class ConnectionServer:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
                 if thread.is_alive():
-                    log.error("%s: did not end within %g s", thread.name, self.limits.close_s_max)
+                    log.error("%s: did not stop within %g s", thread.name, self.limits.close_s_max)
         self._selector.close()
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)  # frees the port even if a fork holds the socket
@@ -332,7 +332,7 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
                 break
             if not channel.is_quiet():
                 raise ConnectionLost(
-                    "the caller has closed the connection, or sent data too early", midway=False
+                    "the caller closed the connection, or sent data too early", midway=False
                 )
             deadline = time.monotonic() + send_s_max
             channel.send(message.MSG_PING, sequence, b"", b"", deadline)

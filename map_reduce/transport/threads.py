@@ -225,4 +225,4 @@ def _join(thread: threading.Thread) -> None:
         return
     thread.join(CLOSE_TIMEOUT_S)
     if thread.is_alive():
-        log.error("thread %s did not end within %g s", thread.name, CLOSE_TIMEOUT_S)
+        log.error("thread %s did not stop within %g s", thread.name, CLOSE_TIMEOUT_S)

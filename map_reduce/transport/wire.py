@@ -98,7 +98,7 @@ def _encode(value: Request | Message, name: str) -> bytes:
         raise ProtocolError(f"a {name} cannot be encoded: {error}") from error
     if len(data) > MESSAGE_BYTES_MAX:
         raise ProtocolError(
-            f"a {name} of {len(data)} bytes was not sent: a message can have {MESSAGE_BYTES_MAX} "
+            f"a {name} of {len(data)} bytes was not sent: the limit is {MESSAGE_BYTES_MAX} "
             "bytes; larger data is sent as a block, in pieces"
         )
     return data
@@ -106,7 +106,9 @@ def _encode(value: Request | Message, name: str) -> bytes:
 
 def _decode(kind: type[Decoded], data: bytes | memoryview, noun: str) -> Decoded:
     if len(data) > MESSAGE_BYTES_MAX:
-        raise ProtocolError(f"a {noun} of {len(data)} bytes; it can have {MESSAGE_BYTES_MAX}")
+        raise ProtocolError(
+            f"a {noun} of {len(data)} bytes exceeds the limit of {MESSAGE_BYTES_MAX}"
+        )
     try:
         return msgpack_decoder(kind).decode(data)
     except NOT_DECODABLE as error:

@@ -161,7 +161,7 @@ def test_answers_that_make_no_sense_are_errors(reply, error):
 
 def test_a_peer_that_always_differs_is_given_up(monkeypatch):
     monkeypatch.setattr("map_reduce.blocks.anti_entropy.ASKS_MAX", 50)
-    with pytest.raises(ProtocolError, match="no end"):
+    with pytest.raises(ProtocolError, match="did not finish"):
         perform(compare_arc(PEER, EVERYTHING, Inventory(MANY)), lambda ask: ArcParts((b"a",) * 2))
 
 

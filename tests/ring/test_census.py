@@ -54,7 +54,7 @@ def test_a_restarted_member_that_others_still_name_counts_as_silent():
     ring = settled(ADDRESSES[:4], successors_max=4)
     ring.new(ADDRESSES[2])  # another incarnation, in no ring yet
     found = perform(census([ADDRESSES[0]]), ring.ask)
-    assert [each.why for each in found.silent] == ["it has been restarted since"]
+    assert [each.why for each in found.silent] == ["it has since been restarted"]
     assert len(found.places) == 4
     assert len(found.ring()) == 3
 

@@ -148,7 +148,7 @@ def test_a_node_waits_until_its_name_no_longer_has_the_address_of_another_machin
     clock = {"now_s": lambda: story.now, "wait_s": story.wait}
     await_name(["pod-0"], resolve, **clock)
     assert story.now == pytest.approx(20, abs=2)
-    with pytest.raises(OSError, match=f"none of this machine: it stands for {elsewhere}"):
+    with pytest.raises(OSError, match=f"none on this machine: it resolves to {elsewhere}"):
         resolve_own_host("pod-0", lambda host: [elsewhere])
     assert resolve_own_host("pod-0", lambda host: [elsewhere, "127.0.0.1"]) == ["127.0.0.1"]
     assert resolve_own_host(elsewhere, lambda host: [host]) == [elsewhere], "it is not a name"

@@ -211,7 +211,7 @@ def test_a_folder_that_has_vanished_with_its_disk_takes_no_data(tmp_path: Path) 
     room = DiskSpaceMonitor([folder], 0)
     assert not room.refusal()
     folder.rmdir()
-    assert "see that its disk is mounted" in room.refusal()
+    assert "check that its disk is mounted" in room.refusal()
     assert room.shortage() == room.refusal()
     folder.mkdir()
     room.check()
@@ -274,7 +274,7 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
     found = {problem.word: problem.text for problem in health.problems()}
     assert [*found] == ["records", "copies", "disk", "nodes", "certificates"]
     assert found["nodes"] == "1 of 2 nodes are in the ring; missing: n:2"
-    assert found["certificates"] == "the certificates end in 13 days"
+    assert found["certificates"] == "the certificates expire in 13 days"
     ends_at_s[0] = time.time() - 3600
     health.step()
     assert not caplog.records, "it may pass"
@@ -282,7 +282,7 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
     for _ in range(3):
         health.step()
     assert len(caplog.records) == 5
-    assert "the certificates ended 1 hour ago. To do: run map-reduce certs renew" in caplog.text
+    assert "the certificates expired 1 hour ago. To do: run map-reduce certs renew" in caplog.text
     clock.now += 86400
     health.step()
     assert len(caplog.records) == 10
@@ -310,5 +310,5 @@ def test_certificates_that_end_are_reported_again_at_their_end(
             health.step()
             clock.now += LOG_AFTER_S
     first, second = caplog.messages
-    assert "certificates end in 1 hour" in first
-    assert "certificates ended less than an hour ago" in second
+    assert "certificates expire in 1 hour" in first
+    assert "certificates expired less than an hour ago" in second

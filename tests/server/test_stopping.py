@@ -24,7 +24,7 @@ def test_a_node_that_cannot_stop_in_time_ends_in_order() -> None:
         [sys.executable, "-c", WAITS], capture_output=True, text=True, timeout=60
     )
     assert ended.returncode == 0
-    assert "stopping takes longer than 0.1 s" in ended.stderr
+    assert "stopping took longer than 0.1 s" in ended.stderr
 
 
 NODE = (sys.executable, "-m", "map_reduce", "node", "--port", "0")

@@ -54,7 +54,7 @@ def test_no_file_of_anybody_else_is_followed(path: Path) -> None:
     pipe = path.with_name("pipe")
     os.mkfifo(pipe)
     for odd in (folder, pipe):
-        with pytest.raises(ConfigError, match="not a file of this user"):
+        with pytest.raises(ConfigError, match="not a file owned by this user"):
             user_token(odd)
 
 
@@ -62,7 +62,7 @@ def test_no_file_of_anybody_else_is_followed(path: Path) -> None:
 def test_one_of_another_user_is_not_used(path: Path) -> None:
     user_token(path)
     os.chown(path, 65534, 65534)
-    with pytest.raises(ConfigError, match="not a file of this user"):
+    with pytest.raises(ConfigError, match="not a file owned by this user"):
         user_token(path)
 
 

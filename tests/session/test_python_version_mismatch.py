@@ -68,4 +68,4 @@ def test_a_ring_of_another_python_can_be_inspected(
     assert main(["doctor"]) == 1
     assert f"to give them Python {PYTHON}, run `map-reduce stop`" in capsys.readouterr().out
     assert main(["cluster", "--nodes", "1", "--detach"]) == 2
-    assert "end it with map-reduce stop" in capsys.readouterr().err
+    assert "stop it with map-reduce stop" in capsys.readouterr().err

@@ -150,7 +150,7 @@ def test_a_refusal_and_a_foreign_certificate_are_seen_through_ssh(site):
 
 
 def test_a_node_that_the_host_does_not_reach_has_not_refused(site):
-    with pytest.raises(Unreachable, match=r"apart does not reach it .*No route") as caught:
+    with pytest.raises(Unreachable, match=r"apart cannot reach it .*No route") as caught:
         site.connect("apart").call(site.node, PING_REQUEST, PATIENCE_S)
     assert type(caught.value) is Unreachable
 

@@ -30,7 +30,7 @@ def test_the_notice_says_why_ssh_has_failed(
         ServerInterface(slots=1).close()
     notice = capsys.readouterr().err
     assert "runs its own node" in notice
-    assert "a: ssh has failed (Network is unreachable)" in notice
+    assert "a: ssh failed (Network is unreachable)" in notice
 
 
 def test_a_quiet_script_is_warned_only_if_a_cluster_was_chosen(tmp_path, monkeypatch):

@@ -94,9 +94,9 @@ def test_flags_change_only_the_hosts_that_they_are_given_with():
     ("init", "words"),
     [
         ("cat; echo 'it'\\''s'; cd /; module load python", None),
-        ("module load snake", "--init line has failed (no module snake)"),
-        ("exit 255", "--init line has failed"),
-        ("if (", "--init line has failed"),
+        ("module load snake", "--init line failed (no module snake)"),
+        ("exit 255", "--init line failed"),
+        ("if (", "--init line failed"),
         ("true", "has no Python"),
     ],
 )
@@ -112,8 +112,8 @@ def test_the_line_runs_in_a_login_shell_before_python_is_looked_for(ssh, init, w
         ("exec 2>&2; exec sh; module() { false; }", "module load python", None),
         ("sh; exit", "module load python", None),
         ("exec sh", "module load snake", "no module snake"),
-        ("sh; exit", "module load snake", "--init line has failed"),
-        ("command exec sh", "module load python", "the profile of Bash"),
+        ("sh; exit", "module load snake", "--init line failed"),
+        ("command exec sh", "module load python", "the Bash profile"),
     ],
 )
 def test_the_line_runs_if_the_profile_starts_another_shell(ssh, end, init, words):
@@ -175,7 +175,7 @@ def test_the_life_of_a_host_with_a_line_and_a_key(ssh, tmp_path):
 
         said += up(f"--init={line}south")
         said += up(f"--init={line}west MR_WORKER_FILE_MB_MAX=many", status=1)
-        assert "going back" in said
+        assert "rolling back" in said
         assert run("-c", JOB) == f"south {key} t\n"
 
         said += up("--init=module load snake", status=1)

@@ -129,7 +129,7 @@ def test_the_life_of_a_cluster(tmp_path):
         assert "ssh off works" in problems["off"]
         assert "accept its host key" in problems["stranger"]
         assert "has no Python" in problems["bare"]
-        assert "has no room" in problems["full"]
+        assert "is low on disk space" in problems["full"]
         assert "port 9001" in problems["walled"]
 
         # A node whose host has another key goes on, and is counted.

@@ -64,7 +64,7 @@ def test_one_other_version_leaves_the_rest_as_on_this_machine(build, tmp_path):
     built = build("left==2\nright\n", left="1", right="1")
     assert fetched(built) == {"left-2", "right-1"}
     (note,) = built.notes
-    assert note.startswith("left is 2 for the hosts and 1 on this machine;")
+    assert note.startswith("left is 2 for the hosts but 1 on this machine;")
 
 
 def test_a_package_can_depend_on_this_library_and_never_gets_a_strangers(build, tmp_path):
@@ -183,7 +183,9 @@ def test_a_package_gives_way_to_requirements_that_break_it(laptop, tmp_path, sco
     write_wheel(tmp_path, "shared", 2)
     sent, notes = laptop.send(scope, "shared==2")
     assert sent == {"lz4", "shared"}
-    assert "not sent: s3fs needs shared==1, but the requirements give 2; change them, or" in notes
+    assert (
+        "not sent: s3fs needs shared==1, but the requirements specify 2; change them, or" in notes
+    )
     write_wheel(tmp_path, "s3fs", 9999, "shared==2")
     sent, notes = laptop.send(scope, "shared==2\ns3fs==9999")
     assert sent == {"lz4", "shared", "s3fs"}
@@ -205,8 +207,8 @@ def test_what_cannot_be_sent_is_named_and_the_rest_is_sent(laptop, tmp_path, mon
     assert sent == {"pyarrow", "pure"}
     assert "not sent: mine 1 is editable" in notes
     assert "not sent: private 1 has no files here that the hosts can use, and is not from" in notes
-    assert "not sent: apple 1 has no files here that the hosts can use, and pip finds no" in notes
-    assert "not sent: linked 1 is from conda, and pip finds no wheel" in notes
+    assert "not sent: apple 1 has no files here that the hosts can use, and pip found no" in notes
+    assert "not sent: linked 1 is from conda, and pip found no wheel" in notes
     (tmp_path / "pyarrow-1-py3-none-any.whl").unlink()
     assert laptop.send("extras") == ({"pyarrow"}, "the nodes get the extras parquet")
 

@@ -317,7 +317,7 @@ def test_a_caller_that_gives_up_is_not_taken_for_one_without_certificates(
         caller.shutdown(socket.SHUT_WR)
         while caller.recv(100):
             pass
-    assert "the caller has given up" in caplog.text
+    assert "the caller gave up" in caplog.text
     assert "refused" not in caplog.text
 
 

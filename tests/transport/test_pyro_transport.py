@@ -479,5 +479,5 @@ def test_a_handler_that_never_ends_does_not_hold_up_close_for_long(
         assert not release.is_set()
         with pytest.raises(Unreachable):
             call.result(PATIENCE_S)
-    assert f"map-reduce {address} control connection from 127.0.0.1: did not end" in caplog.text
+    assert f"map-reduce {address} control connection from 127.0.0.1: did not stop" in caplog.text
     release.set()

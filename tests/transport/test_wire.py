@@ -215,7 +215,7 @@ def test_the_length_is_bounded_in_both_directions() -> None:
         wire.encode_reply(Piece(b"x" * wire.MESSAGE_BYTES_MAX, 1))
     long = b"\x00" * (wire.MESSAGE_BYTES_MAX + 1)
     for decode in (wire.decode_request, wire.decode_reply):
-        with pytest.raises(ProtocolError, match="it can have 4194304"):
+        with pytest.raises(ProtocolError, match="exceeds the limit of 4194304"):
             decode(long)
 
 
