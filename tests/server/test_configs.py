@@ -53,10 +53,10 @@ def test_an_empty_environment_gives_the_defaults():
         ("MR_ITEMS_PER_CHUNK", "many", "not a whole number"),
         ("MR_ITEMS_PER_CHUNK", "2.5", "not a whole number"),
         ("MR_REQUEST_TIMEOUT", "soon", "not a number"),
-        ("MR_REQUEST_TIMEOUT", "-1", "at least"),
-        ("MR_REQUEST_TIMEOUT", "nan", "at least"),
-        ("MR_DHT_REPLICATION_SIZE", "0", "at least 1"),
-        ("MR_MAX_TASK_TIMEOUT", "1e99", "at most"),
+        ("MR_REQUEST_TIMEOUT", "-1", "must be between"),
+        ("MR_REQUEST_TIMEOUT", "nan", "must be between"),
+        ("MR_DHT_REPLICATION_SIZE", "0", "must be between 1 and"),
+        ("MR_MAX_TASK_TIMEOUT", "1e99", "and 604800, got"),
     ],
 )
 def test_a_wrong_value_is_refused_by_the_name_of_its_variable(variable, text, says):
