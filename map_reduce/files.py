@@ -110,17 +110,20 @@ class Files(Generic[_Key, _Record]):
         for path in paths:
             if not isinstance(path, str | os.PathLike):
                 raise InputTypeError(
-                    f"a path is a str or a Path, not {type(path).__name__}; for the paths in a "
-                    "list, pass Files(*paths)"
+                    f"a path must be a str or a Path, not {type(path).__name__}; for a list of "
+                    "paths, pass Files(*paths)"
                 )
         object.__setattr__(self, "paths", _RedactedPaths(os.fspath(path) for path in paths))
         object.__setattr__(self, "encoding", encoding)
         object.__setattr__(self, "errors", errors)
         if storage_options is not None and not isinstance(storage_options, Mapping):
-            raise ConfigError("storage_options is a dict, such as {'anon': True}")
+            raise ConfigError(
+                "storage_options must be a dict such as {'anon': True}, got "
+                f"{type(storage_options).__name__}"
+            )
         object.__setattr__(self, "storage_options", storage_options)
         if members is not None and not (isinstance(members, str) and members):
-            raise ConfigError(f"members is {members!r}; it is a pattern, such as '*.csv'")
+            raise ConfigError(f"members must be a pattern such as '*.csv', got {members!r}")
         object.__setattr__(self, "members", members)
 
     def __repr__(self) -> str:
@@ -149,8 +152,9 @@ class Files(Generic[_Key, _Record]):
             type(name) is str and _is_cell_type(kind) for name, kind in partitions.items()
         ):
             raise ConfigError(
-                f"partitions is {partitions!r}; it has names of columns with their types, as in "
-                "{'year': int}. These can be int, float, Decimal, bool, date, datetime or str"
+                "partitions must map column names to types, as in {'year': int}, got "
+                f"{partitions!r}. The types can be int, float, Decimal, bool, date, datetime or "
+                "str"
             )
         object.__setattr__(self, "partitions", tuple(partitions.items()))
 
@@ -276,22 +280,23 @@ class Csv(Files[int, _Record]):
             names and all(type(name) is str for name in names)
         ):
             raise ConfigError(
-                f"header is {header!r}; it can be True, False, or names such as ['city', 'amount']"
+                "header must be True, False or a list of names such as ['city', 'amount'], got "
+                f"{header!r}"
             )
         if separator is not None and not (
             isinstance(separator, str) and re.fullmatch('[^\r\n"\0] ?', separator)
         ):
             raise ConfigError(
-                f"separator is {separator!r}; it is one character, such as ';' or '\\t'"
+                f"separator must be one character such as ';' or '\\t', got {separator!r}"
             )
         if type(skip_lines) is not int or skip_lines < 0:
-            raise ConfigError(f"skip_lines is {skip_lines!r}; it is a number of lines")
+            raise ConfigError(f"skip_lines must be a number of lines, got {skip_lines!r}")
         if escape is not None and not (
             isinstance(escape, str) and re.fullmatch(r"[!#-/:-@[-`{-~]", escape)
         ):
-            raise ConfigError(f"escape is {escape!r}; it is one character, usually '\\\\'")
+            raise ConfigError(f"escape must be one character, usually '\\\\', got {escape!r}")
         if decimal not in (None, ".", ","):
-            raise ConfigError(f"decimal is {decimal!r}; it is '.' or ','")
+            raise ConfigError(f"decimal must be '.' or ',', got {decimal!r}")
         object.__setattr__(self, "decimal", decimal)
         object.__setattr__(self, "header", names or header)
         object.__setattr__(self, "separator", separator)
@@ -307,16 +312,16 @@ class Csv(Files[int, _Record]):
         self._set_partitions(partitions)
         if partitions and (header is False or (columns and {*cells["columns"]} <= {*partitions})):
             raise ConfigError(
-                "partitions= adds columns to those of the files, so these need names, and columns= "
-                "has to keep one of them"
+                "partitions= adds columns to those of the files, so the files' columns need "
+                "names, and columns= must keep at least one of them"
             )
         # Only what is given becomes an attribute, since these count for the cache's key of code
         # that uses this object.
         for name in filter(cells.get, cells):
             if header is False:
                 raise ConfigError(
-                    f"{name}= needs the names of the columns; in place of header=False, pass "
-                    "them, as in header=['city', 'amount']"
+                    f"{name}= needs column names; pass them instead of header=False, as in "
+                    "header=['city', 'amount']"
                 )
             object.__setattr__(self, name, cells[name])
 
@@ -343,26 +348,27 @@ def _check_types(types: Any) -> tuple[tuple[str, Any], ...] | str:
         return types or ()
     if not (isinstance(types, Mapping) and all(type(name) is str for name in types)):
         raise ConfigError(
-            f"types is {types!r}; it is 'infer', or has names of columns, as in {{'amount': float}}"
+            "types must be 'infer' or map column names to types, as in {'amount': float}, got "
+            f"{types!r}"
         )
     for name, kind in types.items():
         if isinstance(kind, str) and kind == "infer":
             if name != "*":
                 raise ConfigError(
-                    f"the type of {name!r} is 'infer', which is for all columns without a type, as "
-                    "in {'zip': str, '*': 'infer'}"
+                    f"the type of {name!r} cannot be 'infer', which applies only to all remaining "
+                    "columns, as in {'zip': str, '*': 'infer'}"
                 )
         elif not callable(kind) or hasattr(kind, "__origin__"):  # such as Optional[int]
             raise ConfigError(
-                f"the type of {name!r} is {kind!r}; it can be int, float, Decimal, bool, date, "
-                "datetime or str, without quotes, or a function of the text"
+                f"the type of {name!r} must be int, float, Decimal, bool, date, datetime or str "
+                f"(without quotes), or a parsing function, got {kind!r}"
             )
     return tuple(types.items())
 
 
 def _check_empty_rows(empty_rows: Any, *, has_types: bool) -> str:
     if empty_rows not in (None, "skip", "keep"):
-        raise ConfigError(f"empty_rows is {empty_rows!r}; it is 'skip' or 'keep'")
+        raise ConfigError(f"empty_rows must be 'skip' or 'keep', got {empty_rows!r}")
     if empty_rows == "keep" and not has_types:
         raise ConfigError(
             "only columns with a type have missing values; to keep empty rows, also pass "
@@ -375,7 +381,9 @@ def _check_missing(missing: Any, *, has_types: bool) -> tuple[str, ...]:
     if missing is None:
         return ()
     if not (isinstance(missing, list | tuple | set | frozenset) and {*map(type, missing)} <= {str}):
-        raise ConfigError(f"missing is {missing!r}; it is a list of texts, such as ['N/A', '-999']")
+        raise ConfigError(
+            f"missing must be a list of strings such as ['N/A', '-999'], got {missing!r}"
+        )
     if missing and not has_types:
         raise ConfigError(
             "missing= is for columns with a type; also pass types='infer', or types such as "
@@ -387,7 +395,7 @@ def _check_missing(missing: Any, *, has_types: bool) -> tuple[str, ...]:
 def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
     names = () if columns is None or isinstance(columns, str) else tuple(columns)
     if columns is not None and not (names and all(type(name) is str for name in names)):
-        raise ConfigError(f"columns is {columns!r}; it is a list such as ['city', 'amount']")
+        raise ConfigError(f"columns must be a list such as ['city', 'amount'], got {columns!r}")
     return names
 
 
@@ -465,7 +473,9 @@ class JsonArray(Files[int, Any]):
             storage_options=storage_options,
         )
         if array is not None and not (isinstance(array, str) and array):
-            raise ConfigError(f"array is {array!r}; it is a key, such as 'results' or 'data.items'")
+            raise ConfigError(
+                f"array must be a key such as 'results' or 'data.items', got {array!r}"
+            )
         object.__setattr__(self, "array", array)
         self._set_partitions(partitions)
 
@@ -508,16 +518,16 @@ class Excel(Files[int, dict[str, Any]]):
         if not (
             sheet is None or (type(sheet) is int and sheet >= 0) or (type(sheet) is str and sheet)
         ):
-            raise ConfigError(f"sheet is {sheet!r}; it is a name, or a position from 0")
+            raise ConfigError(f"sheet must be a name or a position counted from 0, got {sheet!r}")
         names = () if header is None or isinstance(header, bool | str) else tuple(header)
         if header is not None and not (
             names and all(type(name) is str for name in names) and len({*names}) == len(names)
         ):
             raise ConfigError(
-                f"header is {header!r}; it has different names, such as ['city', 'amount']"
+                f"header must be a list of unique names such as ['city', 'amount'], got {header!r}"
             )
         if skip_lines is not None and (type(skip_lines) is not int or skip_lines < 0):
-            raise ConfigError(f"skip_lines is {skip_lines!r}; it is a number of rows")
+            raise ConfigError(f"skip_lines must be a number of rows, got {skip_lines!r}")
         object.__setattr__(self, "sheet", sheet)
         object.__setattr__(self, "header", names)
         object.__setattr__(self, "skip_lines", skip_lines)
@@ -586,9 +596,9 @@ class TextRecords(Files[int, str]):
             object.__setattr__(self, "begin", _pattern(begin))
         elif not (isinstance(separator, str) and re.fullmatch(_SEPARATOR, separator)):
             raise ConfigError(
-                f"separator is {separator!r}; it is one character, such as '\\0', or a whole line "
-                r"with its line ends, such as '\n\n' or '\n//\n'. For the text that records begin "
-                "with, use begin="
+                "separator must be one character such as '\\0', or a whole line with its line "
+                r"breaks such as '\n\n' or '\n//\n', "
+                f"got {separator!r}. For the text that records begin with, use begin="
             )
         else:
             object.__setattr__(self, "separator", separator)
@@ -606,12 +616,12 @@ def _pattern(begin: object) -> str:
     try:
         compiled = re.compile(begin)  # type: ignore[call-overload]
         if not isinstance(compiled.pattern, str):
-            raise TypeError("it is a pattern for bytes")
+            raise TypeError("it is a bytes pattern")
         if compiled.match("") and compiled.match("\1"):
             raise ValueError("it matches every line")
     except (re.error, TypeError, ValueError) as error:
         raise ConfigError(
-            f"begin is {begin!r}, which is not a valid pattern for lines: {error}. "
+            f"begin must be a valid pattern for lines, got {begin!r}: {error}. "
             r"Characters such as ( and [ need a \ before them"
         ) from None
     flags = "".join(

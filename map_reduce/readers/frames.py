@@ -56,7 +56,7 @@ class RowsWithBadRecords(list[Any]):
 def bad_row_error(place: str, reason: str) -> InputUnreadableError:
     """Return the error for a row with a value that Python cannot represent."""
     return InputUnreadableError(
-        f"{place} (counted from 0) cannot be read: {reason}. Read only other columns, or pass "
+        f"{place} (counted from 0) cannot be read: {reason}. Exclude this column, or pass "
         'Options(on_bad_record="skip:10") to skip such rows'
     )
 
@@ -188,7 +188,9 @@ def _check_columns(frame: Any) -> None:
     """
     names = frame.schema.names if _library(frame) == "pyarrow" else frame.columns
     if duplicates := [name for name, count in Counter(names).items() if count > 1]:
-        raise InputTypeError(f"the data frame has several columns {duplicates[0]!r}; rename them")
+        raise InputTypeError(
+            f"the data frame has several columns named {duplicates[0]!r}; rename them"
+        )
     for name, kind in zip(names, getattr(frame, "dtypes", ()), strict=False):
         if str(kind) == "Object":
             raise _unsupported_error(frame, name, "it contains Python objects")

@@ -156,7 +156,7 @@ def _create_kind(rows: Rows) -> RecordKind:
     if rows.kind not in _KINDS:
         raise ClusterError(
             f"this version of map-reduce cannot read records of the kind {rows.kind!r}; a newer "
-            "client has asked for them. Update the nodes to the client's version: "
+            "client requested them. Update the nodes to the client's version: "
             + advice.upgrade_nodes(advice.own_origin())
         )
     return _KINDS[rows.kind](rows)

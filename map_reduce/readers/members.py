@@ -67,16 +67,16 @@ def _with_data(
         if stream is None:
             choice.leave_out(name, _LINK)
         elif any(part in _TOOL_FOLDERS for part in parts):
-            choice.leave_out(name, "in the folder of a tool")
+            choice.leave_out(name, "in a tool's folder")
         elif (head := _read_head(stream)) == b"":
             yield name, stream
         elif is_hidden and (own_name.startswith("~$") or not _is_text(head, format, name)):
-            choice.leave_out(name, "hidden, and no text")
+            choice.leave_out(name, "hidden and not text")
         elif choice.accepts(name, is_hidden=is_hidden):
             has_data = True
             yield name, PushbackStream(head, stream) if isinstance(head, bytes) else head
     if not has_data and (left_out := choice.describe_left_out()):
-        raise InputUnreadableError(f"all files of {path!r} are skipped: {left_out}. {_ADVICE}")
+        raise InputUnreadableError(f"all files in {path!r} are skipped: {left_out}. {_ADVICE}")
 
 
 def _read_head(stream: Stream) -> bytes | _Damaged:

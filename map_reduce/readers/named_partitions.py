@@ -36,7 +36,7 @@ def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
     for name, kind in rows.partitions or ():
         if name not in texts:
             raise InputUnreadableError(
-                f"{path!r} is in no folder such as {name}=…, but partitions= names the column "
+                f"{path!r} is not in a folder such as {name}=…, but partitions= names the column "
                 f"{name!r}{did_you_mean(name, [*texts])}"
             )
         value = text = texts[name]

@@ -79,7 +79,7 @@ def read_text_streams(
             if split.end - split.start < split.file_size or split.is_of_packed:
                 raise InputUnreadableError(
                     f"{split.path!r} has a Content-Encoding, so it cannot be read in parts; pass "
-                    "its address itself instead of a pattern"
+                    "its exact address instead of a pattern"
                 )
             yield from read_downloaded_texts(split, size)
             return

@@ -178,7 +178,7 @@ class DiskRecordStore:
     def close(self) -> None:
         with self._changed:
             self._closed = True
-            self._failure = self._failure or OSError("the store of records was closed")
+            self._failure = self._failure or OSError("the record store was closed")
             self._changed.wait_for(lambda: not self._syncing)
             self._file.close()
             self._folder.close()

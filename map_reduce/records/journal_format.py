@@ -97,14 +97,14 @@ def decode(data: bytes) -> JournalContents:
         raise DamagedJournal("its header is damaged")
     size_bytes, _ = _MARK.unpack_from(data, MARK_AT)
     if encode_mark(size_bytes) != data[MARK_AT : MARK_AT + _MARK.size]:
-        raise DamagedJournal("the mark of the length on disk is damaged")
+        raise DamagedJournal("its length marker is damaged")
     try:
         header = msgpack_decoder(JournalHeader).decode(framed)
         held, end = _decode_entries(data)
     except NOT_DECODABLE as error:  # the checksum is right, but the content is not ours
-        raise DamagedJournal(f"it cannot be understood: {error}") from error
+        raise DamagedJournal(f"it cannot be decoded: {error}") from error
     if end < size_bytes:
-        raise DamagedJournal(f"byte {end} is damaged; {size_bytes} bytes had been on disk")
+        raise DamagedJournal(f"byte {end} is damaged; {size_bytes} bytes had been written to disk")
     return JournalContents(header, tuple(held.values()), len(data) - end)
 
 

@@ -491,7 +491,7 @@ class Proposer:
         if sent_writes:
             raise Undecided(
                 f"record {record.name} may or may not have been changed: no majority of {members} "
-                f"has confirmed it in {self._attempts_max} attempts; read it before you try again"
+                f"confirmed it in {self._attempts_max} attempts; read it before you try again"
             )
         raise Unreachable(
             f"record {record.name}: no majority of {members} agreed in {self._attempts_max} "

@@ -268,7 +268,7 @@ class RecordRepair:
                 continue
             if self._clock.now_s() >= until_s:
                 log.warning(
-                    "this node leaves, but some of its records were not moved to other nodes"
+                    "this node is leaving, but some of its records were not moved to other nodes"
                 )
                 return
             try:

@@ -129,7 +129,7 @@ class LocalReplica:
                 self._failure = error
                 return False
             self._failure = None
-        log.warning("%s stores records again", self.me)
+        log.warning("%s can store records again", self.me)
         return True
 
     def _refusal(self) -> No | None:

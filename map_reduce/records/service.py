@@ -232,7 +232,7 @@ class Records:
                 chosen += [replicas[member] for member in asked if member in replicas]
         if not chosen:
             names = ", ".join(map(str, members)) or "no nodes"
-            raise Unreachable(f"none of {names} can store records, or none answers")
+            raise Unreachable(f"none of {names} can store records, or none responded")
         return chosen[: self._members_max]
 
     def find_replicas(self, members: tuple[Member, ...]) -> dict[Member, Replica]:

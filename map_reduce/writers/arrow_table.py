@@ -33,7 +33,7 @@ def require_pyarrow() -> Any:
         import pyarrow as pa
     except ImportError as error:
         raise ConfigError(
-            f"to have results as a table, {advice.install('pyarrow')} ({error})"
+            f"to get results as a table, {advice.install('pyarrow')} ({error})"
         ) from error
     return pa
 
@@ -73,7 +73,7 @@ def build_table(
     return table_of_columns(
         columns,
         names,
-        lambda row, reason: unwritable_error("a row of a table", keys[row], values[row], reason),
+        lambda row, reason: unwritable_error("a table row", keys[row], values[row], reason),
         types,
     )
 
@@ -102,7 +102,7 @@ def table_of_columns(
                 "not a list with the same number of names"
             )
         if len(set(names)) < len(names):
-            raise ConfigError(f"the names of columns must differ, but they are {names!r}")
+            raise ConfigError(f"column names must be unique, got {names!r}")
         columns = dict(zip(names, columns.values(), strict=True))
     fields, arrays = [], []
     for (name, cells), column in zip(columns.items(), known, strict=True):

@@ -285,8 +285,8 @@ def _warn_of_spelling(first: str, other: str) -> None:
 
     warn(
         f"some rows have the column {first!r} and others {other!r}, so the result has both, each "
-        f"with empty cells. If they are one column, list the columns before this action, as in "
-        f"select({first!r}, …), which finds each in any spelling",
+        "with empty cells. If they are the same column, list the columns before this action, as "
+        f"in select({first!r}, …), which matches any spelling of each name",
         subject="spellings of a saved column",
     )
 

@@ -28,8 +28,8 @@ def make_compressor(packing: str) -> Compressor:
         compressor: Compressor = import_zstd().ZstdCompressor()
     except ImportError:
         raise ConfigError(
-            f"to save results compressed with Zstandard, {advice.install('backports.zstd')}; "
-            "gz needs nothing"
+            f"to save results compressed with Zstandard, {advice.install('backports.zstd')}; gz "
+            "needs no extra package"
         ) from None
     return compressor
 

@@ -91,7 +91,7 @@ def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
             columns, cells = split_pair(key, value, JOB)
             line = _ShapedLine(format_row(to_texts(cells)))
         except ENCODING_ERRORS as error:
-            raise unwritable_error("a row of CSV", key, value, str(error)) from error
+            raise unwritable_error("a CSV row", key, value, str(error)) from error
         line.columns = columns[:-1] if value is None else columns  # None fits all columns
         line.has_names = _calls_for_header(value) or _calls_for_header(key)
         return line
@@ -117,7 +117,7 @@ def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
                 _refuse_nul([name for _, name in columns])
             return columns, to_texts(cells)
         except ENCODING_ERRORS as error:
-            raise unwritable_item_error("a row of CSV", item, str(error), CONVERT_ADVICE) from error
+            raise unwritable_item_error("a CSV row", item, str(error), CONVERT_ADVICE) from error
 
     return encode
 

@@ -162,14 +162,14 @@ def check_header(header: Header, format: str) -> None:
         is_list = isinstance(header, Sequence) and not isinstance(header, str)
         if not (is_list and header and all(isinstance(name, str) for name in header)):
             raise ConfigError(
-                f"header is {shown(header)}; it is True, False, or a list of names such as "
-                "['city', 'total']"
+                "header must be True, False or a list of names such as ['city', 'total'], got "
+                f"{shown(header)}"
             )
         if len(set(header)) < len(header):
-            raise ConfigError(f"the names of columns must differ, but they are {header!r}")
+            raise ConfigError(f"column names must be unique, got {header!r}")
     if not look_up_format(format).has_header:
         raise ConfigError(
-            f"only CSV files have a header, but the format is {format}; choose the format csv"
+            f"only CSV files have a header, but the format is {format}; use the csv format"
         )
 
 

@@ -166,4 +166,4 @@ def _table_error(item: Any, reason: str) -> OutputError:
         json_encoder()(item)
     except ENCODING_ERRORS:
         advice = OBJECT_ADVICE
-    return unwritable_item_error("a row of a table", item, reason, advice)
+    return unwritable_item_error("a table row", item, reason, advice)

@@ -58,7 +58,7 @@ def result_to_text(key: Any, value: Any) -> str:
     key_text = str(key)
     text = f"{key_text}\t{value!s}"
     if "\n" in text or "\r" in text:
-        raise unwritable_error("a line of text", key, value, "it contains a line end")
+        raise unwritable_error("a line of text", key, value, "it contains a line break")
     if "\t" in key_text:
         reason = "the key contains a tab, which separates keys from values"
         raise unwritable_error("a line of text", key, value, reason)
@@ -76,7 +76,7 @@ def result_to_lines(key: Any, value: Any) -> str:
         reason = f"neither a str nor a list of them: {error}"
         raise unwritable_error("lines", key, value, reason) from error
     if text.count("\n") != len(lines) or "\r" in text:
-        raise unwritable_error("lines", key, value, "it contains a line end")
+        raise unwritable_error("lines", key, value, "it contains a line break")
     return text
 
 
@@ -85,7 +85,7 @@ def item_to_line(item: Any) -> str:
     if isinstance(item, str):
         if "\n" not in item and "\r" not in item:
             return item + "\n"
-        reason = "it contains a line end"
+        reason = "it contains a line break"
     elif isinstance(item, Number):
         try:
             return f"{item!s}\n"

@@ -214,7 +214,7 @@ def test_a_readme_does_not_decide_the_kind_of_table(download):
 def test_a_warning_that_is_an_error_is_not_taken_for_damage(tmp_path, read):
     path = write_tar(tmp_path / "a", {"a": "a"})
     path.write_bytes(gzip.decompress(path.read_bytes())[:1024])
-    with pytest.raises(MapReduceWarning, match="no mark at its end"):
+    with pytest.raises(MapReduceWarning, match="no end-of-archive marker"):
         read(Files(path))
 
 

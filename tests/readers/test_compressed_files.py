@@ -165,7 +165,7 @@ def test_a_tar_archive_without_an_end_is_read_with_a_warning(tmp_path: Path) -> 
         warnings.simplefilter("error")
         assert line_records(path) == [(0, "one"), (0, "two")]
     path.write_bytes(data[: data.index(b"b\0")])
-    with pytest.warns(MapReduceWarning, match=r"logs\.tar' has no mark at its end"):
+    with pytest.warns(MapReduceWarning, match=r"logs\.tar' has no end-of-archive marker"):
         assert line_records(path) == [(0, "one")]
 
 
@@ -186,7 +186,7 @@ def test_a_damaged_header_is_not_the_end_of_an_archive(tmp_path: Path, damage: s
         (b"PAR1" + bytes(9), "a Parquet file, which has no lines; for its rows, pass Parquet"),
         (b"%PDF-1.7\n", "a PDF file"),
         (b"\x89PNG\r\n\x1a\n", "an image, which has no lines; for its bytes, pass WholeFiles"),
-        (b"GIF89a", "to open it in map, pass names as text: [str(path)"),
+        (b"GIF89a", "to open it in map, pass the names as strings: [str(path)"),
         (gzip.compress(zipped({"a": b"b"})), "a zip archive inside another archive"),
         (zipped({"a": os.urandom(999)})[:200], "is a damaged zip file"),
     ],

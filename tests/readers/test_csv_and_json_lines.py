@@ -180,7 +180,7 @@ def test_tables_as_people_save_them(
         ("<table><tr><td>a</td></tr></table>", r"is not CSV but a web page: .* Save it as CSV"),
         ("<!DOCTYPE html><title>Log in</title>", r"is not CSV but a web page: .* login page"),
         ("a;b,c\n1;2,3\n", "separated by ',' or ';'"),
-        ('a,b\n1,"2\n3,4\n', r"line 2 of .* a quoted field without an end"),
+        ('a,b\n1,"2\n3,4\n', r"line 2 of .* a quoted field that does not end"),
         ("a,b\n1,2\n1,2,3\n", "line 3 of .* a different number of columns than the 2"),
     ],
     ids=range(16),
@@ -228,7 +228,7 @@ def test_joined_files_have_marks_within(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "advice"),
     [
-        ("a,b\n1,2\n\nSource: me\n", "may be a remark"),
+        ("a,b\n1,2\n\nSource: me\n", "may be a comment"),
         ("a,b\n1,2\nx, y,2\n", "contains ',' needs quotes"),
         ("a,b\n1,10,20\n", r"header=\['row', 'a', 'b'\], skip_lines=1"),
         ("a,b\nc,d,e,f\n1,2,3,4\n", "names the columns, below a title, pass .*skip_lines=1"),
@@ -247,7 +247,7 @@ def test_json_that_is_cut_or_is_one_value(tmp_path: Path) -> None:
     with pytest.raises(InputUnreadableError, match=r"line 2 of .* is not valid JSON"):
         records(JsonLines(path), tmp_path)
     path.write_text('{}\n{"a": 1} {"a": 2}\n')
-    with pytest.raises(InputUnreadableError, match=r"Extra data.* put each on a line"):
+    with pytest.raises(InputUnreadableError, match=r"Extra data.* put each on its own line"):
         records(JsonLines(path), tmp_path)
     for text in ('[\n{"a": 1}\n]\n', '[{"a": 1},\n{"a": 2}]\n'):
         path.write_text(text)

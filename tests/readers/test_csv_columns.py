@@ -113,7 +113,7 @@ def test_every_column_has_a_name_of_its_own(
     ("text", "message"),
     [
         ("a,b,\n1,2,\n1,2,5,\n", "different number of columns"),
-        ('a,"b\n1,2\n3,4\n', "quoted field without an end"),
+        ('a,"b\n1,2\n3,4\n', "quoted field that does not end"),
         ('a,"b\n1,2\n3,4"\n5,6\n', "quoted name that seems to contain rows"),
         (",".join(f"column{n}" for n in range(30_000)) + "\n1,2\n", "do not end within"),
     ],

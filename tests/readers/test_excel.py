@@ -242,7 +242,7 @@ def test_dates_that_count_from_1904(path):
 
 def test_cells_beside_the_table_are_warned_of(path):
     save(path, Sales=[NAMES, *[ROME] * 200, [*ROME, "late"]])
-    with pytest.warns(MapReduceWarning, match="left out, such as D202"):
+    with pytest.warns(MapReduceWarning, match="skipped, such as D202"):
         assert read(path) == ROWS[:1] * 201
 
 
@@ -275,9 +275,9 @@ TOO_LARGE = {
     "styles": ({"others": {STYLES: "<xf/>" * 800_000}}, "100 times as much"),
     "padded": ({"rows": "<row/>" * 800_000, "others": {"a.png": NOISE}}, "100 times as much"),
     "all strings": ({"strings": LONG * 20}, "shared strings unpack"),
-    "many styles": ({"others": {STYLES: f"<cellXfs>{'<xf/>' * 40_000}</cellXfs>"}}, "tags of XML"),
+    "many styles": ({"others": {STYLES: f"<cellXfs>{'<xf/>' * 40_000}</cellXfs>"}}, "XML tags"),
     "empty rows": ({"rows": "<row/>" * 40_000}, "32,768 tags"),
-    "cell": ({"rows": f"<row>{inline('x' * 500_000)}</row>"}, "has a text of over"),
+    "cell": ({"rows": f"<row>{inline('x' * 500_000)}</row>"}, "has a string longer than"),
     "long row": ({"rows": f"<row>{SHARED * 900}</row>", "strings": LONG}, "a row has more"),
     "wide row": ({"rows": f"<row>{'<c/>' * 20_000}</row>"}, "18,278 columns"),
     "far row": ({"rows": '<row r="2000000000"/>'}, "4,194,304 rows"),

@@ -497,7 +497,7 @@ def test_a_listing_of_several_pages(web: ScriptedServer, link: str, second: str)
     web.files |= {f"logs/{name}": name.encode() for name in ("a", "b", "next")}
     assert values(web.address("logs/*")) == ["a", "b", "next"]
     web.answers["logs/?page=3"] = 404, b"", {}
-    with pytest.raises(InputUnreadableError, match="a page of the list of files is missing"):
+    with pytest.raises(InputUnreadableError, match="a page of the file listing is missing"):
         values(web.address("logs/*"))
 
 

@@ -75,7 +75,7 @@ def touched(log: Path) -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        (truncated, "it had 140 bytes and has 20"),
+        (truncated, "it had 140 bytes and now has 20"),
         (replaced, "replaced by another file"),
         (written_anew, "it was rewritten"),
         (touched, "its content was changed"),

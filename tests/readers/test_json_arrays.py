@@ -49,8 +49,8 @@ def test_items_are_those_of_the_array(
     [
         ("a,b\n", r"is not a JSON array: it begins with .* pass JsonLines"),
         ("[1]\n[2]\n", "has more text after its JSON array"),
-        ("[1, 2", "item 2 of .* the file is not complete"),
-        ("[1, 2,", "item 2 of .* the file is not complete"),
+        ("[1, 2", "item 2 of .* the file is incomplete"),
+        ("[1, 2,", "item 2 of .* the file is incomplete"),
         ("[1, nul", r"item 1 of .* is not valid JSON"),
         ("[1, 2,]", "item 2 of .* is missing: the array has a comma after its last item"),
         ("[,]", "item 0 of .* is not valid JSON"),

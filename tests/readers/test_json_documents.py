@@ -86,8 +86,8 @@ def test_single_objects_and_pages():
         ('{"a": [{}], "b": {"c": [{}]}}', None, "several arrays, such as 'a' and 'b.c'.*--array"),
         ('{"a": [1], "b": [2]}', None, "several arrays"),
         ('{"results": [1]}', "result", "no array 'result'.*its arrays are: 'results'"),
-        ("[1]", "results", "leave out array="),
-        ('{"a": [{}], "n": ', None, "not complete"),
+        ("[1]", "results", "omit array="),
+        ('{"a": [{}], "n": ', None, "incomplete"),
     ],
 )
 def test_unclear_files_are_explained(text, array, message):

@@ -117,9 +117,9 @@ def test_a_separator_that_can_be_part_of_a_character(tmp_path: Path) -> None:
     [
         ({}, "needs either"),
         ({"begin": ">", "separator": "\0"}, "needs either"),
-        ({"begin": "["}, "not a valid pattern for lines"),
+        ({"begin": "["}, "must be a valid pattern for lines"),
         ({"begin": ".*"}, "matches every line"),
-        ({"begin": b">"}, "not a valid pattern for lines"),
+        ({"begin": b">"}, "must be a valid pattern for lines"),
         ({"separator": "||"}, "one character"),
         ({"separator": "//\n"}, "one character"),
         ({"separator": "\n"}, "one character"),

@@ -109,11 +109,11 @@ def test_a_file_of_one_group_is_cut(
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"city,n\nRome,1\n", "neither a Parquet nor an Arrow file: it may be text"),
+        (b"city,n\nRome,1\n", "neither a Parquet nor an Arrow file: if it is text"),
         (b"ORC\n\x06", "it is an ORC file; pass pyarrow.orc.read_table"),
         (gzip.compress(b"PAR1"), "it is compressed with gzip"),
-        (b"PAR1" + bytes(100), "is damaged, or not complete"),
-        (b"ARROW1\0\0" + bytes(100), "is damaged, or not complete"),
+        (b"PAR1" + bytes(100), "is damaged or incomplete"),
+        (b"ARROW1\0\0" + bytes(100), "is damaged or incomplete"),
     ],
 )
 def test_other_files_are_named(tmp_path: Path, content: bytes, message: str) -> None:
@@ -135,7 +135,7 @@ def test_invalid_input_is_explained(tmp_path: Path) -> None:
     save(tmp_path / "a.parquet", table(3), 3)
     with pytest.raises(InputError, match=r"no column 'town'; it has 'n', 'city'"):
         records(Parquet(tmp_path / "a.parquet", columns=["town"]), tmp_path)
-    with pytest.raises(ConfigError, match="it is a list"):
+    with pytest.raises(ConfigError, match="must be a list"):
         Parquet("a", columns="city")
     with pytest.raises(InputError, match=r"pass Parquet\(…\)"):
         records(Files(tmp_path / "a.parquet"), tmp_path)
@@ -182,7 +182,9 @@ def test_folders_skip_temporary_files_and_refuse_delta_and_iceberg_tables(tmp_pa
     for name, what in (("_delta_log/0.json", "Delta"), ("metadata/1.metadata.json", "Iceberg")):
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).touch()
-        with pytest.raises(InputError, match=f"is an? {what} table, so its files have deleted"):
+        with pytest.raises(
+            InputError, match=f"is an? {what} table, so its files also contain deleted"
+        ):
             describe_input(Parquet(tmp_path))
         (tmp_path / name).unlink()
     (tmp_path / "text").mkdir()
@@ -256,8 +258,8 @@ def test_a_column_that_arrow_cannot_hold() -> None:
 @pytest.mark.parametrize(
     ("frame", "says"),
     [
-        (pd.DataFrame([[1, 2]], columns=["a", "a"]), "several columns 'a'"),
-        (pa.table([[1], [2]], ["a", "a"]), "several columns 'a'"),
+        (pd.DataFrame([[1, 2]], columns=["a", "a"]), "several columns named 'a'"),
+        (pa.table([[1], [2]], ["a", "a"]), "several columns named 'a'"),
         (pl.DataFrame({"a": [Path("x")]}), "column 'a'"),
     ],
     ids=range(3),
@@ -269,7 +271,7 @@ def test_columns_that_would_lose_something(frame: Any, says: str) -> None:
 
 def test_a_file_with_two_columns_of_one_name(tmp_path: Path) -> None:
     pq.write_table(pa.table([[1], [2]], ["a", "a"]), tmp_path / "a")
-    with pytest.raises(InputError, match="has several columns 'a'"):
+    with pytest.raises(InputError, match="has several columns named 'a'"):
         records(Parquet(tmp_path / "a"), tmp_path)
 
 

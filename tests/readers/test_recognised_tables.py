@@ -192,7 +192,7 @@ def test_a_tab_in_a_name_is_no_separator(save, tmp_path, name):
 
 
 def test_advice_for_too_few_given_names(save):
-    with pytest.raises(InputUnreadableError, match="leave that out if the file has a row of names"):
+    with pytest.raises(InputUnreadableError, match="omit the option if the file has a header row"):
         sums(Csv(save("id,city,amount\n1,Rome,2\n"), header=["city", "orders"]))
 
 

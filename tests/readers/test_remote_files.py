@@ -577,7 +577,7 @@ def test_addresses_are_shown_without_passwords_and_queries(address: str, expecte
 def test_options_that_cannot_be_sent() -> None:
     with pytest.raises(ConfigError, match="only contain strings and numbers"):
         describe_input(Files("s3://books/a", storage_options={"session": object()}))
-    with pytest.raises(ConfigError, match="storage_options is a dict"):
+    with pytest.raises(ConfigError, match="storage_options must be a dict"):
         Files("s3://books/a", storage_options="anon")  # type: ignore[arg-type]
 
 

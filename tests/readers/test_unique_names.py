@@ -70,7 +70,7 @@ def test_letters_are_those_of_spreadsheets():
 
 @pytest.mark.parametrize(
     ("first_lines", "message"),
-    [("7,7,7,7,7\n", "seem to be data: '7, 7,"), ("In,,Out,,All\na,b,c,d,e\n", "names of groups")],
+    [("7,7,7,7,7\n", "seem to be data: '7, 7,"), ("In,,Out,,All\na,b,c,d,e\n", "group names")],
 )
 def test_odd_rows_of_names_are_warned_of(tmp_path, first_lines, message):
     (path := tmp_path / "a.csv").write_text(first_lines + "1,2,3,4,5\n" * 4)

@@ -186,7 +186,7 @@ def test_retry_after_is_awaited(web, waits):
 @pytest.mark.parametrize(("seconds", "expected"), [(50, [50, 50]), (3600, [])])
 def test_retry_after_has_a_limit(web, waits, seconds, expected):
     web.refusals = itertools.repeat((429, {"Retry-After": str(seconds)}))
-    with pytest.raises(InputUnreadableError, match=f"asks to wait {seconds} s"):
+    with pytest.raises(InputUnreadableError, match=f"asked to wait another {seconds} s"):
         submit(web.address("a"))
     assert waits == expected
 
@@ -194,7 +194,7 @@ def test_retry_after_has_a_limit(web, waits, seconds, expected):
 def test_short_ranges_are_continued(web):
     web.range_bytes_max = 97
     assert read(submit(web.address("a"))) == LINES
-    with pytest.raises(InputUnreadableError, match="instead of all bytes"):
+    with pytest.raises(InputUnreadableError, match="instead of the whole file"):
         list(read_remote_file(web.address("a")))
 
 

@@ -490,7 +490,7 @@ def test_small_ints_with_none_are_floats_in_pandas() -> None:
 def test_no_column_replaces_another() -> None:
     table = build_table(["a"], [{"value_key": 1, "key": 2}])
     assert table.to_pylist() == [{"key": "a", "value_key": 1, "value_value_key": 2}]
-    with pytest.raises(ConfigError, match="must differ"):
+    with pytest.raises(ConfigError, match="must be unique"):
         build_table(["a"], [1], ["n", "n"])
 
 

@@ -128,7 +128,7 @@ def describe_input(
             ) from None
     if isinstance(data, bytes | bytearray | memoryview):
         raise InputTypeError(
-            f"the input is {type(data).__name__}, which has several meanings; pass "
+            f"the input is {type(data).__name__}, which is ambiguous; pass "
             "data.decode().splitlines() for its lines, [data] for one item, or the path of a file "
             "as a str"
         )
@@ -137,7 +137,7 @@ def describe_input(
         return ItemInput(frame, keyed=False, length=len(frame))
     if method := lazy_frame_method(data):
         raise InputTypeError(
-            f"the input is {with_article(type(data).__name__)}, whose rows are not calculated "
+            f"the input is {with_article(type(data).__name__)}, whose rows have not been computed "
             f"yet; pass the result of its {method}()"
         )
     if isinstance(data, Mapping):
@@ -180,7 +180,7 @@ def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
     kinds = set(map(type, data))
     if any(issubclass(kind, Files) for kind in kinds):
         raise InputTypeError(
-            "the input has Files(...) among its items; name all files in one: Files('a', 'b')"
+            "the input has Files(...) among its items; pass all files in one call: Files('a', 'b')"
         )
     path_types = {kind for kind in kinds if issubclass(kind, os.PathLike)}
     if not path_types:
@@ -189,8 +189,8 @@ def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
         index = next(i for i, item in enumerate(data) if type(item) not in path_types)
         raise InputTypeError(
             f"some items of the input are paths, but item {index} is of type "
-            f"{type(data[index]).__name__}; pass Paths only to read files, or, to map the paths "
-            "themselves, str(path)"
+            f"{type(data[index]).__name__}; to read files, pass only Path objects; to map the "
+            "paths themselves, pass str(path)"
         )
     return list(data)
 
@@ -226,6 +226,6 @@ def _check_encoding(encoding: str, errors: str) -> None:
         codecs.lookup_error(errors)
     except (LookupError, ValueError):
         raise InputEncodingError(
-            f"errors={errors!r} is not a way to handle invalid bytes; it can be 'strict', "
-            "'replace', 'ignore', 'backslashreplace' or 'surrogateescape'"
+            f"errors={errors!r} is not a known error handler; it must be 'strict', 'replace', "
+            "'ignore', 'backslashreplace' or 'surrogateescape'"
         ) from None

@@ -280,7 +280,7 @@ def _parse_datetime(text: str, form: str) -> datetime:
     return datetime(int(year), int(month), int(day), *clock, zone)
 
 
-_OTHER_FORMS = "; for other forms, pass a function of the text as the type"
+_OTHER_FORMS = "; for other formats, pass a parsing function as the type"
 
 _TYPES: dict[str, tuple[Callable[[str, str], Any], str]] = {
     "int": (_parse_int, "a whole number"),

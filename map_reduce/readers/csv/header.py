@@ -154,8 +154,8 @@ def detect_header(
         columns = _column_names(header, rows_below, where)
         if start + sum(line_sizes) >= DETECTION_BYTES and not first.endswith(ends.mark):
             raise InputUnreadableError(
-                f"the names of the columns in {where} do not end within the first "
-                f"{DETECTION_BYTES >> 10} KiB of the file; pass Csv(…, header=False)"
+                f"the column names in {where} do not end within the first {DETECTION_BYTES >> 10} "
+                "KiB of the file; pass Csv(…, header=False)"
             )
     else:
         columns = name_given_columns(rows.columns)
@@ -186,8 +186,8 @@ def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -
     )
     left_out = ", and the lines above it are skipped as a title" if title.lines else ""
     warn(
-        f"the names of the columns in {path!r} are taken from {used}{left_out}. To confirm that, "
-        f"pass Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
+        f"the column names in {path!r} are taken from {used}{left_out}. To confirm that, pass "
+        f"Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
         f"{other} has the names, pass skip_lines={first + title.other_lines}",
         subject=DOUBTFUL_PREAMBLE if title.is_preamble else DOUBTFUL_TITLE,
     )
@@ -255,9 +255,11 @@ def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str)
     try:
         cells: list[str] = next(reader)
     except csv.Error as error:
-        raise InputUnreadableError(f"{where} is not a valid row of CSV: {error}") from error
+        raise InputUnreadableError(f"{where} is not a valid CSV row: {error}") from error
     if reader.line_num > HEADER_LINES_MAX or cells[-1].endswith(END_SENTINEL):
-        raise InputUnreadableError(f"{where} has a quoted field without an end. {NO_QUOTES_ADVICE}")
+        raise InputUnreadableError(
+            f"{where} has a quoted field that does not end. {NO_QUOTES_ADVICE}"
+        )
     if swallows_rows(cells, separator, 0):
         raise InputUnreadableError(
             f"{where} has a quoted name that seems to contain rows. {NO_QUOTES_ADVICE}; "

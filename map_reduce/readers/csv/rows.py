@@ -140,7 +140,8 @@ def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
             pending, pending_bytes = [last[cut:]], len(last) - cut
         if pending_bytes > ROW_BYTES_MAX:
             raise InputUnreadableError(
-                f"{lines.path!r} has a quoted field without an end in {ROW_BYTES_MAX >> 20} MiB"
+                f"{lines.path!r} has a quoted field that does not end within "
+                f"{ROW_BYTES_MAX >> 20} MiB"
             )
         pending.append(data)
         pending_bytes += len(data)
@@ -229,10 +230,12 @@ class CsvReader:
                 yield keys, values, bytes_in
             pending, first = pending[used:], first + used
         if pending:
-            bound = f" in {ROW_BYTES_MAX >> 20} MiB or {ROW_LINES_MAX} lines" if is_endless else ""
+            bound = (
+                f" within {ROW_BYTES_MAX >> 20} MiB or {ROW_LINES_MAX} lines" if is_endless else ""
+            )
             raise InputUnreadableError(
-                f"line {first + 1} of {self._lines.path} has a quoted field without "
-                f"an end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_ADVICE}; "
+                f"line {first + 1} of {self._lines.path} has a quoted field that "
+                f"does not end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_ADVICE}; "
                 'if they are written as \\", pass '
                 "escape='\\\\' or --escape '\\'"
             )
@@ -372,7 +375,7 @@ class CsvReader:
     def _finish_row(self, row: Any, number: int, text: str) -> Any:
         """Finish one row. Returns None for one that is skipped."""
         if isinstance(row, csv.Error):
-            return bad_record(self._lines, number, text, f"is not a valid row of CSV ({row})")
+            return bad_record(self._lines, number, text, f"is not a valid CSV row ({row})")
         width = len(self._columns)
         is_empty_cell = width == len(row) == 1 and text.startswith('""')  # as pandas writes it
         if (
@@ -383,7 +386,7 @@ class CsvReader:
             return None
         if width and (any(row[width:]) or len(row) == 1 < width):
             reason = (
-                f"has a different number of columns than the {width} that have names "
+                f"has a different number of columns than the {width} in the header "
                 f"({shortened(', '.join(self._columns))}). {self._advice(row, number)}"
             )
             return bad_record(self._lines, number, text, reason)
@@ -410,7 +413,7 @@ class CsvReader:
             return f"Quotes join it with the next lines. {NO_QUOTES_ADVICE}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"
-            advice = "It may be a remark" if len(row) == 1 else cause
+            advice = "It may be a comment" if len(row) == 1 else cause
             if not self._lines.keep_bad:
                 advice += (
                     ": correct the file, or skip such lines with "
@@ -422,7 +425,7 @@ class CsvReader:
         if self._lines.format.rows.has_given_names:
             return (
                 f"It has {len(row)}. header= and --header name the columns of the input, not of "
-                "the results: leave that out if the file has a row of names, or else name all "
+                "the results: omit the option if the file has a header row, or else name all "
                 f"columns. If {self._separator!r} is not the separator, pass the right one"
             )
         if len(row) == len(self._columns) + 1:
@@ -441,8 +444,8 @@ class CsvReader:
 def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
     counter(STRAY_QUOTES).add()
     warn(
-        f"rows of CSV may be lost: stray quotes make one row of lines {first_line + 1} to "
-        f"{last_line + 1} of {path}, which look like rows of their own. {NO_QUOTES_ADVICE}",
+        f"rows of CSV may be lost: stray quotes join lines {first_line + 1} to {last_line + 1} of "
+        f"{path} into one row, but they look like separate rows. {NO_QUOTES_ADVICE}",
         subject="stray quotes",
     )
 

@@ -82,8 +82,8 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
         rival = usual
     other = rival if usual is best else best
     problem = (
-        f"the columns from line {number + 1} of {path!r} on may be separated by {best.sign!r} or "
-        f"{rival.sign!r}: {shortened(sample[0].strip())!r}"
+        f"the columns from line {number + 1} of {path!r} onward may be separated by {best.sign!r} "
+        f"or {rival.sign!r}: {shortened(sample[0].strip())!r}"
     )
     advice = f"as in Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"
     if (
@@ -94,7 +94,7 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
     ):
         raise InputUnreadableError(f"{problem}; pass the right one, {advice}")
     warn(
-        f"{problem}. {usual.sign!r} is used; to confirm or change that, pass one, {advice}",
+        f"{problem}. {usual.sign!r} is used; to confirm or change that, pass a separator, {advice}",
         subject="two separators",
     )
     return usual.sign

@@ -36,7 +36,7 @@ from map_reduce.util.user_warnings import warn
 from map_reduce.util.written_numbers import EITHER, NULL_TEXTS
 
 CONVERTERS: AttemptLocal[Mapping[int, Callable[[str], Any]]] = AttemptLocal(
-    lambda: MapReduceError("the functions in types= can be called only by the thread of a task")
+    lambda: MapReduceError("the functions in types= can be called only from a task's thread")
 )
 """The user's functions for columns, by ``ColumnType.function``."""
 
@@ -56,10 +56,10 @@ def find_columns(rules: CellRules, names: Sequence[str], path: str) -> dict[str,
             if (spelled := find_name(name, names)) is None:
                 hint = did_you_mean(name, names)
                 if f"/{name}=" in path:
-                    hint = " (for a column in the names of folders, pass partitions=)"
+                    hint = " (for a column in folder names, pass partitions=)"
                 raise InputUnreadableError(
-                    f"{path!r} has no column {name!r}{hint}, which {argument}= names. Its columns "
-                    f"are {shortened(', '.join(map(repr, names)), 300)}"
+                    f"{path!r} has no column {name!r}{hint}, which is named in {argument}=. Its "
+                    f"columns are {shortened(', '.join(map(repr, names)), 300)}"
                 )
             found[name] = spelled
     return found
@@ -168,8 +168,8 @@ class TypedRows:
         if kind := next((kind for kind in kinds if kind != "str"), None):
             warn(
                 f"the column {name!r} is read as text, because it has no value in the sample for "
-                f"types='infer'. But {self._lines.path!r} has {shown(cells[0])} in it. Name its "
-                f"type: Csv(…, {format_override(name, kind)})",
+                f"types='infer'. But {self._lines.path!r} has {shown(cells[0])} in it. Specify "
+                f"its type: Csv(…, {format_override(name, kind)})",
                 subject=f"the inferred type of {name!r}",
             )
 
@@ -181,7 +181,7 @@ class TypedRows:
             types = format_types(wider if one is column else one for one in rules.types)
             reason += f". To read it as {wider.type}, pass Csv(…, {types})"
         if {*text}.isdisjoint("123456789"):
-            reason += f". If it means that there is no value, pass missing=[{shown(text.strip())}]"
+            reason += f". If it marks a missing value, pass missing=[{shown(text.strip())}]"
         separator = self._lines.format.rows.separator or ","
         cells = (row.get(name, "…") for name in self._lines.format.rows.columns)
         line = separator.join(_quote(cell, separator[0]) for cell in cells)
@@ -211,8 +211,8 @@ def _match_types(
     for column in rules.types:
         if (first := types.setdefault(spelled[column.name], column)) is not column:
             raise InputUnreadableError(
-                f"{first.name!r} and {column.name!r} in types= are both the column "
-                f"{spelled[column.name]!r} of {path!r}; leave one out"
+                f"{first.name!r} and {column.name!r} in types= both refer to the column "
+                f"{spelled[column.name]!r} of {path!r}; remove one of them"
             )
     return types
 

@@ -153,9 +153,9 @@ class _SheetText(ConvertedText):
             self._has_warned = True
             cell = f"{column_letter(min(others))}{number + 1}"
             warn(
-                f"cells of {self._where} are left out, such as {cell}: "
-                f"their column has no name, and is empty in the first {SAMPLE_ROWS} rows. To read "
-                "them, name the column in the sheet, or pass Excel(…, header=[…], skip_lines=…)",
+                f"cells of {self._where} are skipped, such as {cell}: their column has no name, "
+                f"and is empty in the first {SAMPLE_ROWS} rows. To read them, name the column in "
+                "the sheet, or pass Excel(…, header=[…], skip_lines=…)",
                 subject="cells beside the table",
             )
 
@@ -212,14 +212,14 @@ def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
     first, last = rows[0][0], rows[titles][0]
     if title.lines == first:
         raise InputUnreadableError(
-            f"row {first + 1} or row {last + 1} of {where} can name the columns. Pass "
-            f"Excel(…, skip_lines={first}) for the first, or skip_lines={last} for the second"
+            f"either row {first + 1} or row {last + 1} of {where} could hold the column names. "
+            f"Pass Excel(…, skip_lines={first}) for the first, or skip_lines={last} for the second"
         )
     if title.other_lines is not None:
         warn(
-            f"the names of the columns in {where} are taken from row {last + 1}, and the rows "
-            f"above it are skipped as a title. To confirm that, pass Excel(…, skip_lines={last}) "
-            f"or --skip-lines {last}. If row {first + 1} has the names, pass skip_lines={first}",
+            f"the column names in {where} are taken from row {last + 1}, and the rows above it "
+            f"are skipped as a title. To confirm that, pass Excel(…, skip_lines={last}) or "
+            f"--skip-lines {last}. If row {first + 1} has the names, pass skip_lines={first}",
             subject="title or names",
         )
 

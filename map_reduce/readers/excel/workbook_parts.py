@@ -66,7 +66,7 @@ class WorkbookParts:
     def too_large(self, problem: str) -> InputUnreadableError:
         """Return the error for a workbook that is beyond a limit."""
         return InputUnreadableError(
-            f"{self._path!r} is beyond the limit for workbooks: {problem}. If you trust the file, "
+            f"{self._path!r} exceeds the limit for workbooks: {problem}. If you trust the file, "
             "open it in a spreadsheet, and save the sheet as CSV"
         )
 
@@ -97,7 +97,9 @@ class WorkbookParts:
                 parser.Parse(piece, False)
                 bytes_in_element = 0 if ended else bytes_in_element + len(piece)
                 if bytes_in_element > TEXT_BYTES_MAX:
-                    raise self.too_large(f"{name} has a text of over {TEXT_BYTES_MAX >> 20} MiB")
+                    raise self.too_large(
+                        f"{name} has a string longer than {TEXT_BYTES_MAX >> 20} MiB"
+                    )
                 yield from ended
                 ended.clear()
         parser.Parse(b"", True)
@@ -110,7 +112,7 @@ class WorkbookParts:
             with self._archive.open(part) as file:
                 pieces = iter(lambda: file.read(_PIECE_BYTES), b"")
                 if sum(piece.count(b"<") for piece in pieces) > tags_max:
-                    raise self.too_large(f"{part.filename} has more than {tags_max:,} tags of XML")
+                    raise self.too_large(f"{part.filename} has more than {tags_max:,} XML tags")
 
     def _check_size(self, unpacked_bytes: int, packed_bytes: int) -> int:
         """Return the maximum size that ``packed_bytes`` may unpack to."""

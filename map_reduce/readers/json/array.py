@@ -94,7 +94,7 @@ class ArrayParser:
         self._parts = [text[at:]]
         self._length = self._parsed_length = len(text) - at
         if is_last and self._expected != "end":
-            what = "and the end of the array are missing: the file is not complete"
+            what = "and the end of the array are missing: the file is incomplete"
             self.failure = self._error("", what)
         return item_texts
 

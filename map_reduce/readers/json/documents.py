@@ -83,7 +83,7 @@ class JsonItems(ConvertedText):
                 yield from self._object_items()
         elif first == "[":
             raise InputUnreadableError(
-                f"{self._path!r} is itself an array, and has no {self._array!r}; leave out array="
+                f"{self._path!r} is itself an array, and has no {self._array!r}; omit array="
             )
         else:
             raise InputUnreadableError(
@@ -292,7 +292,7 @@ class _JsonText:
         return shortened(self._text[self._at : self._at + 100])
 
     def _error(self, reason: str) -> InputUnreadableError:
-        where = f"at {self.excerpt()!r}" if self.excerpt() else "at its end: it is not complete"
+        where = f"at {self.excerpt()!r}" if self.excerpt() else "at its end: it is incomplete"
         return InputUnreadableError(f"{self._path!r} is not valid JSON ({reason}) {where}")
 
 

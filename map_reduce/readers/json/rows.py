@@ -24,8 +24,8 @@ _BLANK_CHARACTERS = " \t\r\n\x1a" + _IGNORED_PREFIXES
 """A line with only these is empty. Windows' copy command writes 0x1A after joined files."""
 
 _ONE_PER_LINE_ADVICE = (
-    "If it has several values, put each on a line, for example with jq -c . FILE; JsonArray(…) "
-    "reads objects without line ends between them"
+    "If it has several values, put each on its own line, for example with jq -c . FILE; "
+    "JsonArray(…) reads objects without line breaks between them"
 )
 
 _decode = msgspec.json.Decoder().decode
@@ -133,7 +133,7 @@ def _parse_leniently(lines: Lines, number: int, text: str) -> Any:
         elif error.args[0].startswith("Extra data") and rest[0] in "{[":
             reason += f". {_ONE_PER_LINE_ADVICE}"
         elif number and not rest:
-            reason += ". It is cut off: perhaps the file is not complete, or is still being written"
+            reason += ". It is cut off: perhaps the file is incomplete or is still being written"
         elif not rest and text.lstrip()[0] in "[{":
             reason += ". The file seems to be one JSON value over several lines; pass JsonArray(…)"
         return bad_record(lines, number, text, reason)

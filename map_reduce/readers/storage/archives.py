@@ -94,8 +94,8 @@ def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
             except errors.EmptyHeaderError:
                 if archive.offset:  # some programs write no end, so it cannot be an error
                     warn(
-                        f"{path!r} has no mark at its end: if it was cut off, files are missing. "
-                        "Check that it is complete",
+                        f"{path!r} has no end-of-archive marker: if it was cut off, files are "
+                        "missing. Check that it is complete",
                         subject="an archive without an end",
                     )
                 raise

@@ -65,7 +65,7 @@ def _decode_once(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[
         yield from _inflate(pieces, zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS, name)
     else:
         raise InputUnreadableError(
-            f"{name!r} is sent with Content-Encoding: {encoding}, which cannot be decoded; "
+            f"{name!r} was sent with Content-Encoding: {encoding}, which cannot be decoded; "
             "download and unpack it, and pass its path"
         )
 
@@ -85,7 +85,7 @@ def _inflate(pieces: Iterable[bytes], window_bits: int, name: str) -> Iterator[b
         problem = str(error)
     if not inflater.eof:
         raise InputUnreadableError(
-            f"{name!r} is sent with Content-Encoding: deflate, but is damaged: {problem}"
+            f"{name!r} was sent with Content-Encoding: deflate, but is damaged: {problem}"
         )
 
 

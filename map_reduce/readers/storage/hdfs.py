@@ -72,8 +72,8 @@ class NativeCorrections(_CommonCorrections):
         except RuntimeError:  # Hadoop's settings name no such service, or none at all
             if not host:
                 raise ValueError(
-                    "the address names no host, and nor do Hadoop's settings; write "
-                    "hdfs://host/…, or set HADOOP_CONF_DIR"
+                    "neither the address nor Hadoop's settings name a host; write hdfs://host/…, "
+                    "or set HADOOP_CONF_DIR"
                 ) from None
             super().__init__(host, port or NAMENODE_PORT, **settings)  # type: ignore[call-arg]
 
@@ -184,7 +184,7 @@ def plain_message(error: BaseException) -> str:
     if match := _RPC_ERROR.match(text):
         return match[1].replace('\\"', '"')
     if "All DataNodes failed" in text:
-        return "none of the DataNodes that have this part of the file answers"
+        return "none of the DataNodes that have this part of the file responded"
     return text
 
 

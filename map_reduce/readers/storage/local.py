@@ -47,7 +47,7 @@ class OpenFile(io.FileIO):
         if now.st_size == split.file_size:
             reason = "its content was changed"
         elif now.st_size < split.file_size or not split.ending:
-            reason = f"it had {split.file_size} bytes and has {now.st_size}"
+            reason = f"it had {split.file_size} bytes and now has {now.st_size}"
         elif tail_checksum(read_tail(self, split.file_size), now) != split.ending:
             reason = "it was rewritten or replaced by another file"
         else:

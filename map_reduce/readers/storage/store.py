@@ -219,7 +219,9 @@ class RemoteStore:
         if status is None:
             raise vanished_error(split.path)
         if status.size != split.file_size:
-            raise changed_error(split.path, f"it had {split.file_size} bytes and has {status.size}")
+            raise changed_error(
+                split.path, f"it had {split.file_size} bytes and now has {status.size}"
+            )
         if status.mark != split.ending:
             raise changed_error(split.path, "it was rewritten")
         return status

@@ -98,8 +98,8 @@ def _advise_access(name: str) -> str:
         return f"Run kinit {machines}, or {advice.set_variable('HADOOP_USER_NAME')}"
     passing = f"Pass credentials, as in Files({name!r}, storage_options={{…}})"
     if scheme.startswith("http"):
-        return f"{passing}, or put a user and a password into ~/.netrc {machines}"
-    cure = f"{passing}, or put them into the store's configuration {machines}"
+        return f"{passing}, or put a user name and password in ~/.netrc {machines}"
+    cure = f"{passing}, or put them in the store's configuration {machines}"
     if scheme.startswith("s3"):
         return (
             f"{cure}, or {advice.set_variable(*s3.KEY_VARIABLES)}; for public data pass "
@@ -116,8 +116,8 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
         return InputMissingError(f"no file {name!r}")
     if s3.is_archived(error):
         return InputUnreadableError(
-            f"{name!r} is archived, for example in Glacier. Restore it first, as with aws s3api "
-            "restore-object, or pass a pattern that does not match it"
+            f"{name!r} is archived, for example in Glacier. Restore it first, for example with "
+            "aws s3api restore-object, or pass a pattern that does not match it"
         )
     if status == 407 or "Proxy" in type(error).__name__:
         return transient_error(
@@ -135,8 +135,9 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
         )
     if wanted_s := read_retry_after_s(error):
         return transient_error(
-            f"cannot read {name!r}: {reason}. The server asks to wait {wanted_s:.0f} s more, but a "
-            f"request is repeated only for {time_limits.TRIES_S_MAX:g} s; submit the job later",
+            f"cannot read {name!r}: {reason}. The server asked to wait another {wanted_s:.0f} s, "
+            f"but requests are retried for only {time_limits.TRIES_S_MAX:g} s; submit the job "
+            "later",
             reason,
         )
     several = ", after several tries" if tries > 1 else ""
@@ -146,7 +147,9 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
     )
 
 
-def transient_error(message: str, reason: str = "the store did not answer in full") -> InputError:
+def transient_error(
+    message: str, reason: str = "the store's response was incomplete"
+) -> InputError:
     """Return the error for a transient failure. Its cause lets another node try."""
     error = InputUnreadableError(message)
     error.__cause__ = OSError(errno.EIO, reason)

@@ -35,7 +35,7 @@ _BZ2_BLOCKS = (b"1AY&SY", b"\x17\x72\x45\x38\x50\x90")
 
 _IMAGE_ADVICE = (
     "for its bytes, pass WholeFiles(…, binary=True), with unpack=True if it is in an archive; to "
-    "open it in map, pass names as text: [str(path) for path in …]"
+    "open it in map, pass the names as strings: [str(path) for path in …]"
 )
 
 
@@ -85,7 +85,7 @@ def detect_archive_packing(head: bytes, path: str) -> str:
     if packing := _find_packing(head):
         return packing
     raise InputUnreadableError(
-        f"{path!r} is not a tar or zip archive; to get the bytes of the file itself, leave out "
+        f"{path!r} is not a tar or zip archive; to get the bytes of the file itself, omit "
         "unpack=True"
     )
 

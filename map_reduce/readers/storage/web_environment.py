@@ -56,7 +56,7 @@ def _read_logins(path: str, changed_ns: int) -> dict[str, tuple[str, str]]:
     try:
         hosts = netrc.netrc(path).hosts
     except (netrc.NetrcParseError, UnicodeError, OSError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not in the form of .netrc"
+        reason = error.strerror if isinstance(error, OSError) else "it is not a valid .netrc file"
         log.warning("the logins in %s are not used: %s", path, reason)  # errors quote passwords
         return {}
     return {

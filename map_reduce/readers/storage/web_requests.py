@@ -80,7 +80,7 @@ def _exact_url(address: str) -> Any:
 
     scheme, server, path, query, _ = urlsplit(address)
     if scheme not in WEB_SCHEMES:
-        raise ValueError(f"it leads to an address that begins with {scheme}:")
+        raise ValueError(f"it redirects to an address that begins with {scheme}:")
     origin = str(URL(f"{scheme}://{server}")).rstrip("/")
     if {".", ".."} & set(path.split("/")):
         path = urlsplit(urljoin(origin, f"/.{path}")).path

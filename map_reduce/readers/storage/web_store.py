@@ -160,7 +160,7 @@ class WebStore(RemoteStore):
         def is_wanted(response: _RangeResponse) -> bool:
             if response.size != split.file_size:
                 raise changed_error(
-                    split.path, f"it had {split.file_size} bytes and has {response.size}"
+                    split.path, f"it had {split.file_size} bytes and now has {response.size}"
                 )
             if response.mark == split.ending:
                 return True
@@ -208,7 +208,9 @@ class WebStore(RemoteStore):
             whole = re.fullmatch(r"bytes 0-(\d+)/(\d+)", header)
             if not whole or int(whole[1]) + 1 != int(whole[2]):
                 response.close()
-                raise ConnectionError(f"the server sent {header or 'a part'} instead of all bytes")
+                raise ConnectionError(
+                    f"the server sent {header or 'a part'} instead of the whole file"
+                )
         return answer
 
     async def _pending_encodings(self, response: Any) -> tuple[str, ...]:
@@ -247,7 +249,7 @@ class WebStore(RemoteStore):
             if response.status == 206 and content_range:
                 if content_range[1] != str(start):
                     raise ConnectionError(
-                        f"the server sent {header} instead of the bytes from {start} on"
+                        f"the server sent {header} instead of the bytes starting at {start}"
                     )
                 if not is_wanted(result):
                     return result

@@ -71,8 +71,8 @@ def column_values(
             return [*_one_by_one(name, column, convert or _as_py, problems)]
     except KeyError as error:  # of zoneinfo or pytz
         raise ConfigError(
-            f"column {name!r} has a time zone that is unknown here ({error}). To get or "
-            f"update it, {advice.install('tzdata')}; or read only other columns"
+            f"column {name!r} has a time zone that is unknown here ({error}). To get or update "
+            f"it, {advice.install('tzdata')}; or exclude this column"
         ) from error
 
 

@@ -334,7 +334,7 @@ def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> Tab
             table = _ArrowTable(source, size, columns)
         else:
             packing = detect_packing(first, path)
-            advice = "it may be text; then pass Csv(…)"
+            advice = "if it is text, pass Csv(…)"
             if packing:
                 advice = f"it is compressed with {packing}; unpack it first"
             for magic, name, reader in _OTHER_TABLES:
@@ -343,7 +343,7 @@ def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> Tab
             raise InputUnreadableError(f"{path!r} is neither a Parquet nor an Arrow file: {advice}")
     if len({*table.names}) < len(table.names):
         duplicate = next(name for name in table.names if table.names.count(name) > 1)
-        raise InputUnreadableError(f"{path!r} has several columns {duplicate!r}; rename them")
+        raise InputUnreadableError(f"{path!r} has several columns named {duplicate!r}; rename them")
     available = {*table.names, *parse_partition_columns(path, columns, table.names)}
     spelled = tuple(find_name(name, available) or name for name in columns)
     if spelled != columns and len({*spelled}) == len({*columns}):
@@ -367,4 +367,4 @@ def reporting_damage(path: str) -> Iterator[None]:
     except Exception as error:  # of pyarrow, which has several kinds
         if isinstance(error, OSError) and error.errno:
             raise InputUnreadableError(f"cannot read {path!r}: {error}") from error
-        raise InputUnreadableError(f"{path!r} is damaged, or not complete: {error}") from error
+        raise InputUnreadableError(f"{path!r} is damaged or incomplete: {error}") from error

@@ -40,7 +40,7 @@ PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
 def name_partition_folder(column: str, value: Any) -> str:
     """Return a name such as ``year=2026/``. Raises ValueError if no name can hold the value."""
     if value == _HIVE_NULL:
-        raise ValueError(f"the text {_HIVE_NULL} stands for None in the names of folders")
+        raise ValueError(f"the text {_HIVE_NULL} stands for None in folder names")
     text = _HIVE_NULL if value is None else quote(str(value), safe="")
     if isinstance(value, bool):
         text = text.lower()
@@ -49,7 +49,7 @@ def name_partition_folder(column: str, value: Any) -> str:
     elif is_reserved_name(f"{column}={text}") and text.endswith("."):
         text = f"{text[:-1]}%2E"
     if len(f"{column}={text}".encode()) > NAME_BYTES_MAX:
-        raise ValueError(f"its {column!r} is too long for the name of a folder")
+        raise ValueError(f"its {column!r} is too long for a folder name")
     return f"{column}={text}/"
 
 

@@ -81,7 +81,7 @@ def _without_mark(first: bytes, format: TextFormat, path: str) -> TextFormat:
     if name in ("utf-16", "utf-32"):
         if not evident.startswith(name) and first:
             raise InputEncodingError(
-                f"{path!r} has no byte-order mark, so its {name} can have two byte orders; pass "
+                f"{path!r} has no byte-order mark, so its {name} byte order is unknown; pass "
                 f'encoding="{name}-le" (usual on Windows) or "{name}-be"'
             )
         return msgspec.structs.replace(format, encoding=evident or f"{name}-le")
@@ -116,8 +116,8 @@ def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
     around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
     if len(around.translate(None, _CONTROLS)) < len(around):
         return (
-            "It also has control characters, so it is probably damaged or not a text file; leave "
-            'it out, or pass errors="replace" to read it anyway'
+            "It also has control characters, so it is probably damaged or not a text file; exclude "
+            'it, or pass errors="replace" to read it anyway'
         )
     lenient = 'to replace such bytes, pass errors="replace"'
     non_ascii = [

@@ -38,8 +38,8 @@ class SeparatedRecords(RecordKind):
     ) -> tuple[TextFormat, int, int]:
         if not has_unambiguous_line_end(format):
             raise InputEncodingError(
-                f"in {format.encoding}, {format.line_end!r} can be part of a letter, so it cannot "
-                f"separate records; save {path!r} in UTF-8, for example with iconv"
+                f"in {format.encoding}, {format.line_end!r} can be part of a character, so it "
+                f"cannot separate records; save {path!r} in UTF-8, for example with iconv"
             )
         return super().begin(first, format, start, path)
 

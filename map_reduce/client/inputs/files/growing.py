@@ -107,7 +107,7 @@ def _last_complete_line(
         start -= start % width
         end = ends.last(file.read_at(start, size - start))
         if end and start + end < size:
-            log.info("%s is being written: its last line is not complete, and skipped", path)
+            log.info("%s is being written: its last line is incomplete and was skipped", path)
         return start + end if end else size
     start = size - size % width
     more = file.read_at(start, min(DETECTION_BYTES, new_size - start))
@@ -120,4 +120,6 @@ def _await_quiet(path: str, status: os.stat_result) -> None:
     if abs(age_s) < QUIET_S:
         time.sleep(QUIET_S - max(0.0, age_s))
     if abs(age_s) < RECENT_S:
-        log.info("%s is new, and has no last line end: a program can still be writing it", path)
+        log.info(
+            "%s is new and does not end with a line break: a program may still be writing it", path
+        )

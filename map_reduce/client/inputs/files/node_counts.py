@@ -58,7 +58,7 @@ def count_on_nodes(
             errors.append(error)
             waiting.append(batch)
     if waiting:
-        log.warning("no node has counted the lines, so the script reads the files: %s", errors[0])
+        log.warning("no node counted the lines, so the script reads the files: %s", errors[0])
     return counts
 
 

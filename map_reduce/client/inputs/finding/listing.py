@@ -65,8 +65,8 @@ def stat_file(path: str) -> os.stat_result:
         raise local.unreadable_error(path, error) from error
     if stat.S_ISDIR(status.st_mode):
         raise InputUnreadableError(
-            f"{path!r} is a directory; for the files in it pass {join_path(path, '*')!r}, "
-            f"for those in its subdirectories too {join_path(path, '**', '*')!r}"
+            f"{path!r} is a directory; for the files in it pass {join_path(path, '*')!r}, or "
+            f"{join_path(path, '**', '*')!r} to include subdirectories"
         )
     if not stat.S_ISREG(status.st_mode) and not _is_pipe(path, status):
         raise InputUnreadableError(

@@ -152,7 +152,7 @@ class StoreSearch(FileSearch):
         if not address.endswith(store.path):
             plain = f"{address.partition('://')[0]}://{store.path}"
             raise InputUnreadableError(
-                f"{redact_address(address)!r} has more parts than a path, so it cannot be a "
+                f"{redact_address(address)!r} contains more than a path, so it cannot be a "
                 f"pattern; pass {redact_address(plain)!r}, and the other parts as storage_options"
             )
         self._server = address.removesuffix(store.path)
@@ -166,8 +166,8 @@ class StoreSearch(FileSearch):
             and address.partition("://")[0] in storage_store.OBJECT_STORES
         ):
             raise InputUnreadableError(
-                f"{redact_address(address)!r} has a wildcard in the name of its bucket; pass a "
-                "pattern for each bucket"
+                f"{redact_address(address)!r} has a wildcard in its bucket name; pass a pattern "
+                "for each bucket"
             )
         super().__init__(store, root, PathPattern(parts))
 

@@ -199,6 +199,6 @@ def _hudi_error(table: str) -> InputUnreadableError:
 
 def _versioned_error(table: str, kind: str, package: str, rows: str) -> InputUnreadableError:
     return InputUnreadableError(
-        f"{table} is {kind} table, so its files have deleted rows, too. Install {package}, and "
+        f"{table} is {kind} table, so its files also contain deleted rows. Install {package}, and "
         f"pass {rows}"
     )

@@ -74,8 +74,8 @@ class WebSearch(FileSearch):
     def _list(self, folder: ListedEntry) -> list[ListedEntry]:
         if len(folder.path) > DEPTH_MAX:
             raise store_errors.transient_error(
-                f"the folders of {redact_address(self._root)!r} are more than {DEPTH_MAX} deep, so "
-                "their links probably form a circle; pass a pattern without **"
+                f"the folders of {redact_address(self._root)!r} are more than {DEPTH_MAX} levels "
+                "deep, so their links probably form a cycle; pass a pattern without **"
             )
         location, mark, query = folder.file.address.partition("?")
         address = f"{location.rstrip('/')}/{mark + query or self._query}"
@@ -119,7 +119,7 @@ class WebSearch(FileSearch):
                 more = self._parse(self._web.page(self._authorise(page)))
             except InputError as error:
                 raise store_errors.transient_error(
-                    f"a page of the list of files is missing: {error}"
+                    f"a page of the file listing is missing: {error}"
                 ) from None
             is_new = any(link not in links and path_below(moved_to, link) for link in more.entries)
             links |= dict.fromkeys(more.entries)
@@ -151,7 +151,7 @@ class WebSearch(FileSearch):
             return file
         error = InputUnreadableError(
             f"the page has several links to {redact_address(link)!r} that differ in their query, "
-            "and they can be one file or several; pass the addresses that you want to read"
+            "and they could be one file or several; pass the addresses that you want to read"
         )
         return file._replace(error=error)
 

@@ -104,8 +104,8 @@ class _SampledCells:
         absent = sorted({*missing, *(text.strip() for text in odd)})
         warn(
             f"types='infer' reads the column {self._name!r} as text and not as {kind}, because "
-            f"{path!r} has {shown(odd[0])} in it. If that means that there is no value, pass "
-            f"Csv(…, missing={absent!r}). If the column is text, pass "
+            f"{path!r} has {shown(odd[0])} in it. If that marks a missing value, pass Csv(…, "
+            f"missing={absent!r}). If the column is text, pass "
             f"{format_override(self._name, 'str')}",
             subject=f"the inferred type of {self._name!r}",
         )

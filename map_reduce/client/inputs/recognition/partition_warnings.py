@@ -71,9 +71,9 @@ def warn_of_partitions(files: FileInput, work: object) -> None:
     reader = "Parquet" if is_table else _READERS[rows.kind]
     problem = "so it is read as text" if is_table else "so the rows lack it"
     warn(
-        f"the column {used[0]!r} of {files.name_of(files.paths[0])!r} is only in the "
-        f"names of folders, {problem}. To get it with its type, pass {reader}(…, "
-        f"partitions={{{listed}}}). To keep the rows as they are, pass partitions={{}}",
+        f"the column {used[0]!r} of {files.name_of(files.paths[0])!r} appears only in folder "
+        f"names, {problem}. To get it with its type, pass {reader}(…, partitions={{{listed}}}). "
+        "To keep the rows as they are, pass partitions={}",
         subject=f"the partitions {listed}",
     )
 

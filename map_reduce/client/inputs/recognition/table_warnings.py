@@ -91,18 +91,17 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     where = f"line {number + 1} of {path!r}"
     advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
     if files.format.rows.columns and _casefold(rows[0]) == _casefold(written):
-        return f"{where} repeats the names of the columns; to skip it, {advice}"
+        return f"{where} repeats the column names; to skip it, {advice}"
     if not files.format.rows.columns and _is_data(written, rows[:ROWS_COMPARED]):
         return (
-            f"the names of the columns in {path!r} seem to be data: "
-            f"{shortened(', '.join(written))!r}. If the first row has no names, pass Csv(…, "
-            "header=False), or a list of names as header"
+            f"the column names in {path!r} seem to be data: {shortened(', '.join(written))!r}. If "
+            "the first row has no names, pass Csv(…, header=False), or a list of names as header"
         )
     others = rows[1 : 1 + ROWS_COMPARED]
     if "" in written and _has_names(rows[0], others):
         shown = shortened(", ".join(rows[0]))
         return (
-            f"{where} seems to name the columns, below names of groups: {shown!r}. To use these "
+            f"{where} seems to name the columns, below group names: {shown!r}. To use these "
             f"names, pass Csv(…, skip_lines={number})"
         )
     if columns and _has_units(rows[0], others):

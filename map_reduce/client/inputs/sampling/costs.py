@@ -113,7 +113,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         )
     if source.pipes:
         raise InputTypeError(
-            f"a sample from the pipe {source.pipes[0]} would be missing in the job; pass files"
+            f"a sample from the pipe {source.pipes[0]} would be missing from the job; pass files"
         )
     plan = cutting.plan_file_splits(source, slots)
     texts = list(plan.texts())
@@ -167,7 +167,7 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
     records, total = source.records, find_length(source.records)
     if isinstance(records, Iterator) or total is None:
         raise InputTypeError(
-            "a sample from an iterator would be missing in the job; pass a list, another "
+            "a sample from an iterator would be missing from the job; pass a list, another "
             "container or files"
         )
     size = max(PIECE_ITEMS_MIN, min(int(share * total) // PIECES, PIECE_ITEMS_MAX))
