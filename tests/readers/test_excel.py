@@ -276,7 +276,7 @@ TOO_LARGE = {
     "padded": ({"rows": "<row/>" * 800_000, "others": {"a.png": NOISE}}, "100 times as much"),
     "all strings": ({"strings": LONG * 20}, "shared strings unpack"),
     "many styles": ({"others": {STYLES: f"<cellXfs>{'<xf/>' * 40_000}</cellXfs>"}}, "XML tags"),
-    "empty rows": ({"rows": "<row/>" * 40_000}, "32,768 tags"),
+    "empty rows": ({"rows": "<row/>" * 40_000}, "32,768 XML tags"),
     "cell": ({"rows": f"<row>{inline('x' * 500_000)}</row>"}, "has a string longer than"),
     "long row": ({"rows": f"<row>{SHARED * 900}</row>", "strings": LONG}, "a row has more"),
     "wide row": ({"rows": f"<row>{'<c/>' * 20_000}</row>"}, "18,278 columns"),
