@@ -63,19 +63,21 @@ class Retry(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if type(self.attempts) is not int or self.attempts < 1:
             raise ConfigError(
-                f"Retry(attempts={shown(self.attempts)}): it is the number of calls for one "
-                "record, at least 1"
+                f"Retry(attempts={shown(self.attempts)}): attempts (the number of calls per "
+                "record) must be a whole number, at least 1"
             )
         is_function = callable(self.on) and not isinstance(self.on, type)
         if not (self.on is None or is_function or _are_error_types(self.on)):
             raise ConfigError(
-                f"Retry(on={shown(self.on)}): give a class of exceptions, a tuple of them, or a "
+                f"Retry(on={shown(self.on)}): expected an exception class, a tuple of them, or a "
                 "function that takes an exception"
             )
         for name in ("backoff_s", "backoff_s_max"):
             seconds = getattr(self, name)
             if type(seconds) not in (int, float) or not 0 <= seconds < math.inf:
-                raise ConfigError(f"Retry({name}={shown(seconds)}): give seconds, at least 0")
+                raise ConfigError(
+                    f"Retry({name}={shown(seconds)}): expected a number of seconds, at least 0"
+                )
 
     def covers(self, error: BaseException) -> bool:
         """Return whether a call that raised this error should be retried."""
@@ -134,7 +136,7 @@ def choose_policy(
     if concurrency is None and is_async(function):
         concurrency = ASYNC_CONCURRENCY
     if not isinstance(dedupe, bool):
-        raise ConfigError(f"dedupe is {shown(dedupe)}; it can be True or False")
+        raise ConfigError(f"dedupe must be True or False, got {shown(dedupe)}")
     if not dedupe and all(
         given is None for given in (concurrency, rate, retry, version, calls_max)
     ):
@@ -171,8 +173,8 @@ def parse_rate(rate: object) -> float:
             if seconds is not None:
                 return calls / (units * seconds)
     raise ConfigError(
-        f'rate is {shown(rate)}; write calls for a time, such as "10/s", "600/min", "5000/hour" or '
-        '"100/10s"'
+        'rate must be a number of calls per period, such as "10/s", "600/min", "5000/hour" or '
+        f'"100/10s", got {shown(rate)}'
     )
 
 
@@ -181,8 +183,8 @@ def _check_concurrency(concurrency: object) -> int:
         return 0
     if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
         raise ConfigError(
-            f"concurrency is {shown(concurrency)}; it is the number of calls in flight, at least 1 "
-            f"and at most {CONCURRENCY_MAX:,}"
+            "concurrency (the number of calls in flight) must be a whole number, at least 1 and "
+            f"at most {CONCURRENCY_MAX:,}, got {shown(concurrency)}"
         )
     return concurrency
 
@@ -191,15 +193,16 @@ def _check_calls_max(calls_max: object) -> int | None:
     if calls_max is None or (type(calls_max) is int and 0 <= calls_max < 1 << 53):
         return calls_max
     raise ConfigError(
-        f"calls_max is {shown(calls_max)}; it is the most calls of a run, a whole number such as "
-        "20_000"
+        "calls_max (the maximum number of calls in a run) must be a whole number, such as 20_000, "
+        f"got {shown(calls_max)}"
     )
 
 
 def _check_version(version: object) -> str | None:
     if type(version) not in (str, int, type(None)) or version == "":
         raise ConfigError(
-            f'version is {shown(version)}; give a text or a whole number, such as "2"'
+            'version must be a non-empty string or a whole number, such as "2", got '
+            f"{shown(version)}"
         )
     return None if version is None else str(version)
 
@@ -210,6 +213,6 @@ def _check_retry(retry: object) -> Retry | None:
     if type(retry) is int:
         return Retry(attempts=retry)
     raise ConfigError(
-        f"retry is {shown(retry)}; write Retry(attempts=5, on=OSError), "
-        "from map_reduce import Retry"
+        "retry must be a number of attempts or a map_reduce.Retry, such as Retry(attempts=5, "
+        f"on=OSError), got {shown(retry)}"
     )

@@ -96,7 +96,7 @@ class Counter:
                 return
             count = counts.get(self.name, 0) + amount
             if not -COUNT_MAX <= count <= COUNT_MAX:
-                raise CounterError(f"{self!r} is too large: a counter has 62 bits")
+                raise CounterError(f"{self!r} is too large: counters are limited to 62 bits")
             if self.name not in counts and len(counts) >= COUNTERS_MAX:
                 raise _too_many_counters(self.name)
             counts[self.name] = count
@@ -118,18 +118,20 @@ def counter(name: str) -> Counter:
     """
     if type(name) is not str or not 0 < len(name) <= NAME_CHARACTERS_MAX:
         raise CounterError(
-            f"a counter's name is a str of 1 to {NAME_CHARACTERS_MAX} characters, not {shown(name)}"
+            f"a counter's name must be a str of 1 to {NAME_CHARACTERS_MAX} characters, got "
+            f"{shown(name)}"
         )
     if not name.isprintable():
-        raise CounterError(f"a counter's name must be printable, so it can't be {name!r}")
+        raise CounterError(f"a counter's name must be printable, got {name!r}")
     return Counter(name)
 
 
 def _too_many_counters(name: str) -> CounterError:
     """Return the error for ``name`` being one counter too many."""
     return CounterError(
-        f"{counter(name)!r} is one counter too many: a job has at most {COUNTERS_MAX} counters. "
-        "To count many different things, return (thing, 1) pairs from map, and sum them in reduce"
+        f"{counter(name)!r} is one counter too many: a job can have at most {COUNTERS_MAX} "
+        "counters. To count many different things, return (thing, 1) pairs from map, and sum them "
+        "in reduce"
     )
 
 
@@ -160,7 +162,7 @@ _NO_ORIGIN = Origin("", 0)
 
 _origin_sources: AttemptLocal[OriginSource] = AttemptLocal(
     lambda: UserCodeError(
-        "origin() was called in a thread that user code has started, and several records are being "
+        "origin() was called in a thread that user code started, and several records are being "
         "mapped in this process: call it in the thread that called map"
     )
 )

@@ -56,15 +56,17 @@ class Skip(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if (self.up_to is None) == (self.share is None):
-            raise ConfigError("write either Skip(up_to=10) or Skip(share=0.01)")
+            raise ConfigError(
+                "Skip takes either up_to or share, as in Skip(up_to=10) or Skip(share=0.01)"
+            )
         if self.up_to is not None and not (type(self.up_to) is int and self.up_to >= 0):
             raise ConfigError(
-                f"Skip(up_to={self.up_to!r}): the number of records that can be skipped is a "
-                "whole number"
+                f"Skip(up_to={self.up_to!r}): the number of records that can be skipped must be a "
+                "whole number, at least 0"
             )
         if self.share is not None and not (_is_number(self.share) and 0 <= self.share <= 1):
             raise ConfigError(
-                f"Skip(share={self.share!r}): the share of records that can be skipped is "
+                f"Skip(share={self.share!r}): the share of records that can be skipped must be "
                 "between 0 and 1"
             )
 
@@ -83,8 +85,8 @@ class Skip(msgspec.Struct, frozen=True):
         if match := re.fullmatch(r"skip:(\d+(?:\.\d+)?)%", text):
             return Skip(share=float(match[1]) / 100)
         raise ConfigError(
-            f"on_bad_record is {text!r}; it can be 'fail', 'skip:10' (up to ten) or 'skip:1%', "
-            "or 'skip' for any number"
+            "on_bad_record must be 'fail', 'skip:10' (up to ten), 'skip:1%' or 'skip' (any "
+            f"number), got {text!r}"
         )
 
 
@@ -120,19 +122,23 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
         if not isinstance(files, list | tuple) or not all(
             isinstance(path, str | os.PathLike) for path in files
         ):
-            raise ConfigError(f"Cache(files={shown(self.files)}): give a path, or a list of paths")
+            raise ConfigError(
+                f"Cache(files={shown(self.files)}): files must be a path or a list of paths"
+            )
         force_setattr(self, "files", tuple(map(os.fspath, files)))
         if self.version == "" or type(self.version) not in (str, int, type(None)):
             raise ConfigError(
-                f'Cache(version={shown(self.version)}): give a text or a whole number, such as "2"'
+                f"Cache(version={shown(self.version)}): version must be a non-empty string or a "
+                'whole number, such as "2"'
             )
         codes = [self.take_over] if isinstance(self.take_over, str) else self.take_over
         if not isinstance(codes, list | tuple) or not all(
             isinstance(code, str) and re.fullmatch(r"[0-9a-f]+", code) for code in codes
         ):
             raise ConfigError(
-                f"Cache(take_over={shown(self.take_over)}): give the code that the warning about "
-                "stored answers names, or a list of such codes. estimate() shows it without a call"
+                f"Cache(take_over={shown(self.take_over)}): take_over must be the code from the "
+                "warning about stored answers, or a list of such codes. estimate() shows the code "
+                "without making any calls"
             )
         force_setattr(self, "take_over", tuple(codes))
 
@@ -207,13 +213,15 @@ class Options(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if self.seed is not None:
             if isinstance(self.seed, bool) or not hasattr(self.seed, "__index__"):
-                raise ConfigError(f"seed is {shown(self.seed)}; it is a whole number, such as 42")
+                raise ConfigError(
+                    f"seed must be a whole number, such as 42, got {shown(self.seed)}"
+                )
             force_setattr(self, "seed", int(self.seed))
         choose_policy(None, self.concurrency, self.rate, self.retry, calls_max=self.calls_max)
         if not isinstance(self.on_bad_record, str | Skip):
             raise ConfigError(
-                f"on_bad_record is {self.on_bad_record!r}; it can be 'fail', Skip(up_to=10) or "
-                "Skip(share=0.01)"
+                "on_bad_record must be 'fail', Skip(up_to=10) or Skip(share=0.01), got "
+                f"{self.on_bad_record!r}"
             )
         if isinstance(self.on_bad_record, str):
             force_setattr(self, "on_bad_record", Skip.parse(self.on_bad_record) or "fail")
@@ -222,49 +230,48 @@ class Options(msgspec.Struct, frozen=True):
             _is_number(timeout_s) and TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX
         ):
             raise ConfigError(
-                f"timeout_s is {timeout_s!r}; it is a number of seconds, at least "
-                f"{TIMEOUT_S_MIN:g} and at most {TIMEOUT_S_MAX:g}; or math.inf for no limit"
+                f"timeout_s must be between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:g} seconds, or "
+                f"math.inf for no limit, got {timeout_s!r}"
             )
         if memory_mb is not None and not (
             type(memory_mb) is int and MEMORY_MB_MIN <= memory_mb <= MEMORY_MB_MAX
         ):
             raise ConfigError(
-                f"memory_mb_max is {memory_mb!r}; it is a whole number of MiB, at least "
-                f"{MEMORY_MB_MIN} and at most {MEMORY_MB_MAX}"
+                f"memory_mb_max must be a whole number of MiB between {MEMORY_MB_MIN} and "
+                f"{MEMORY_MB_MAX}, got {memory_mb!r}"
             )
         if not (_is_number(self.priority) and PRIORITY_MIN <= self.priority <= PRIORITY_MAX):
             raise ConfigError(
-                f"priority is {self.priority!r}; it is a number, at least {PRIORITY_MIN:g} and at "
-                f"most {PRIORITY_MAX:g}"
+                f"priority must be a number between {PRIORITY_MIN:g} and {PRIORITY_MAX:g}, got "
+                f"{self.priority!r}"
             )
         ttl_s = self.result_ttl_s
         if ttl_s is not None and not (_is_number(ttl_s) and 1 <= ttl_s <= TTL_S_MAX):
             raise ConfigError(
-                f"result_ttl_s is {ttl_s!r}; it is a number of seconds, at least 1 and at most "
-                f"{TTL_S_MAX:g}"
+                f"result_ttl_s must be between 1 and {TTL_S_MAX:g} seconds, got {ttl_s!r}"
             )
         workers, gpus = self.workers_per_node, self.gpus_per_worker
         if workers is not None and not (type(workers) is int and 1 <= workers <= PER_NODE_MAX):
             raise ConfigError(
-                f"workers_per_node is {workers!r}; it is a whole number from 1 to {PER_NODE_MAX}"
+                f"workers_per_node must be a whole number from 1 to {PER_NODE_MAX}, got {workers!r}"
             )
         if not (type(gpus) is int and 0 <= gpus <= PER_NODE_MAX):
             raise ConfigError(
-                f"gpus_per_worker is {gpus!r}; it is a whole number from 0 to {PER_NODE_MAX}"
+                f"gpus_per_worker must be a whole number from 0 to {PER_NODE_MAX}, got {gpus!r}"
             )
         if self.on_package_mismatch not in ("warn", "fail", "ignore"):
             raise ConfigError(
-                f"on_package_mismatch is {shown(self.on_package_mismatch)}; it can be 'warn', "
-                "'fail' or 'ignore'"
+                "on_package_mismatch must be 'warn', 'fail' or 'ignore', got "
+                f"{shown(self.on_package_mismatch)}"
             )
         if type(self.profile) is not bool:
-            raise ConfigError(f"profile is {self.profile!r}; it can be True or False")
+            raise ConfigError(f"profile must be True or False, got {self.profile!r}")
         if self.backups is not None and type(self.backups) is not bool:
-            raise ConfigError(f"backups is {self.backups!r}; it can be True, False or None")
+            raise ConfigError(f"backups must be True, False or None, got {self.backups!r}")
         if not isinstance(self.cache, bool | Cache):
             raise ConfigError(
-                f"cache is {shown(self.cache)}; it can be True, False or a Cache(…) of map_reduce. "
-                "The folder of the cache is set by MR_CACHE_FOLDER"
+                f"cache must be True, False or a map_reduce.Cache(…), got {shown(self.cache)}. To "
+                "choose the cache folder, set MR_CACHE_FOLDER"
             )
 
     @property
@@ -281,7 +288,10 @@ class Options(msgspec.Struct, frozen=True):
 def check_options(options: object) -> Options:
     """Return the options of a job. Raises ConfigError if they are something else."""
     if not isinstance(options, Options):
-        raise ConfigError(f"options is {shown(options)}; {_options_advice(options)}")
+        raise ConfigError(
+            f"options must be a map_reduce.Options, got {shown(options)}; "
+            f"{_options_advice(options)}"
+        )
     return options
 
 
@@ -294,8 +304,8 @@ def check_combiner(reduce: object, combine: object) -> None:
     if isinstance(combine, Reducer) and not combine.plain:
         raise FunctionError(
             f"{combine!r} cannot be the combiner of another reduce function, which could not "
-            "distinguish combined values from values of map. Pass it as reduce: it combines by "
-            "itself"
+            "distinguish combined values from the values that map returns. Pass it as reduce "
+            "instead: it needs no separate combiner"
         )
 
 
@@ -304,8 +314,8 @@ def _options_advice(options: object) -> str:
     names = Options.__struct_fields__
     if isinstance(options, dict) and options.keys() <= set(names):
         inside = ", ".join(f"{name}={shown(value)}" for name, value in options.items())
-        return f"write Options({inside}), from map_reduce import Options"
-    return f"it is an Options(…) of map_reduce, which takes {', '.join(names)}"
+        return f"write Options({inside})"
+    return f"Options(…) takes {', '.join(names)}"
 
 
 def _is_number(value: object) -> bool:
@@ -352,11 +362,11 @@ class Job(msgspec.Struct, frozen=True):
         check_options(self.options)
         if type(self.sort_values) is not bool and not callable(self.sort_values):
             raise ConfigError(
-                f"sort_values is {self.sort_values!r}; it can be True, False, or a function that "
-                "returns the sort key of a value"
+                "sort_values must be True, False or a function that returns the sort key of a "
+                f"value, got {self.sort_values!r}"
             )
         if type(self.sort) is not bool:
-            raise ConfigError(f"sort is {self.sort!r}; it can be True or False")
+            raise ConfigError(f"sort must be True or False, got {self.sort!r}")
         if isinstance(self.reduce, Mapping):
             from map_reduce.reducers import as_reducer  # late: few jobs have a dict of reducers
 

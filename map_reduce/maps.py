@@ -161,7 +161,8 @@ def fields(
     """
     if decimal not in (None, ".", ",") or (decimal and number is None):
         raise FunctionError(
-            f"maps.fields(…, decimal={shown(decimal)}): decimal is '.' or ',', and needs number="
+            f"maps.fields(…, decimal={shown(decimal)}): decimal must be '.' or ',', and requires "
+            "number="
         )
     return Fields(field, separator, value, number, decimal or UNKNOWN)
 
@@ -304,7 +305,9 @@ class Fields(_ConfiguredMap):
             )
         for field in self.all:
             if type(field) not in (int, str):
-                raise FunctionError(f"{self!r}: a field is a number or a name, not {shown(field)}")
+                raise FunctionError(
+                    f"{self!r}: a field must be a number or a name, got {shown(field)}"
+                )
             if field == 0:
                 raise FunctionError(f"{self!r}: fields are counted from 1, as in awk and cut")
         self.pick = self._make_picker()
@@ -394,8 +397,8 @@ class Fields(_ConfiguredMap):
         if not -len(parts) <= field <= len(parts):
             what = "line" if isinstance(record, str) else "row"
             raise ValueError(
-                f"{self!r}: the {what} ends after field {len(parts)}; to leave such {what}s out, "
-                "use on_bad_record"
+                f"{self!r}: the {what} ends after field {len(parts)}; to skip such {what}s, use "
+                "on_bad_record"
             )
         return parts[field - 1 if field > 0 else field]
 
@@ -413,7 +416,7 @@ class Fields(_ConfiguredMap):
             ) from None
         except (TypeError, ValueError):
             raise ValueError(
-                f"{self!r}: field {self.value!r} is not a number, but {shown(value)}"
+                f"{self!r}: field {self.value!r} is not a number: {shown(value)}"
             ) from None
 
 

@@ -162,8 +162,8 @@ class BadRecordFilter:
             raise UserCodeFailure(
                 BadRecordsError,
                 "",
-                "too many records and keys failed: there are more than on_bad_record allows. "
-                f"Those of this task:{listing}",
+                "too many records and keys failed: more than on_bad_record allows. In this "
+                f"task:{listing}",
             )
 
     def needs_second_try(self, record: tuple[str, int | str], failure: UserCodeFailure) -> bool:

@@ -137,5 +137,5 @@ def record_origin(split: Split, batch: Batch, index: int) -> Origin:
 def require_block(block: Path | None) -> Path:
     """Return the file with the bytes of a split that is a block."""
     if block is None:
-        raise ValueError("the split is a block, and no file with its bytes was handed in")
+        raise ValueError("the split is a block, and no file with its bytes was provided")
     return block

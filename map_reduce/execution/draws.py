@@ -15,7 +15,7 @@ from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.user_warnings import warn
 
 _ADVICE = (
-    "Write Options(seed=42), or --seed 42: then each item gets numbers of its own, which are the "
+    "Use Options(seed=42) or --seed 42 to give each item its own random numbers, which are the "
     "same in every run"
 )
 
@@ -73,8 +73,8 @@ def watch_unseeded_job(functions: Any, notes: Collection[str]) -> None:
         )
     _watch(
         PROCESS.lost_seeds,
-        "a random generator in a global variable. Its seed does not reach the workers, so each "
-        "run gives other numbers",
+        "a random generator in a global variable. Its seed does not reach the workers, so each run "
+        "gives different numbers",
     )
     when_imported({name: _watch_global for name in ("random", "numpy.random") if name in notes})
 
@@ -86,6 +86,6 @@ def _watch_global(module: Any) -> None:
     name = module.__name__
     _watch(
         [generators.list_global_generators()[name]],
-        f"{name}, but the seed that the script has set with {name}.seed(…) does not reach the "
-        "workers, so each run gives other numbers",
+        f"{name}, but the seed that the script set with {name}.seed(…) does not reach the workers, "
+        "so each run gives different numbers",
     )

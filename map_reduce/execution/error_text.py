@@ -68,8 +68,8 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     if type(error).__name__ == "BdbQuit":
         yield (
             '  functions run in processes without a terminal: with ServerInterface("inline") or '
-            "MAP_REDUCE_ADDRESS=inline they run in your own, where breakpoint() works. "
-            "job.replay() repeats only the call that has failed"
+            "MAP_REDUCE_ADDRESS=inline they run in your own process, where breakpoint() works. "
+            "job.replay() repeats only the call that failed"
         )
     codes = [frame.f_code for frame, _ in _walk_traceback(error.__traceback__)]
     files = [code.co_filename for code in codes]
@@ -131,7 +131,7 @@ def format_error(error: BaseException | None) -> str:
     try:
         text = str(error)
     except Exception as str_error:  # noqa: BLE001  a user's __str__ can raise anything
-        text = f"(it has no text: __str__ raised {type(str_error).__name__})"
+        text = f"(no message: __str__ raised {type(str_error).__name__})"
     notes = getattr(error, "__notes__", None)
     if isinstance(notes, list):
         text = "\n".join([text, *(note for note in notes if isinstance(note, str))])

@@ -65,8 +65,8 @@ class _JobGenerators:
         known = [*self._of_functions[id(function)][1].values(), *self.common.values()]
         kept = {*_find_named("", function).values()}.difference(known)
         text = (
-            "a function makes a random generator in one call, and draws from it in later ones. "
-            "Options(seed=) does not reach it, so workers can draw the same numbers. Make it in "
+            "a function creates a random generator in one call, and draws from it in later ones. "
+            "Options(seed=) does not reach it, so workers can draw the same numbers. Create it in "
             "the script, or in a function with @per_worker"
         )
         PROCESS.draw_watches.append(DrawWatch(kept, text, allows_seeding=True))
@@ -144,9 +144,9 @@ def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
     own = _job_generators.get()
     own.concurrent_watch = watch = DrawWatch(
         (own.carried | own.common).values(),
-        "a function whose calls run side by side draws random numbers. These calls share their "
-        "generators, so Options(seed=) cannot make the numbers repeat. Draw them in a step before "
-        "it, and pass them in the item; or write concurrency=1",
+        "a function whose calls run concurrently draws random numbers. These calls share their "
+        "generators, so Options(seed=) cannot make the numbers reproducible. Draw them in an "
+        "earlier step and pass them in the item, or set concurrency=1",
     )
     PROCESS.draw_watches.append(watch)
     try:
@@ -233,8 +233,8 @@ class WatchedFunction:
         carried = _job_generators.get().find_carried(self.function)
         watch = DrawWatch(
             [*generators.list_global_generators().values(), *carried.values()],
-            f"{self.role} draws random numbers, and Options(seed=) cannot make these repeat. Draw "
-            "them in map or in reduce",
+            f"{self.role} draws random numbers, and Options(seed=) cannot make them reproducible. "
+            "Draw them in map or in reduce",
         )
         result = self.function(*arguments)
         watch()

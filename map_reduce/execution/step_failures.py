@@ -41,7 +41,7 @@ class StepFailure(Exception):
         error = self.error
         if type(self.item) is str and type(error) is TypeError and "string indices" in str(error):
             return (
-                "\n  the item is a text, not a row; to get the rows of a file, read it as "
+                "\n  the item is a string, not a row; to get the rows of a file, read it as "
                 "Csv(path) or JsonLines(path)"
             )
         lacks_arguments = isinstance(error, TypeError) and "required positional" in str(error)

@@ -193,7 +193,7 @@ def _read_files(
                 if has_started:
                     warn(
                         f"the rest of {path!r} is skipped, and counts as one bad record however "
-                        f"many it has: {error}",
+                        f"many records it contains: {error}",
                         subject="the rest of a file",
                     )
                 positions, numbers = range(position, position + 1), range(next_line, next_line + 1)

@@ -94,8 +94,8 @@ def apply(owner: Any, changes: Mapping[str, Any]) -> None:
             continue
         if isinstance(change, dict) and (current is None or current is NotImplemented):
             warn(
-                f"{getattr(owner, '__name__', type(owner).__name__)}.{name} is not as the script "
-                "has set it, because its value cannot be pickled",
+                f"{getattr(owner, '__name__', type(owner).__name__)}.{name} does not have the "
+                "script's value in the workers, because that value cannot be pickled",
                 of_process=True,
             )
         value = _apply_to_value(current, change)
@@ -189,7 +189,7 @@ def _apply_or_warn(changes: Mapping[str, Any], module: types.ModuleType) -> None
             raise
         except Exception as error:  # noqa: BLE001  it may need a package that only the script has
             warn(
-                f"{module.__name__}.{name} is not as the script has changed it, because a node "
-                f"cannot load the change: {type(error).__name__}: {error}",
+                f"{module.__name__}.{name} does not have the script's value in the workers, "
+                f"because a node cannot load the change: {type(error).__name__}: {error}",
                 of_process=True,
             )

@@ -160,8 +160,8 @@ def make_by_package(metaclass: Any, name: str, *arguments: Any) -> type:
         )
     except Exception as error:
         raise TypeError(
-            f"{metaclass.__module__.partition('.')[0]} cannot make the class {name} of the script "
-            "again; define it in a module beside the script, which is imported on the nodes. "
+            f"{metaclass.__module__.partition('.')[0]} cannot recreate the script's class {name}; "
+            "define it in a module next to the script, which is imported on the nodes. "
             f"{type(error).__name__}: {error}"
         ) from error
     return cls

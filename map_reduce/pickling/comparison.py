@@ -98,7 +98,7 @@ def _compare(variables: Mapping[tuple[str, ...], int], module: types.ModuleType)
 def warn_of_difference(path: tuple[str, ...]) -> None:
     """Warn that workers lack the script's value of a variable, given by its module and names."""
     warn(
-        f"{'.'.join(path)} has another value in the workers than in your program, because "
+        f"{'.'.join(path)} has a different value in the workers than in your program, because "
         f"{path[0].partition('.')[0]} is installed and workers import it afresh. If your function "
         "needs the program's value, pass it as an argument, for example with functools.partial",
         of_process=True,

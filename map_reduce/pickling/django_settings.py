@@ -238,7 +238,7 @@ def _use_test_databases(changes: Changes, connections: Any) -> None:
         if address is None:
             reason = "the test has no such database"
         elif address.get("ENGINE") != self.settings_dict["ENGINE"]:
-            reason = "the settings on this node name another engine"
+            reason = "the settings on this node name a different engine"
         else:
             reason = changes.unreachable.get(self.alias) or _explain_missing_file(address)
         if address is None or reason:

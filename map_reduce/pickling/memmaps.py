@@ -86,18 +86,18 @@ class _WatchedCopy:
             unchanged[block] = present
         if stored is None:
             warn(
-                f"a function has written to the numpy.memmap of {name}, but these writes do not "
-                f"reach the file, because the workers of node {PROCESS.node} cannot open it. They "
-                "can only on the script's machine, and while the file exists. Return the values "
-                "instead"
+                f"a function wrote to the numpy.memmap of {name}, but these writes do not reach "
+                f"the file, because the workers of node {PROCESS.node} cannot open it. Workers can "
+                "open it only on the script's machine, and only while the file exists. Return the "
+                "values instead"
             )
         elif self.place.file is not None:
             _touch(self.place.file[0])
         if has_conflict:
             warn(
-                "several calls, or a call and the script, have written to the same element "
-                f"of the numpy.memmap of {name}. A call does not see what others write, so "
-                "the file keeps any one of the values. Give each call elements of its own"
+                "several calls, or a call and the script, wrote to the same element of the "
+                f"numpy.memmap of {name}. A call does not see what others write, so the file keeps "
+                "an arbitrary one of the values. Give each call its own elements"
             )
 
     def is_current(self, submitted_s: float) -> bool:

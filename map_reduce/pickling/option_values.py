@@ -34,8 +34,8 @@ def decode_options(encoded: Mapping[str, Any]) -> dict[str, Any]:
             raise
         except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
             warn(
-                f"{name} is not as in the script, because a node cannot load it: "
-                f"{type(error).__name__}: {error}",
+                f"{name} does not have the script's value in the workers, because a node cannot "
+                f"load it: {type(error).__name__}: {error}",
                 of_process=True,
             )
     return options

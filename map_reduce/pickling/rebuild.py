@@ -84,8 +84,8 @@ class FileCopy(io.StringIO):
 
     def write(self, text: str, /) -> int:
         raise io.UnsupportedOperation(
-            f"the script has opened {self.name!r}, and functions get a copy that can only be read. "
-            "To write to the file, open it inside the function"
+            f"the script opened {self.name!r}, and functions get a read-only copy. To write to the "
+            "file, open it inside the function"
         )
 
     def truncate(self, size: int | None = None, /) -> int:
@@ -183,8 +183,8 @@ def find_declared_class(identifier: str, name: str) -> Any:
     cls = cloudpickle_internals.find_tracked(aliases.resolve(identifier))
     if cls is None:
         raise LookupError(
-            f"the class {name} is defined in another script. Define it in a module beside the "
-            "script, or let map return plain values instead of its objects"
+            f"the class {name} is defined in another script. Define it in a module next to the "
+            "script, or return plain values from map instead of its instances"
         )
     return cls
 

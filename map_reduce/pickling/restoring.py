@@ -306,7 +306,8 @@ class Restorer:
         piece = self._pieces[number]
         if piece.data is None:
             raise ValueError(
-                "it is large, no function names it, and the import on this node makes another value"
+                "it is large, no function refers to it, and importing its module on this node "
+                "gives a different value"
             )
         numbers = piece.buffers if isinstance(piece, ArrayPiece) else ()
         reader = _PieceUnpickler(piece.data, buffers.get_buffers(numbers), self)

@@ -32,5 +32,5 @@ def reduce_connection(connection: Any) -> Any:
     """Reduce a connection to a value that fails if it is used; a function can just hold one."""
     from map_reduce.pickling.unsent import UnsentValue
 
-    reason = "it works only in the process that has opened it"
-    return UnsentValue, ("a connection of multiprocessing", reason, ADVICE)
+    reason = "it works only in the process that opened it"
+    return UnsentValue, ("a multiprocessing connection", reason, ADVICE)

@@ -17,7 +17,7 @@ from map_reduce.pickling.markers import ATOMS
 
 _ADDRESS_ATTRIBUTES = ("dsn", "host", "port", "database")
 
-_ADVICE = "Make it inside the function, or when its module is imported"
+_ADVICE = "Create it inside the function, or when its module is imported"
 
 
 class UnsentValueError(FunctionError, NameError):

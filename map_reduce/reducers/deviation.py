@@ -151,7 +151,7 @@ class _Stdev(Reducer):
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         count, denominator, total, squares, examples = _Moments(values).content()
         if "wrong" in examples:
-            what = "is not a real number; leave it out, or make it a number first"
+            what = "is not a real number; filter it out, or convert it to a number first"
             raise self.wrong(key, examples["wrong"], what)
         as_decimal = "decimal" in examples
         if as_decimal and "other" in examples:

@@ -287,7 +287,7 @@ def _as_function(reducer: Any) -> Callable[[Any, list[Any]], Any]:
 
 def _advise(figure: Figure, problem: str) -> str:
     """Return what to write if a reducer has refused a value."""
-    if "of type str" in problem and "make it a number" in problem:
+    if "of type str" in problem and "to a number first" in problem:
         column = f'"{figure.column}"' if figure.column else "…"
         return f". Cells of CSV are text unless you give types: Csv(…, types={{{column}: float}})"
     if "of type dict" in problem and not figure.skips_none:

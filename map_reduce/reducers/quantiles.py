@@ -23,7 +23,7 @@ from map_reduce.util.ordering import is_missing, is_nan, less
 
 _NUMBERS = frozenset((int, bool, float))
 
-_ADVICE = "is not a number; leave it out, or make it a number first"
+_ADVICE = "is not a number; filter it out, or convert it to a number first"
 
 
 class Quantile(Reducer):

@@ -51,7 +51,7 @@ _FLOATS = frozenset((float,))
 
 _DECIMALS = frozenset((decimal.Decimal,))
 
-_ADVICE = "cannot be added up; leave it out, or make it a number first"
+_ADVICE = "cannot be added up; filter it out, or convert it to a number first"
 
 
 class Part:
@@ -445,7 +445,7 @@ class _Extreme(Reducer):
         if len(kinds) > 1 or not kinds <= PLAIN:
             for value in dict(zip(map(type, values), values, strict=True)).values():
                 if is_missing(value):
-                    raise self.wrong(key, value, "cannot be ordered; leave it out")
+                    raise self.wrong(key, value, "cannot be ordered; filter it out")
             for value in values:
                 if is_nan(value):
                     return value
@@ -525,7 +525,7 @@ class _Top(Reducer):
         ranks = flat if self.key is None else list(map(self.key, flat))
         for value, rank in zip(flat, ranks, strict=True):
             if is_missing(rank) or is_nan(rank):
-                raise self.wrong(key, value, f"is ranked by {rank!r}, which cannot be ranked")
+                raise self.wrong(key, value, f"has the sort key {rank!r}, which cannot be ranked")
         try:
             return in_order(flat, self.key, descending=self.name == "top")[: self.k]
         except IncomparableError as error:

@@ -496,7 +496,7 @@ class BundleBuilder:
         for function, variable in self._snapshot.stale_caches(reached):
             warn(
                 f"{function} has cached results, and the script sets {variable}, which it uses. "
-                "Workers compute these results again, with the present value. Call "
+                "Workers compute these results again, with the current value. Call "
                 f"{function}.cache_clear() before the job, so that the script does the same"
             )
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
@@ -687,8 +687,8 @@ class BundleBuilder:
             problem = "is too large to be sent"
         if problem:
             warn(
-                f"{'.'.join((module, *path))} {problem}: map and reduce see it as the import "
-                "makes it, and not as the script has changed it"
+                f"{'.'.join((module, *path))} {problem}: map and reduce see the value from the "
+                "import, without the script's change"
             )
             return
         changes = self._installed.setdefault(module, {})

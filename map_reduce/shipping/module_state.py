@@ -282,7 +282,7 @@ class Snapshot:
         for number, (node, value) in enumerate(pairs):
             is_linked = str(type(value).__module__).partition(".")[0] in packages
             if is_linked and number not in reached and node.form in (state.PICKLED, state.INSTANCE):
-                reason = "it belongs to the models, and no function names it"
+                reason = "it belongs to the models, and no function refers to it"
                 detail = unsent.fingerprint(value), reason, False
                 yield ObjectNode(state.UNSENT, node.name, detail, piece=node.piece)
             elif node.form == state.PICKLED:
@@ -466,8 +466,8 @@ class Snapshot:
             return node._replace(parts=self._parts(node.form, value, location))
         fingerprint = unsent.fingerprint(value)
         reason = (
-            f"it is {with_article(fingerprint[0])}, which cannot be pickled{failure}, and the "
-            "import makes another value"
+            f"it is {with_article(fingerprint[0])}, which cannot be pickled{failure}, and "
+            "importing its module gives a different value"
         )
         is_users = ownership.is_user_class(type(value))
         if location.installed_level < DEPTH_MAX and _is_attributes_only(value):

@@ -75,23 +75,23 @@ def advice_for_item(sentence: str) -> str:
     """Return advice about an item, for a ``sentence`` of :func:`find_unpicklable`."""
     if _SHARED_TYPE.search(sentence) or _THREAD_TYPE.search(sentence):
         return f"{shared_objects.ADVICE}."
-    return "Pass what map needs to make it."
+    return "Pass the data that map needs to create it instead."
 
 
 def advice_for_function(sentence: str) -> str:
     """Return advice about a function, for a ``sentence`` of :func:`find_unpicklable`."""
     if "too deeply" in sentence:
-        return "Make it flatter."
+        return "Use a flatter structure."
     if "global 'get_ipython'" in sentence:
         return "!commands and %magics work only in the notebook itself: use subprocess.run."
     if "(lazy_import)" in sentence:
         return "If only the nodes have this module, import it inside the function."
     if _SHARED_TYPE.search(sentence):
         return (
-            f"{shared_objects.ADVICE}. If only the function uses it, make it inside the function."
+            f"{shared_objects.ADVICE}. If only the function uses it, create it inside the function."
         )
     if "(generator)" in sentence:
-        return "Make it a list first."
+        return "Convert it to a list first."
     if "handle.JobHandle)" in sentence:
         return (
             "Use the return value of its result() instead, or pass the job as the input of this "
@@ -103,7 +103,7 @@ def advice_for_function(sentence: str) -> str:
         return "Import the names that you use, not the whole module: from … import …"
     names = sentence.rpartition("(")[2].lower()
     opened = ("connection", "socket", "file", "io", "client", "session", "cursor", "reader")
-    verb = "Open" if any(word in names for word in opened) else "Make"
+    verb = "Open" if any(word in names for word in opened) else "Create"
     advice = f"{verb} it inside the function instead."
     variables = re.findall(r"uses the global '(\w+)'", sentence)
     if variables and (expression := script.find_expression(variables[-1])) is not None:
@@ -170,7 +170,7 @@ def _referenced_parts(value: Any) -> Iterator[_Part]:
     elif isinstance(value, Mapping):
         for key, part in list(value.items()):
             yield "has the key", key
-            yield f"has under {shown(key, 40)} an entry", part
+            yield f"has an entry for {shown(key, 40)}", part
     elif isinstance(value, list | tuple | set | frozenset):
         for index, part in enumerate(list(value)):
             yield f"has the element {index}", part

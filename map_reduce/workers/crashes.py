@@ -98,7 +98,7 @@ def describe_crash(
 
     ``killed``: whether by SIGKILL, for which the current record need not be the cause.
     """
-    summary = f"the worker process ended: {cause_of_exit}"
+    summary = f"the worker process died: {cause_of_exit}"
     where = (position.describe(), format_attempt(node, order.shown_attempt))
     if "SIGILL" in cause_of_exit:  # the node's processor lacks an instruction
         return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
@@ -170,7 +170,7 @@ def describe_exception(
         summary = "MemoryError: the task does not fit in memory"
         return _failed(UserCodeError, summary, where, memory_advice(memory_mb_max), retry=True)
     if isinstance(error, RecursionError):
-        summary = f"RecursionError: {error}: a key, a value or a result is nested too deep"
+        summary = f"RecursionError: {error}: a key, a value or a result is nested too deeply"
         return _failed(UserCodeError, summary, where)
     trace = "".join(traceback.format_exception(type(error), error, error.__traceback__))
     if classify(error) is Fault.NODE:

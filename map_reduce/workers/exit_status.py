@@ -25,7 +25,7 @@ def describe_oom_kill(used_mb: int, limit_mb: int) -> str:
         )
     return (
         f"it used {used_mb} MiB, more than the others, when the {limit_mb} MiB that this node's "
-        "container or service can use were nearly full. Allow it more memory, or its node fewer "
+        "container or service can use were nearly full. Raise that limit, or give the node fewer "
         "worker processes (MR_SLOTS)"
     )
 

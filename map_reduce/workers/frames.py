@@ -223,10 +223,12 @@ def encode_frame(message: _Frame) -> bytes:
     try:
         body = _encoder.encode(message)
     except UnicodeEncodeError as error:
-        raise ProtocolError(f"{type(message).__name__} holds text that is not Unicode") from error
+        raise ProtocolError(
+            f"{type(message).__name__} contains text that is not valid Unicode"
+        ) from error
     if len(body) > FRAME_BYTES_MAX:
         raise ProtocolError(
-            f"{type(message).__name__} has {len(body)} bytes; at most {FRAME_BYTES_MAX} travel"
+            f"{type(message).__name__} has {len(body)} bytes; the limit is {FRAME_BYTES_MAX}"
         )
     return len(body).to_bytes(_LENGTH_BYTES, "big") + body
 
@@ -264,7 +266,7 @@ class FrameReader(Generic[T]):
         while len(self._buffer) >= _LENGTH_BYTES:
             length = int.from_bytes(self._buffer[:_LENGTH_BYTES], "big")
             if length > FRAME_BYTES_MAX:
-                raise ProtocolError(f"a frame of {length} bytes; at most {FRAME_BYTES_MAX} travel")
+                raise ProtocolError(f"a frame of {length} bytes; the limit is {FRAME_BYTES_MAX}")
             end = _LENGTH_BYTES + length
             if len(self._buffer) < end:
                 return
@@ -273,7 +275,7 @@ class FrameReader(Generic[T]):
             try:
                 message = self._decoder.decode(body)
             except NOT_DECODABLE as error:
-                raise ProtocolError(f"a frame that is no message: {error}") from error
+                raise ProtocolError(f"a frame that is not a valid message: {error}") from error
             yield message
 
 

@@ -85,8 +85,8 @@ def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
     """
     if type(timeout_s) not in (int, float) or not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise ConfigError(
-            f"timeout_s of per_worker is {shown(timeout_s)}; it is a number of seconds, above 0 "
-            f"and at most {TIMEOUT_S_MAX:g}"
+            f"timeout_s of per_worker must be greater than 0 and at most {TIMEOUT_S_MAX:g} "
+            f"seconds, got {shown(timeout_s)}"
         )
     if function is None:
         return functools.partial(per_worker, timeout_s=timeout_s)

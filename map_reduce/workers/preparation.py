@@ -61,7 +61,7 @@ class PreparedCalls:
             frames = error.__traceback__ and error.__traceback__.tb_next
             lines = traceback.format_exception(type(error), error, frames)
             text = "".join([*lines, explain_limit(error)]).rstrip()
-            return BrokenProcessPool(f"the initializer has failed in a worker:\n{text}")
+            return BrokenProcessPool(f"the initializer failed in a worker:\n{text}")
         return None
 
 
@@ -74,8 +74,8 @@ def _limit_threads(threads: int) -> None:
     except ImportError:
         if is_change and "numpy" in sys.modules:
             warn(
-                "inner_max_num_threads does not reach NumPy, which the workers have loaded "
-                "already; run pip install threadpoolctl on their machines"
+                "inner_max_num_threads has no effect on NumPy, which the workers have already "
+                "loaded; run pip install threadpoolctl on their machines"
             )
     else:
         threadpool_limits(threads)

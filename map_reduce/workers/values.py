@@ -197,7 +197,7 @@ def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value
         if (value := values.setdefault((maker, loop), new)) is new:  # atomic
             return value, True
     if value in _being_made.get() and not value.future.done():
-        raise FunctionError(f"{value.name} needs its own value")
+        raise FunctionError(f"{value.name} depends on its own value")
     return value, False
 
 

@@ -272,7 +272,7 @@ def test_the_error_explains_that_the_values_do_not_fit(
         for at in range(0, 100, 2):
             values[at] = "new"
 
-    with pytest.raises(MemoryError, match=r"100 values.*change so many"):
+    with pytest.raises(MemoryError, match=r"100 values.*cannot be changed in place"):
         change_many()
 
 

@@ -249,7 +249,7 @@ def test_another_partitions_segment_is_noticed(tmp_path: Path) -> None:
         LocalInput(sources=(LocalSource(path, sizes[0], sizes[1]),)),
     )
     assert isinstance(outcome, Failed)
-    assert "which is not asked of it here" in outcome.failure.message
+    assert "which was not requested" in outcome.failure.message
 
 
 def test_a_file_that_cannot_be_read_may_be_tried_again(tmp_path: Path) -> None:

@@ -292,5 +292,5 @@ def test_with_sort_values_only_counting_combines():
 
 def test_invalid_sort_options_are_refused():
     for wrong in ({"sort": 1}, {"sort": "keys"}, {"sort_values": "time"}, {"sort_values": None}):
-        with pytest.raises(ConfigError, match="it can be True"):
+        with pytest.raises(ConfigError, match="must be True"):
             Job(identity, max, **wrong)

@@ -379,7 +379,7 @@ def test_functions_are_loaded() -> None:
     ("pickled", "message"),
     [
         (b"cno_such_module.sub\nf\n.", "need the module 'no_such_module', which is not installed"),
-        (b"cjson\nno_such_function\n.", "no_such_function.*another version"),
+        (b"cjson\nno_such_function\n.", "no_such_function.*different version"),
         (b"csys\nexit\n(I3\ntR.", "SystemExit: 3"),
         (b"cbuiltins\nint\n(Vx\ntR.", "ValueError: invalid literal"),
         (b"", "EOFError"),

@@ -72,7 +72,7 @@ def test_too_many_names_are_refused_and_the_old_ones_go_on() -> None:
     with counting() as counted:
         for number in range(COUNTERS_MAX):
             counter(f"c{number}").add()
-        with pytest.raises(CounterError, match="one counter too many: a job has at most 100"):
+        with pytest.raises(CounterError, match="one counter too many: a job can have at most 100"):
             counter("more").add()
         counter("c7").add()
     assert len(counted) == COUNTERS_MAX

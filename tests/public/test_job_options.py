@@ -40,7 +40,7 @@ def test_texts_for_what_to_do_about_bad_records(text: str, skip: Skip | None) ->
 
 @pytest.mark.parametrize("text", ["", "skip:", "skip:-1", "skip:1.5", "skip:%", "ignore"])
 def test_invalid_texts_are_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"on_bad_record is .* it can be 'fail', 'skip:10'"):
+    with pytest.raises(ConfigError, match=r"on_bad_record must be 'fail', 'skip:10'"):
         Options(on_bad_record=text)
 
 

@@ -139,7 +139,7 @@ def uses_a_module(key, value):
     return own_module.held
 
 
-HELD = "(select.poll), which cannot be pickled. Make it inside the function instead."
+HELD = "(select.poll), which cannot be pickled. Create it inside the function instead."
 UNPICKLABLE = {
     "global": (
         uses_global,
@@ -163,9 +163,12 @@ UNPICKLABLE = {
     "bound self": (
         Counter().map,
         "it is a method of an object (test_shipping.Counter), which has the attribute 'state' "
-        "(dict), which has under 'seen' an entry (list), which has the element 1 " + HELD,
+        "(dict), which has an entry for 'seen' (list), which has the element 1 " + HELD,
     ),
-    "callable object": (Counter(), "it has the attribute 'state' (dict), which has under 'seen'"),
+    "callable object": (
+        Counter(),
+        "it has the attribute 'state' (dict), which has an entry for 'seen'",
+    ),
     "slot": (Slotted(), "it has the attribute 'held' " + HELD),
     "partial": (
         functools.partial(fine, connection),
@@ -183,7 +186,7 @@ UNPICKLABLE = {
     ),
     "generator": (
         functools.partial(fine, (n for n in "ab")),
-        "(generator), which cannot be pickled. Make it a list first.",
+        "(generator), which cannot be pickled. Convert it to a list first.",
     ),
     "socket": (
         functools.partial(fine, socket.socket),
@@ -197,7 +200,7 @@ UNPICKLABLE = {
     "depth": (
         uses_deep,
         "it uses the global 'deep' (list), which is nested too deeply to be pickled. "
-        "Make it flatter.",
+        "Use a flatter structure.",
     ),
 }
 

@@ -292,7 +292,7 @@ for name, (map, reduce, items, expected) in checks.items():
 
 told = run(lambda k, v: [(k, Local.table)], first, [0])
 report["class that its package cannot make again"] = (
-    "" if "orm cannot make the class Local of the script again; define it" in told else told)
+    "" if "orm cannot recreate the script's class Local; define it" in told else told)
 found = run(identity, first, same)
 kept = [result[0] for _, result in found]
 report["same class"] = "" if all(

@@ -148,7 +148,7 @@ def test_workers_go_on_and_a_new_fork_server_starts_if_theirs_is_killed(
         assert "its exit status is unknown" in ends.failed().failure.message
         pool.expect()
         assert all(fork_server_pid(other) != former for other in spare_pids(pool))
-    assert "the fork server has ended: killed by SIGKILL" in caplog.text
+    assert "the fork server stopped: killed by SIGKILL" in caplog.text
 
 
 A_JOB = """

@@ -81,13 +81,13 @@ def test_invalid_messages_of_a_worker_are_protocol_errors(body: bytes) -> None:
 
 
 def test_an_announced_length_is_bounded() -> None:
-    with pytest.raises(ProtocolError, match="at most"):
+    with pytest.raises(ProtocolError, match="the limit is"):
         received(b"\xff\xff\xff\xff", [])
 
 
 def test_a_frame_that_is_too_long_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "FRAME_BYTES_MAX", 100)
-    with pytest.raises(ProtocolError, match="at most 100"):
+    with pytest.raises(ProtocolError, match="the limit is 100"):
         encode_frame(Report(1, 2, 3, "x" * 100))
 
 

@@ -279,7 +279,7 @@ class AttemptCalls:
             if interrupts_script(error):
                 raise
             if isinstance(error, MapReduceError | OSError):
-                raise FunctionError(f"the calls cannot go on: {error}") from None
+                raise FunctionError(f"the calls cannot continue: {error}") from None
             raise FunctionError(f"Retry(on=…) has raised {format_error(error)}") from error
         write_printed(call.printed)
         self._last_error = call.error
@@ -311,8 +311,8 @@ class AttemptCalls:
     def _tell_origin(self) -> Origin | None:
         if threading.get_ident() != self._thread_id and not self._is_serial:
             raise UserCodeError(
-                "origin() was called in a thread that user code has started, and several records "
-                "are in flight: call it in the function itself, and pass it to the thread"
+                "origin() was called in a thread that user code started, and several records are "
+                "in flight: call it in the function itself, and pass it to the thread"
             )
         return self._tracker.tell_origin()
 

@@ -64,7 +64,7 @@ class ManagedFunction:
     def __call__(self, record: Any) -> Any:
         assert self.take_result is not None, "its stage has no limits for calls"
         if type(result := self.take_result()) is NotCalled:
-            raise FunctionError("a result has left the cache during estimate(); try again")
+            raise FunctionError("a result was removed from the cache during estimate(); try again")
         return result
 
     def needs_call(self, is_batch: bool, record: Any) -> bool:

@@ -57,8 +57,8 @@ class UsedAnswers:
 
 def _describe_sharing(step: str) -> str:
     return (
-        f"{step}: equal items have got copies of the same answer from the cache. If each needs its "
+        f"{step}: equal items received copies of the same answer from the cache. If each needs its "
         "own answer, as samples and votes do, number the items: [(prompt, n) for n in range(100)]. "
-        "These are new items, so they are called again. If equal items can share an answer, pass "
-        "dedupe=True to this step of the pipeline, or to server.map"
+        "These are new items, so the function is called again for them. If equal items can share "
+        "an answer, pass dedupe=True to this step of the pipeline, or to server.map"
     )

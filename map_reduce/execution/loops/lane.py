@@ -124,7 +124,7 @@ def _get_invoker(*, is_serial: bool) -> Invoker:
 
 def _refuse_origin() -> NoReturn:
     raise UserCodeError(
-        "origin() was called in a thread that user code has started, and several records are in "
+        "origin() was called in a thread that user code started, and several records are in "
         "flight: call it in the function itself, and pass it to the thread"
     )
 

@@ -123,10 +123,10 @@ class ChangeDetector:
                 raise UserCodeFailure(
                     BadPairError,
                     f"from map, the {type(watched).__name__} {format_value(watched)}",
-                    "map changed this object after it had given it as a value, or as a part of "
-                    "one. The task's pairs did not fit in memory, so a copy without the change "
-                    "was already on disk. Give the value when it is complete, give a copy of it, "
-                    "or allow the job more memory",
+                    "map changed this object after emitting it as a value, or as part of one. The "
+                    "task's pairs did not fit in memory, so a copy without the change was already "
+                    "on disk. Emit the value once it is complete, emit a copy of it, or give the "
+                    "job more memory",
                 )
 
 

@@ -16,7 +16,7 @@ from map_reduce.execution.progress import RecordPlace
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.pickling import dumps
 
-EQUAL_ITEM_FAILED = "the call for an equal item has failed, and dedupe is on"
+EQUAL_ITEM_FAILED = "the call for an equal item failed, and dedupe is on"
 
 
 class EqualItemError(Exception):

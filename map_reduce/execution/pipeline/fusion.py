@@ -391,7 +391,7 @@ def iterate_results(results: Any) -> Iterator[Any]:
         parts = "columns" if is_table else "keys" if isinstance(results, Mapping) else "characters"
         advice = "a list of items; for a single one, [item]"
         if is_table:
-            advice = "a list of items, or a frame of pandas, Polars or Arrow that is not lazy"
+            advice = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
         raise TypeError(
             f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
             f"its {parts} would become the items. Return {advice}"

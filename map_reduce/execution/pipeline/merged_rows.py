@@ -92,5 +92,5 @@ def _no_row_error(left: Any, right: Any) -> TypeError:
     side, item = ("right", right) if isinstance(left, Mapping) else ("left", left)
     return TypeError(
         f"merge=True needs dicts, but the {side} item is {shown(item)}, of type "
-        f"{type(item).__name__}. Make dicts with map() first, or leave out merge=True to get pairs"
+        f"{type(item).__name__}. Make dicts with map() first, or omit merge=True to get pairs"
     )

@@ -44,9 +44,9 @@ class PairWriter(ResultWriter):
         for value in (*values, *keys):
             if reason := pickling_error(value):
                 headline = explain_unpicklable(value, "value", reason)
-                where = f"while it stored {format_value(value)}"
+                where = f"while storing {format_value(value)}"
                 return UserCodeFailure(BadPairError, where, headline, unpicklable=True)
-        return UserCodeFailure(BadPairError, "while it stored its items", original=error)
+        return UserCodeFailure(BadPairError, "while storing its items", original=error)
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return dump_lists(keys, values)

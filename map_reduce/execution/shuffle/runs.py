@@ -80,6 +80,6 @@ class RunFile:
 
 def decode_own_segment(data: bytes) -> tuple[SegmentHeader, Segment, str]:
     """Decode a segment that this process has written."""
-    header = read_header(data, "what was put on disk")
+    header = read_header(data, "the data spilled to disk")
     body = memoryview(data)[HEADER.size :]
-    return header, decode_segment(header, body, "what was put on disk"), "this task"
+    return header, decode_segment(header, body, "the data spilled to disk"), "this task"

@@ -99,8 +99,8 @@ def load(
         ) from error
     except (ImportError, AttributeError) as error:
         raise kind(
-            f"{description} cannot be unpickled: {error}; does this node have another version of "
-            "that module than the machine that submitted the job?"
+            f"{description} cannot be unpickled: {error}; does this node have a different version "
+            "of that module than the machine that submitted the job?"
         ) from error
     except (MemoryError, PreparationError):
         raise

@@ -91,7 +91,7 @@ class ShuffleReader:
                 raise BlockCorruptError(f"{name} ends within partition {header.partition}")
             if header.partition < last or header.partition not in self._locations:
                 raise BlockCorruptError(
-                    f"{name} has partition {header.partition}, which is not asked of it here"
+                    f"{name} has partition {header.partition}, which was not requested"
                 )
             last = header.partition
             self._locations[last].append(_SegmentLocation(number, header, body))

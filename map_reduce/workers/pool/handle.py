@@ -42,7 +42,7 @@ SET_UP_GRACE_S = 2.0
 
 END_WAIT_S = 0.5
 REAP_WAIT_S = 5.0
-UNKNOWN_EXIT = "ended; its exit status is unknown, because its parent process has ended too"
+UNKNOWN_EXIT = "ended; its exit status is unknown, because its parent process also exited"
 
 
 class WorkerHandle:
@@ -251,7 +251,7 @@ class WorkerHandle:
         try:
             self.pass_on_rest()
         except Exception:
-            log.exception("the last log records of worker process %d are lost", process.pid)
+            log.exception("the last log records of worker process %d were lost", process.pid)
         os.close(self._output_file)
         self.output.close()
         if self._folder is not None:

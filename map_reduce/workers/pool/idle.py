@@ -293,7 +293,7 @@ class IdleWorkers:
         return None
 
     def _retire_dead(self, worker: WorkerHandle) -> None:
-        log.warning("worker process %d ended while it waited for work", worker.pid)
+        log.warning("worker process %d exited while it was idle", worker.pid)
         self._retiring.append(worker)
 
     def _assign(self, worker: WorkerHandle, job: JobKey) -> None:
@@ -381,7 +381,7 @@ class IdleWorkers:
                 if now_s < deadline_s:
                     continue
                 log.warning(
-                    "worker process %d is killed: its per_worker functions have not cleaned up "
+                    "worker process %d was killed: its per_worker functions did not clean up "
                     "within %g s",
                     worker.pid,
                     CLEAN_UP_S_MAX,

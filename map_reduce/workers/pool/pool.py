@@ -275,7 +275,7 @@ class ProcessWorkerPool:
         self._idle.close()
         self._spawner.close()
         if not all(ended):
-            raise RuntimeError("a worker process could not be stopped: it hangs in the kernel")
+            raise RuntimeError("a worker process could not be stopped: it is stuck in the kernel")
 
     def disown(self) -> None:
         """Release the worker processes in a forked copy of this process."""

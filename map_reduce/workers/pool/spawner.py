@@ -276,7 +276,7 @@ class WorkerSpawner:
         self._preloads[key] = self._preloads.pop(key)
         loading, fork_server = preload.loading, preload.fork_server
         if loading is not None and loading.status is not None:
-            log.info("packages are not imported ahead: %s", loading.error_output())
+            log.info("packages are not preloaded: %s", loading.error_output())
             preload.note_failure(loading.find_threaded_packages())
             loading.end()
         elif loading is not None and loading.is_serving:
@@ -362,7 +362,7 @@ class WorkerSpawner:
         assert isinstance(process, InterpreterProcess)
         with self._lock:
             if process.has_failed:
-                log.info("packages are not imported ahead: a worker has ended while it did that")
+                log.info("packages are not preloaded: a worker exited while it imported them")
                 self._packages = None
             elif self._in_script:
                 self._note_packages(job.imports.decode().split())
@@ -422,7 +422,7 @@ class WorkerSpawner:
                 self._give_up(fork_server, status)
             else:  # it was killed from outside; supervisors send SIGTERM to all processes at once
                 level = logging.INFO if status == -signal.SIGTERM else logging.WARNING
-                log.log(level, "the fork server has ended: %s", describe_exit(status))
+                log.log(level, "the fork server stopped: %s", describe_exit(status))
                 self._retire(fork_server)
         elif fork_server is not None and not fork_server.is_fresh():
             self._retire(fork_server)

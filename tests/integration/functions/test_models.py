@@ -190,7 +190,7 @@ def test_a_clean_up_that_hangs_is_ended_and_logged(monkeypatch, caplog):
 
     with embedded() as server:
         assert distinct(server, hanging, 1) == {1}
-    assert "have not cleaned up within 0.2 s" in caplog.text
+    assert "did not clean up within 0.2 s" in caplog.text
 
 
 SCRIPT = """
@@ -249,7 +249,7 @@ def test_mistakes_are_named():
     def circle():
         return circle()
 
-    with pytest.raises(FunctionError, match="needs its own value"):
+    with pytest.raises(FunctionError, match="depends on its own value"):
         circle()
     with pytest.raises(FunctionError, match="without arguments"):
         per_worker(lambda name: name)

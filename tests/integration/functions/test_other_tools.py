@@ -94,7 +94,7 @@ def test_only_options_that_the_function_reaches_count_for_the_cache(tmp_path):
 def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, "bin/shop", "1", "7", "0")
-    assert "shop.config.options has another value in the workers" in done.stderr
+    assert "shop.config.options has a different value in the workers" in done.stderr
 
 
 TABLE = SHOP | {
@@ -116,7 +116,7 @@ def main():
                 with warnings.catch_warnings(record=True) as caught:
                     warnings.simplefilter("always")
                     [price] = server.map(prices.price, [2], options=Options(cache=True))
-                print(price, any("RATES has another value" in str(one.message) for one in caught))
+                print(price, any("RATES has a different value" in str(one.message) for one in caught))
 """,
 }
 
