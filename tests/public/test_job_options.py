@@ -91,7 +91,7 @@ def test_options_are_no_dict() -> None:
         return Job(lambda key, value: [], lambda key, values: None, options=options)
 
     assert job(Options(timeout_s=3)).options.timeout_s == 3
-    with pytest.raises(ConfigError, match=r"write Options\(timeout_s=3\), from map_reduce"):
+    with pytest.raises(ConfigError, match=r"map_reduce\.Options, .* Options\(timeout_s=3\)"):
         job({"timeout_s": 3})
     with pytest.raises(ConfigError, match=r"takes on_bad_record, timeout_s"):
         job({"timeout": 3})

@@ -116,7 +116,7 @@ def main():
                 with warnings.catch_warnings(record=True) as caught:
                     warnings.simplefilter("always")
                     [price] = server.map(prices.price, [2], options=Options(cache=True))
-                print(price, any("RATES has a different value" in str(one.message) for one in caught))
+                print(price, any("RATES has a different" in str(one.message) for one in caught))
 """,
 }
 
