@@ -43,7 +43,7 @@ def test_small_arrays_are_not_packed(tmp_path):
 def test_an_earlier_version_says_that_it_is_another_version(monkeypatch):
     packed = pickle_with(np.arange(50_000))
     monkeypatch.delattr(arrival, "load_packed")
-    with pytest.raises(FunctionError, match="another version"):
+    with pytest.raises(FunctionError, match="different version"):
         load_functions(packed)
 
 

@@ -98,7 +98,7 @@ def test_a_package_that_adds_handlers_to_its_logger_logs_each_line_once(tmp_path
 def test_a_change_that_needs_a_missing_package_is_left_out(monkeypatch):
     shop = types.ModuleType("shop")
     monkeypatch.setitem(sys.modules, "shop", shop)
-    with pytest.warns(UserWarning, match="shop.pay is not as .* No module named 'only_there'"):
+    with pytest.warns(UserWarning, match="shop.pay does not have .* No module named 'only_there'"):
         changes.change_installed({"shop": {"pay": b"conly_there\npay\n.", "TAX": 2}})
     assert vars(shop)["TAX"] == 2
     assert "pay" not in vars(shop)
@@ -252,7 +252,9 @@ def test_a_setting_that_needs_a_missing_package_is_left_out():
     filters = {"log filter 0": b"conly_there\npay\n."}
     lonely = {"lonely": (logging.NOTSET, True, False, [], filters, "")}
     told = {**process_settings.capture_settings(), "logging": {"disabled": 0, "loggers": lonely}}
-    with pytest.warns(UserWarning, match="log filter 0 is not as .* No module named 'only_there'"):
+    with pytest.warns(
+        UserWarning, match="log filter 0 does not have .* No module named 'only_there'"
+    ):
         process_settings.apply_remaining_settings(told)
     assert logging.getLogger("lonely").filters == []
 
