@@ -411,10 +411,10 @@ class Actions(Generic[T_co]):
         check_format(format, TASK_FORMATS)
         handle: PipelineHandle[T_co] | None = None
 
-        def goes_on() -> bool:
+        def job_continues() -> bool:
             return handle is not None and not self._runner.session.is_embedded
 
-        with saving.staging_in(folder, storage_options, options, header, goes_on) as staging:
+        with saving.staging_in(folder, storage_options, options, header, job_continues) as staging:
             limits = options.limits.with_room_for(header)
             handle = self._run_to_write(format, options.partition_by, "", staging, schema, limits)
             yield handle
@@ -528,7 +528,7 @@ class Actions(Generic[T_co]):
 
     def _run_for_table(self, action: str) -> PipelineHandle[Any]:
         """Run the pipeline. The rows of a last step on frames stay in Arrow's form."""
-        has_frames = isinstance(getattr(self._step, "operation", None), plan.MapFrames)
+        has_frames = isinstance(self._step.item_operation, plan.MapFrames)
         operations = [plan.KeepFrames()] if has_frames else []
         with one_run():
             planned = self._plan(action, plan.StoreItems(), *operations)

@@ -22,7 +22,7 @@ _BAD_RECORDS = "on_bad_record: the rows are stored, and a bad one is shown whole
 
 
 class _PlanReuse(NamedTuple):
-    """How much of a plan the cache has, with the most important figure first.
+    """How much of a plan the cache has, with the most important metric first.
 
     Both plans can share the entries of their steps. The stored stages then show which plan has run
     before. Only that plan is sure to give the same parts again, for which later work has entries.
@@ -100,13 +100,14 @@ def compile_plan(
     elif persists:
         reason = "the cache, since the steps after persist() can be costly"
     usual = make(reason)
-    reads_head = getattr(output, "limit", None) is not None and find_head(usual.plan.stages) == 0
+    has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
+    reads_head = has_limit and find_head(usual.plan.stages) == 0
     if reads_head or not only_compute:  # the beginning of an input is read without entries
         return usual
     with no_warnings():  # the run gives them
         other = make("" if reason else "the entries that the cache has")
         stable, tuned = (usual, other) if reason else (other, usual)
-        if stable.plan == tuned.plan and not any(getattr(s, "unread", ()) for s in tuned.sources):
+        if stable.plan == tuned.plan and not any(source.unread for source in tuned.sources):
             return usual
         if find_unknown_source(stable) is not None:
             return stable
@@ -183,8 +184,7 @@ def _with_fewer_columns(
     last: steps.Step, action: steps.Step, shows_items: bool, whole_for: str
 ) -> steps.Step:
     """Return the step without the columns of its tables that nothing can see."""
-    reads = (one for one in steps.in_running_order(last) if isinstance(one, steps.ReadStep))
-    if not any(getattr(source, "is_table", False) for one in reads for source in one.sources):
+    if not any(source.is_table for source in steps.list_sources(steps.in_running_order(last))):
         return last
     from map_reduce.client.pipeline import pruning
 

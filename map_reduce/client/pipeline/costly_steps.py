@@ -53,14 +53,14 @@ def find_costly_steps(last: steps.Step) -> CostlySteps:
     proofs = SeedNeeds(ordered)
 
     def is_costly(step: steps.Step) -> bool:
-        if step not in proofs.quiet:
+        if step not in proofs.deterministic:
             return True
         if isinstance(step, steps.ReadStep):
             classes, codes = proofs.harmless[step]
             return bool(codes) or Pattern in classes
         return _can_loop(list_functions(step))
 
-    return CostlySteps([*filter(is_costly, ordered)], len(proofs.quiet) == len(ordered))
+    return CostlySteps([*filter(is_costly, ordered)], len(proofs.deterministic) == len(ordered))
 
 
 def _can_loop(functions: Iterable[Any]) -> bool:

@@ -30,6 +30,8 @@ class StepItems:
     """The items of a step that has run. The runner reads them as it does a ``PipelineSource``."""
 
     is_unordered = False
+    is_table = False
+    unread: tuple[str, ...] = ()
 
     def __init__(self, step: steps.Step, items: list[Any] | PipelineHandle[Any]) -> None:
         self.name = f"the items of {step.name}"
@@ -107,23 +109,23 @@ def with_earlier_runs(
             stays in the job, as ``explain`` shows it.
     """
     ordered = steps.in_running_order(last)
-    takers = Counter(earlier for step in ordered for earlier in step.inputs)
+    consumers = Counter(earlier for step in ordered for earlier in step.inputs)
     needed, found = {last}, {}
     for step in reversed(ordered):
         if step not in needed:
             continue
-        if runs_earlier(step, takers) and (items := get_items(step)) is not None:
+        if runs_earlier(step, consumers) and (items := get_items(step)) is not None:
             found[step] = StepItems(step, items)
         else:
             needed.update(step.inputs)
     new: dict[steps.Step, steps.Step] = {}
-    left_out = 0
+    replaced = 0
     for step in ordered:
         if step in found:
-            new[step] = steps.ReadStep(step.name, step.place, (), (found[step],), left_out + 1)
-            left_out = 0
+            new[step] = steps.ReadStep(step.name, step.place, (), (found[step],), replaced + 1)
+            replaced = 0
         elif step not in needed:
-            left_out += not (isinstance(step, steps.ReadStep) or step.is_part)
+            replaced += not (isinstance(step, steps.ReadStep) or step.is_part)
         elif isinstance(step, steps.PersistStep):
             new[step] = steps.RebalanceStep(step.name, step.place, (new[step.inputs[0]],))
         else:
@@ -131,7 +133,7 @@ def with_earlier_runs(
     return new[last]
 
 
-def runs_earlier(step: steps.Step, takers: Counter[steps.Step]) -> bool:
+def runs_earlier(step: steps.Step, consumers: Counter[steps.Step]) -> bool:
     """Whether the steps before this one are a job of their own."""
     if not isinstance(step, steps.LimitStep):
         return isinstance(step, steps.PersistStep)
@@ -142,7 +144,7 @@ def runs_earlier(step: steps.Step, takers: Counter[steps.Step]) -> bool:
         earlier = unseen.pop()
         if isinstance(earlier, steps.ReadStep | steps.PersistStep):
             continue
-        if takers[earlier] > 1 or not isinstance(earlier, (*STREAMING, steps.LimitStep)):
+        if consumers[earlier] > 1 or not isinstance(earlier, (*STREAMING, steps.LimitStep)):
             return False
         unseen += earlier.inputs
     return step.count <= BEST_ITEMS_MAX

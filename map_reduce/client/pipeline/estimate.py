@@ -129,7 +129,7 @@ def has_earlier_calls(last: steps.Step) -> bool:
     """Whether a ``limit`` or a ``persist`` would make calls if it ran as a job of its own."""
     after_calls: set[steps.Step] = set()
     for step in steps.in_running_order(last):
-        is_call = isinstance(getattr(step, "operation", None), plan.CallItems)
+        is_call = isinstance(step.item_operation, plan.CallItems)
         has_run = isinstance(step, steps.PersistStep) and step.persisted.handle is not None
         if (is_call or not after_calls.isdisjoint(step.inputs)) and not has_run:
             after_calls.add(step)

@@ -99,7 +99,7 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 
 def _list_shown(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
     own = (op for op in operations if not isinstance(op, _PREPARATIONS))
-    own = (op for op in own if getattr(op, "function", None) is not plan.drop_key)
+    own = (op for op in own if steps.get_function(op) is not plan.drop_key)
     return [op for op in own if _name(op) not in (steps.HELPER, steps.DEDUPE)]
 
 

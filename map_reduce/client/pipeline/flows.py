@@ -25,7 +25,7 @@ class Flow(NamedTuple):
 
     Attributes:
         names: the steps whose operations the feeds have.
-        samples: the most samples on a way from a source to here.
+        samples: the most samples on a path from a source to here.
         is_fresh_group: whether the items are groups that no other step takes.
     """
 
@@ -41,7 +41,7 @@ class Flow(NamedTuple):
     @property
     def calls_functions(self) -> bool:
         operations = (operation for feed in self.feeds for operation in feed.operations)
-        return any(hasattr(operation, "function") for operation in operations)
+        return any(steps.get_function(operation) is not None for operation in operations)
 
 
 class StageBuilder:

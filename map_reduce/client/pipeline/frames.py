@@ -36,22 +36,19 @@ def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
 def with_frame_types(last: steps.Step) -> steps.Step:
     """Return a step with the same items, whose steps on frames know the types of their columns."""
     ordered = steps.in_running_order(last)
-    operations: dict[steps.Step, Any] = {step: getattr(step, "operation", None) for step in ordered}
-    if not any(
-        type(getattr(one, "function", None)) is plan.OnFrames for one in operations.values()
-    ):
+    if not any(type(step.function) is plan.OnFrames for step in ordered):
         return last
     from map_reduce.client.pipeline.known_columns import find_schema
 
     known: dict[steps.Step, Schema] = {}
     new: dict[steps.Step, steps.Step] = {}
-    for step, operation in operations.items():
+    for step in ordered:
         new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
-        if type(own := getattr(operation, "function", None)) is plan.OnFrames:
+        if isinstance(step, steps.ItemStep) and type(own := step.function) is plan.OnFrames:
             columns = find_schema(step.inputs[0], known).columns
             if schema := Schema(tuple(column for column in columns if column.is_typed)):
                 typed = plan.OnTypedFrames(own.function, own.format, schema)
-                new[step] = replace(new[step], operation=replace(operation, function=typed))
+                new[step] = replace(new[step], operation=replace(step.operation, function=typed))
     return new[last]
 
 

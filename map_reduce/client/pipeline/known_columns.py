@@ -67,7 +67,7 @@ def find_schema(
         return of_step(step, depth).by_name if with_types else {}
 
     def derive(step: steps.Step, depth: int) -> Schema:
-        function = _get_function(step)
+        function = step.function
         if isinstance(step, steps.ReadStep):
             return _unite([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
@@ -85,12 +85,12 @@ def find_schema(
         if isinstance(function, rows.WithoutColumns | rows.RenameColumns):
             return _rename(of_step(step.inputs[0], depth), function)
         if isinstance(function, rows.GroupAsRow) and isinstance(step.inputs[0], steps.ReduceStep):
-            pairing: Any = step.inputs[0].inputs[0]
-            while not isinstance(_get_function(pairing), rows.KeyAndValues) and pairing.inputs:
+            pairing = step.inputs[0].inputs[0]
+            while not isinstance(pairing.function, rows.KeyAndValues) and pairing.inputs:
                 pairing = pairing.inputs[0]
             before = for_types(pairing.inputs[0], depth) if pairing.inputs else {}
-            figures = step.inputs[0].reduce.figures
-            return Schema(tuple(_aggregate(function.key, _get_function(pairing), figures, before)))
+            aggregates = step.inputs[0].reduce.figures
+            return Schema(tuple(_aggregate(function.key, pairing.function, aggregates, before)))
         return of_step(step.inputs[0], depth) if _keeps_items(step) else UNKNOWN
 
     return of_step(last, 0)
@@ -101,7 +101,7 @@ def find_table_schema(last: steps.Step) -> Schema:
     step = last
     while _keeps_items(step):
         step = step.inputs[0]
-    if getattr(step, "how", "") not in ("inner", "left"):  # only these always have a left row
+    if step.join_kind not in ("inner", "left"):  # only these always have a left row
         return find_schema(last)
     left, right = map(find_schema, step.inputs)
     return _merge(left, right, ()) if left and right else UNKNOWN
@@ -113,24 +113,14 @@ def find_saved_types(last: steps.Step) -> Schema:
     Nothing else is known of them, since the functions can return any columns.
     """
     step = last
-    while isinstance(_get_function(step), plan.OnFrames):
+    while isinstance(step.function, plan.OnFrames):
         step = step.inputs[0]
     columns = () if step is last else find_schema(step).columns
     return Schema(tuple(Column(one.name, saved=one.saved) for one in columns if one.saved))
 
 
 def _keeps_items(step: steps.Step) -> bool:
-    operation = getattr(step, "operation", None)
-    return (
-        isinstance(step, _KEEPING_STEPS)
-        or isinstance(operation, plan.FilterItems)
-        or getattr(operation, "method", "") == "filter"
-        or getattr(step, "how", "") in ("semi", "anti")
-    )
-
-
-def _get_function(step: steps.Step) -> Any:
-    return getattr(getattr(step, "operation", None), "function", None)
+    return isinstance(step, _KEEPING_STEPS) or step.is_filter or step.join_kind in ("semi", "anti")
 
 
 def _copy(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
@@ -181,14 +171,14 @@ def _rename(earlier: Schema, function: rows.WithoutColumns | rows.RenameColumns)
 def _aggregate(
     names: str | tuple[str, ...],
     pairing: rows.KeyAndValues | None,
-    figures: tuple[Figure, ...],
+    aggregates: tuple[Figure, ...],
     columns: dict[Any, Column],
 ) -> Iterator[Column]:
-    key = getattr(pairing, "key", None)
+    key = None if pairing is None else pairing.key
     for at, name in enumerate((names,) if isinstance(names, str) else names):
         yield _copy(name, key[at] if isinstance(key, tuple) else key, columns)
-    for figure in figures:
-        yield _reduce(figure.reducer, _copy(figure.name, figure.column or None, columns))
+    for aggregate in aggregates:
+        yield _reduce(aggregate.reducer, _copy(aggregate.name, aggregate.column or None, columns))
 
 
 def _reduce(reducer: Any, values: Column) -> Column:

@@ -36,5 +36,5 @@ def warn_of_mixed_columns(
 
 
 def _assign(later: list[steps.Step], name: str) -> bool:
-    functions = (getattr(getattr(step, "operation", None), "function", None) for step in later)
+    functions = (step.function for step in later)
     return any(isinstance(one, AssignColumns) and name in one.names for one in functions)

@@ -24,7 +24,7 @@ _DEPTH_MAX = 100
 
 def with_table_inputs(step: steps.Step, open_source: OpenSource) -> steps.Step:
     """Return the step with inputs that have the columns that it names."""
-    keys: tuple[Any, ...] = (getattr(step, "key", None),) * len(step.inputs)
+    keys: tuple[Any, ...] = (step.item_key,) * len(step.inputs)
     if isinstance(step, steps.JoinStep):
         keys = step.keys
     elif isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.ApplyReadyMade):

@@ -67,7 +67,7 @@ class _Items(NamedTuple):
 
     Attributes:
         is_ordered: whether their order is the same on any cluster.
-        concats: the most concats on a way from a source to here.
+        concats: the most concats on a path from a source to here.
     """
 
     step: Step
@@ -94,7 +94,7 @@ class _Rewriter:
         self._steps = steps.in_running_order(last)
         self._names = _name_steps(self._steps)
         self._is_cached = bool(options.cache)
-        self._takers = Counter(earlier for step in self._steps for earlier in step.inputs)
+        self._consumers = Counter(earlier for step in self._steps for earlier in step.inputs)
         self._items: dict[Step, _Items] = {}
         self._with_fixed_order: set[Step] = {last} if shows_order else set()
         self._with_places: set[Step] = set()
@@ -122,7 +122,7 @@ class _Rewriter:
 
     def _is_seeded(self, step: Step) -> bool:
         """Whether the functions of a step, if it has any, get a seeder."""
-        return self._seed is not None and (self._is_cached or step not in self._needs.quiet)
+        return self._seed is not None and (self._is_cached or step not in self._needs.deterministic)
 
     def _make_seeder(self, step: Step) -> Seeder | None:
         is_sample = isinstance(step, steps.SampleStep)
@@ -159,9 +159,8 @@ class _Rewriter:
     def _sorts_inputs(self, step: Step) -> bool:
         """Whether the order is fixed before this step. Plain steps leave that to a later one, so
         that they can run on groups that are too large to be stored."""
-        operation = getattr(step, "operation", None)
         is_plain = isinstance(step, steps.ItemStep) and not isinstance(
-            operation, plan.CallItems | plan.MapBatches
+            step.operation, plan.CallItems | plan.MapBatches
         )
         return self._passes_order(step) and not is_plain
 
@@ -234,13 +233,13 @@ class _Rewriter:
     def _can_precede_places(self, step: Step, placer: Step) -> bool:
         """Whether a step can run on the records of a source before they get their places. The
         reader then still knows each item's record, and a filter can drop rows early."""
-        operation: Any = getattr(placer, "operation", None)
+        operation = placer.item_operation
         return (
             type(operation) is plan.PlaceRecords
             and not operation.places.by_key
-            and type(getattr(step, "operation", None)) in (plan.MapItems, plan.FilterItems)
+            and type(step.item_operation) in (plan.MapItems, plan.FilterItems)
             and not (self._is_cached or self._is_seeded(step))
-            and self._takers[step.inputs[0]] == 1
+            and self._consumers[step.inputs[0]] == 1
             and len(steps.in_running_order(placer)) <= STEPS_BEFORE_PLACES_MAX
         )
 
@@ -318,16 +317,17 @@ def create_first_seeder(seed: int, name: str) -> Seeder:
 def _name_steps(ordered: list[Step]) -> dict[Step, str]:
     """Give each step a name of its own. As far as possible, it depends only on the steps before it,
     so that a step draws the same numbers for every action."""
-    ways: dict[Step, str] = {}
+    lineages: dict[Step, str] = {}
     names, uses = {}, Counter[str]()
     for step in ordered:
         if step.name == steps.HELPER:  # it drops unseen columns, and must change no numbers
-            ways[step], names[step] = ways[step.inputs[0]], ""
+            lineages[step], names[step] = lineages[step.inputs[0]], ""
             continue
         own = "" if isinstance(step, steps.ReadStep) else step.name  # that of a read has paths
-        way = ways[step] = digest_text(" ".join((own, *map(ways.__getitem__, step.inputs)))).hex()
-        uses[way] += 1
-        names[step] = f"{way}-{uses[way]}"
+        lineage = digest_text(" ".join((own, *map(lineages.__getitem__, step.inputs)))).hex()
+        lineages[step] = lineage
+        uses[lineage] += 1
+        names[step] = f"{lineage}-{uses[lineage]}"
     return names
 
 
@@ -336,12 +336,13 @@ def _calls_on_items(step: Step) -> bool:
     if isinstance(step, steps.ItemStep):
         is_own = isinstance(step.operation, plan.ApplyReadyMade | plan.SampleItems)
         return not is_own and step.name != steps.HELPER
-    return any(map(callable, getattr(step, "keys", [getattr(step, "key", None)])))
+    keys = step.keys if isinstance(step, steps.JoinStep) else (step.item_key,)
+    return any(map(callable, keys))
 
 
 def _only_filters(step: Step) -> bool:
     """Whether a step is a join that gives items of its left side."""
-    return isinstance(step, steps.JoinStep) and step.how in ("semi", "anti")
+    return step.join_kind in ("semi", "anti")
 
 
 def _shuffles(step: Step) -> bool:
@@ -354,7 +355,7 @@ def _shuffles(step: Step) -> bool:
 def _batch_size(step: Step) -> int:
     """Return the size of a ``map_batches``, and 0 for other steps. With ``dedupe`` it is 0 too,
     since each item keeps its place."""
-    operation = getattr(step, "operation", None)
+    operation = step.item_operation
     if isinstance(operation, plan.MapBatches):
         return operation.size
     return (

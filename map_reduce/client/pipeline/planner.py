@@ -102,14 +102,14 @@ class _Planner(StageBuilder):
         ordered = steps.in_running_order(last)
         has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
         self._is_preview = has_limit and all(isinstance(step, STREAMING) for step in ordered)
-        takers = Counter(earlier for step in ordered for earlier in step.inputs)
-        self._limits = _find_limits(ordered, takers)
+        consumers = Counter(earlier for step in ordered for earlier in step.inputs)
+        self._limits = _find_limits(ordered, consumers)
         shows_order = not isinstance(output, plan.CountItems)
         self._seen_orders = {*ordered} if skips else find_seen_orders(ordered, shows_order)
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
-            if takers[step] > 1 or any(len(feed.operations) >= FUSED_MAX for feed in flow.feeds):
+            if consumers[step] > 1 or any(len(feed.operations) >= FUSED_MAX for feed in flow.feeds):
                 flow = self.store(flow)._replace(is_fresh_group=False)
             elif _has_calls(flow) and not (step is last and isinstance(output, plan.StoreItems)):
                 flow = self.store(flow)
@@ -248,7 +248,9 @@ def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
     return PipelinePlan((*stages, last)) if len(stages) < STAGES_MAX else planned
 
 
-def _find_limits(ordered: list[steps.Step], takers: Counter[steps.Step]) -> dict[steps.Step, int]:
+def _find_limits(
+    ordered: list[steps.Step], consumers: Counter[steps.Step]
+) -> dict[steps.Step, int]:
     """Return the steps of which only a few first items are needed, each with that number."""
     limits: dict[steps.Step, int] = {}
     for step in reversed(ordered):
@@ -258,7 +260,7 @@ def _find_limits(ordered: list[steps.Step], takers: Counter[steps.Step]) -> dict
             count = limits[step]
         else:
             continue
-        if 0 < count <= BEST_ITEMS_MAX and takers[step.inputs[0]] == 1:
+        if 0 < count <= BEST_ITEMS_MAX and consumers[step.inputs[0]] == 1:
             limits[step.inputs[0]] = count
     return limits
 

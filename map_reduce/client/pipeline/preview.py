@@ -253,10 +253,10 @@ class _Preview:
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:  # they were not sampled
-                        self._tell_guesses(pieces)
+                        self._report_guesses(pieces)
                     yield _Round(feed, pieces, source, collect_converters([data]))
 
-    def _tell_guesses(self, pieces: tuple[Any, ...]) -> None:
+    def _report_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
             if isinstance(piece, cutting.TextBlock):
                 tell_recognised(self._runner.session, piece.path, describe_guesses(piece.format))

@@ -24,7 +24,7 @@ from difflib import get_close_matches
 from functools import cached_property, lru_cache
 from typing import Any, cast
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
@@ -110,7 +110,7 @@ def prune_columns(last: Step, action: Step, *, shows_items: bool, whole_for: str
 
 def ends_rows(step: Step) -> bool:
     """Whether the results of a map have only those columns of its items that it sees itself."""
-    function = _get_function(step)
+    function = step.function
     return not isinstance(function, _KEEPING_COLUMNS) and _find_union(step) is None
 
 
@@ -119,12 +119,11 @@ class _Pruner:
         self._whole_for = whole_for
         self.needs: defaultdict[Step, Need] = defaultdict(dict)
         self._steps = ordered
-        self._takers = Counter(earlier for step in ordered for earlier in step.inputs)
+        self._consumers = Counter(earlier for step in ordered for earlier in step.inputs)
         self._input_needs: dict[Step, list[Need]] = {}
         self._reads = [step for step in ordered if isinstance(step, steps.ReadStep)]
-        fields = (asdict(step) for step in ordered)
-        sent = ("operation", "key", "keys", "reduce", "combine")
-        self._functions = FunctionNeeds(own.get(name) for own in fields for name in sent)
+        sent = (part for step in ordered for part in (step.item_operation, *step.keys_and_reducers))
+        self._functions = FunctionNeeds(sent)
 
     @cached_property
     def _columns(self) -> dict[Step, ColumnNames]:
@@ -137,8 +136,8 @@ class _Pruner:
     @cached_property
     def _unions(self) -> dict[Step, RowUnion]:
         """The maps that pass columns on, in a union of rows."""
-        policies = (getattr(_get_operation(step), "policy", None) for step in self._steps)
-        if any(policy.dedupe for policy in policies if policy):
+        operations = (step.item_operation for step in self._steps)
+        if any(isinstance(one, plan.CallItems) and one.policy.dedupe for one in operations):
             return {}  # with fewer columns, more items would be equal and share a call
         unions: dict[Step, RowUnion] = {}
         dicts: dict[Step, set[KeyPath]] = {}  # the parts of its items that are dicts, or None
@@ -154,7 +153,7 @@ class _Pruner:
             elif _keeps_items(step):
                 dicts[step] = set.intersection(*inputs)
             else:
-                makes_rows = step in unions or isinstance(_get_function(step), _MAKING_ROWS)
+                makes_rows = step in unions or isinstance(step.function, _MAKING_ROWS)
                 dicts[step] = {()} if makes_rows else set()
         return unions
 
@@ -180,7 +179,7 @@ class _Pruner:
             if step.how in ("semi", "anti"):
                 return [need, {}]
             return [dict(_of_side(need, side)) for side in (0, 1)]
-        function = _get_function(step)
+        function = step.function
         if isinstance(function, rows.RenameColumns):  # its error needs a column of a new name
             need = {**{(name,): (step.name, "") for name in function.new_names}, **need}
         if step in self._unions or isinstance(function, _KEEPING_COLUMNS):
@@ -191,7 +190,7 @@ class _Pruner:
 
     def _find_own_need(self, step: Step, side: int) -> Need:
         """Return what a step itself can see of one of its inputs."""
-        function, keys = _get_function(step), self._list_keys(step, side)
+        function, keys = step.function, self._list_keys(step, side)
         if step in self._unions:
             paths = self._functions.find(function, self._unions[step])
         else:
@@ -215,10 +214,10 @@ class _Pruner:
             return [step.key]
         if isinstance(step, _KEEPING_STEPS):
             return [None] if self._runs_earlier(step) else []
-        operation = _get_operation(step)
+        operation = step.item_operation
         is_call = type(operation) is plan.CallItems and not operation.batch_size
         takes_items = type(operation) in (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
-        return [operation.function if is_call or takes_items else None]
+        return [step.function if is_call or takes_items else None]
 
     def _runs_earlier(self, step: Step) -> bool:
         """Whether a step is here only for ``explain``, and gets whole items in a job of its own."""
@@ -226,7 +225,7 @@ class _Pruner:
             return step.name == "persist()"
         from map_reduce.client.pipeline.earlier_runs import runs_earlier
 
-        return runs_earlier(step, self._takers)
+        return runs_earlier(step, self._consumers)
 
     def _find_paths(self, key: Any) -> Iterator[KeyPath]:
         if isinstance(key, str | int):
@@ -269,7 +268,7 @@ class _Pruner:
             if isinstance(step, steps.ReadStep):
                 own = tuple(sources.get(source, source) for source in step.sources)
                 new[step] = replace(step, sources=own)
-                gone[step] = {name for source in own for name in getattr(source, "unread", ())}
+                gone[step] = {name for source in own for name in source.unread}
                 continue
             inputs, gone[step] = [], set()
             for side, earlier in enumerate(step.inputs):
@@ -280,7 +279,7 @@ class _Pruner:
                 inputs.append(_without(new[earlier], dropped))
                 gone[step].update(gone[earlier], dropped)
             new[step] = replace(step, inputs=tuple(inputs))
-            if narrows and self._takers[step] > 1 and _is_fused(step):
+            if narrows and self._consumers[step] > 1 and _is_fused(step):
                 dropped = self._list_unseen(step, self.needs[step], gone[step])
                 new[step] = _without(new[step], dropped)
                 gone[step].update(dropped)
@@ -316,31 +315,18 @@ class _Pruner:
         return PrunedSource(source, unread, note, whole_for=self._whole_for)
 
 
-def _get_operation(step: Step) -> Any:
-    return getattr(step, "operation", None)
-
-
-def _get_function(step: Step) -> Any:
-    return getattr(_get_operation(step), "function", None)
-
-
 def _find_union(step: Step) -> RowUnion | None:
-    is_map = type(_get_operation(step)) is plan.MapItems
-    return find_union(_get_function(step)) if is_map else None
+    is_map = type(step.item_operation) is plan.MapItems
+    return find_union(step.function) if is_map else None
 
 
 def _keeps_items(step: Step) -> bool:
     """Whether a step that is no join passes items on as they are."""
-    operation = _get_operation(step)
-    return (
-        isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
-        or isinstance(operation, plan.FilterItems)
-        or getattr(operation, "method", "") == "filter"
-    )
+    return isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS)) or step.is_filter
 
 
-def _is_table(source: object) -> bool:
-    return isinstance(source, PipelineSource) and source.is_table
+def _is_table(source: steps.SourceFacts) -> bool:
+    return source.is_table
 
 
 def _is_column(path: KeyPath) -> bool:
@@ -380,13 +366,13 @@ def _stem(name: str) -> str:
 
 def _stores(step: Step, side: int) -> bool:
     """Whether a step can store the items of an input."""
-    is_only_keys = side == 1 and getattr(step, "how", "") in ("semi", "anti")
+    is_only_keys = side == 1 and step.join_kind in ("semi", "anti")
     return isinstance(step, _STORING_STEPS) and not is_only_keys
 
 
 def _is_fused(step: Step) -> bool:
     """Whether one more operation after this step needs no further stage."""
-    is_call = isinstance(_get_operation(step), plan.CallItems)
+    is_call = isinstance(step.item_operation, plan.CallItems)
     return isinstance(step, steps.ItemStep | steps.JoinStep) and not is_call
 
 

@@ -31,7 +31,7 @@ from map_reduce.reducers.dicts import check_reducer
 from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer, FigureWithNone
 from map_reduce.util.user_warnings import warn
 
-_FIGURE = 'total=("amount", reducers.sum)'
+_EXAMPLE = 'total=("amount", reducers.sum)'
 
 
 def select(
@@ -97,10 +97,12 @@ def aggregate(
     """Return the last step of ``aggregate(by, **given)``."""
     key_names, key = _check_by(by)
     if key == () and not given:
-        raise ConfigError(f'aggregate needs a key or a reducer, as in aggregate("city", {_FIGURE})')
+        raise ConfigError(
+            f'aggregate needs a key or a reducer, as in aggregate("city", {_EXAMPLE})'
+        )
     _check_unique("aggregate", (*_as_tuple(key_names), *given))
     sources: list[ValueSource] = []
-    figures = tuple(_check_figure(name, figure, sources) for name, figure in given.items())
+    aggregates = tuple(_check_aggregate(name, one, sources) for name, one in given.items())
     if isinstance(last, steps.GroupStep) and key == ():
         _warn_of_group_by(last, sources)
 
@@ -112,7 +114,7 @@ def aggregate(
         source.name = "an empty group"
         empty = steps.ReadStep(f"read({source.name})", place, (), (source,), is_part=True)
         last = steps.ConcatStep("concat()", place, (last, empty), is_part=True)
-    last = steps.ReduceStep(name, place, (last,), FiguresReducer(figures), None, is_part=True)
+    last = steps.ReduceStep(name, place, (last,), FiguresReducer(aggregates), None, is_part=True)
     as_row = plan.MapItems(rows.GroupAsRow(key_names))
     return steps.ItemStep(f"rows of {name}", place, (last,), as_row, is_part=True)
 
@@ -191,7 +193,7 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[Value
     if any(isinstance(part, reducers.Reducer) for part in parts):
         raise ConfigError(
             f"by is the key of aggregate, not a reducer such as {shown(by)}; give each aggregate "
-            f"a name other than by, as in aggregate(rows=reducers.count, {_FIGURE})"
+            f"a name other than by, as in aggregate(rows=reducers.count, {_EXAMPLE})"
         )
     if isinstance(by, Mapping) and all(isinstance(name, str) for name in by):
         return tuple(by), tuple(_check_source("aggregate", *part) for part in by.items())
@@ -206,16 +208,16 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[Value
     return tuple(one if isinstance(one, str) else f"key_{at}" for at, one in enumerate(key)), key
 
 
-def _check_figure(name: str, figure: Any, sources: list[ValueSource]) -> Figure:
+def _check_aggregate(name: str, given: Any, sources: list[ValueSource]) -> Figure:
     """Return an aggregate, and add its source to ``sources`` if no other aggregate has that."""
-    source, reducer = None, figure
-    if isinstance(figure, tuple | list):
-        if len(figure) != 2 or isinstance(figure[0], reducers.Reducer) or figure[0] is None:
+    source, reducer = None, given
+    if isinstance(given, tuple | list):
+        if len(given) != 2 or isinstance(given[0], reducers.Reducer) or given[0] is None:
             raise FunctionError(
-                f"the aggregate {name!r} is {shown(figure)}; it can be a reducer, or a column and "
-                f"then a reducer, as in {_FIGURE}"
+                f"the aggregate {name!r} is {shown(given)}; it can be a reducer, or a column and "
+                f"then a reducer, as in {_EXAMPLE}"
             )
-        source, reducer = _check_source("aggregate", name, figure[0]), figure[1]
+        source, reducer = _check_source("aggregate", name, given[0]), given[1]
     reducer = check_reducer(f"the reducer of the aggregate {name!r}", reducers.as_reducer(reducer))
     check_function("aggregate", reducer)
     if source is None and reducer is reducers.count:
@@ -223,5 +225,5 @@ def _check_figure(name: str, figure: Any, sources: list[ValueSource]) -> Figure:
     if source not in sources:
         sources.append(source)
     column = source if isinstance(source, str) else ""
-    skips_none = source is not None and not isinstance(figure, FigureWithNone)
+    skips_none = source is not None and not isinstance(given, FigureWithNone)
     return Figure(name, reducer, sources.index(source), skips_none, column)

@@ -50,11 +50,11 @@ def staging_in(
     storage_options: Mapping[str, Any] | None,
     options: SaveOptions,
     header: Header,
-    job_goes_on: Callable[[], bool],
+    job_continues: Callable[[], bool],
 ) -> Iterator[Staging | None]:
     """Yield the place for the files of a run's tasks, or None if this process has to write them.
 
-    It is removed at the end. But a job that goes on without this script keeps the place.
+    It is removed at the end. But a job that continues without this script keeps the place.
     """
     destination = locate_folder(folder)
     has_secret = is_address(destination) and redact_address(destination) != destination
@@ -64,14 +64,14 @@ def staging_in(
     storage = Storage(options=encode_storage_options(storage_options))
     with open_staging(destination, storage, options.mode) as made:
         staging = Staging(made, storage, to_other_header(header), host_name())
-        goes_on = False
+        continues = False
         try:
             yield staging if made else None
         except (KeyboardInterrupt, SystemExit, NoNodeError, Unreachable):
-            goes_on = job_goes_on()
+            continues = job_continues()
             raise
         finally:
-            if not goes_on:
+            if not continues:
                 remove_staging(made, storage)
 
 

@@ -1,8 +1,9 @@
 """Finds the steps of a seeded pipeline that do not need seeded calls or sorted input.
 
 A harmless function (``util/harmless.py``) can still draw random numbers through its item, whose
-methods and operators can be user code. The proof therefore starts at the sources: a step is *quiet*
-if its functions are harmless, and all steps before it are quiet. Its items are then harmless too.
+methods and operators can be user code. The proof therefore starts at the sources: a step is
+*deterministic* if its functions are harmless, and all steps before it are deterministic. Its items
+are then harmless too.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodDescriptorType
 from typing import Any
 
-from msgspec.structs import asdict, astuple
+from msgspec.structs import astuple
 
 from map_reduce import files, reducers
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.known_columns import find_schema
 from map_reduce.client.pipeline.source_columns import has_one_schema, read_schema
+from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.counters import counter
 from map_reduce.execution.pipeline import folding, plan, rows
@@ -52,12 +54,12 @@ class SeedNeeds:
 
     Attributes:
         harmless: the steps whose functions can draw only through their items.
-        quiet: those that cannot draw at all.
+        deterministic: those that cannot draw at all.
     """
 
     def __init__(self, ordered: list[Step]) -> None:
         self._prove(ordered, None)
-        if len(self.quiet) < len(ordered):
+        if len(self.deterministic) < len(ordered):
             sent = (part for step in ordered for part in list_functions(step))
             self._prove(ordered, FunctionNeeds(sent))
 
@@ -67,7 +69,7 @@ class SeedNeeds:
             HarmlessValues(open_library_value, None),
         )
         self.harmless: dict[Step, Reach] = {}
-        self.quiet: set[Step] = set()
+        self.deterministic: set[Step] = set()
         for step in ordered:
             if isinstance(step, steps.ReadStep):
                 reach = of_data.find_reach(tuple(map(_describe_items, step.sources)))
@@ -75,8 +77,8 @@ class SeedNeeds:
                 reach = of_code.find_reach(list_functions(step))
             if reach is not None and not _has_calls_or_batches(step):
                 self.harmless[step] = reach
-                if self.quiet.issuperset(step.inputs):
-                    self.quiet.add(step)
+                if self.deterministic.issuperset(step.inputs):
+                    self.deterministic.add(step)
 
     def ignores_order(self, step: steps.ReduceStep) -> bool:
         """Whether a reduction gives the same keys and values for any order of its items.
@@ -84,7 +86,7 @@ class SeedNeeds:
         Ints and floats are added exactly, but Decimals are rounded at each addition. A minimum is
         the first of equal values, such as 0.0 and -0.0.
         """
-        if step not in self.quiet or step.combine not in (None, step.reduce):
+        if step not in self.deterministic or step.combine not in (None, step.reduce):
             return False
         parts, earlier = _list_reducers(step.reduce), steps.in_running_order(step.inputs[0])
         return (
@@ -100,11 +102,11 @@ class SeedNeeds:
         pairing = step.inputs[0]
         if isinstance(pairing, steps.ConcatStep) and pairing.is_part:
             return True  # an aggregate without a key
-        function = list_functions(pairing)[0]
+        function = pairing.function
         if not isinstance(function, rows.KeyAndValues):
             return False
         for one in earlier:
-            fills_from_right = getattr(one, "how", "") in ("right", "outer")
+            fills_from_right = one.join_kind in ("right", "outer")
             if fills_from_right or any(map(bytecode.can_set_items, self.harmless[one].codes)):
                 return False
         types = _find_types(pairing.inputs[0])
@@ -114,7 +116,7 @@ class SeedNeeds:
     def _gives_exact_sums(self, ordered: list[Step]) -> bool:
         """Whether the only Decimals that some steps can give are short cells of their files."""
         decimals = []
-        for source in (one for step in ordered for one in getattr(step, "sources", ())):
+        for source in steps.list_sources(ordered):
             if (own := _list_decimal_types(source)) is None:
                 return False
             decimals += own
@@ -124,7 +126,9 @@ class SeedNeeds:
         return not decimals or (_have_exact_sums(decimals) and not any(map(self._computes, making)))
 
     def _can_make_values(self, step: Step) -> bool:
-        return not _only_looks(step) or any(map(bytecode.can_set_items, self.harmless[step].codes))
+        return not _only_inspects_items(step) or any(
+            map(bytecode.can_set_items, self.harmless[step].codes)
+        )
 
     def _computes(self, step: Step) -> bool:
         """Whether a step can do more than to pick values from its items."""
@@ -136,13 +140,11 @@ class SeedNeeds:
 
 def list_functions(step: Step) -> tuple[Any, ...]:
     """Return the function of a step, its keys and its reducers. Those that it lacks are None."""
-    fields = asdict(step)
-    function = getattr(fields.get("operation"), "function", None)
-    return function, *map(fields.get, ("key", "keys", "reduce", "combine"))
+    return step.function, *step.keys_and_reducers
 
 
 def _has_calls_or_batches(step: Step) -> bool:
-    return isinstance(getattr(step, "operation", None), plan.CallItems | plan.MapBatches)
+    return isinstance(step.item_operation, plan.CallItems | plan.MapBatches)
 
 
 def _list_reducers(reducer: Any) -> list[Any]:
@@ -171,7 +173,7 @@ def open_library_value(value: Any) -> Iterable[Any] | None:
 
 
 def _get_data(source: steps.SourceFacts) -> Any:
-    data = getattr(source, "data", _UNKNOWN)
+    data = source.data if isinstance(source, PipelineSource) else _UNKNOWN
     return files.Files(data) if isinstance(data, str | os.PathLike) else data
 
 
@@ -179,13 +181,13 @@ def _find_types(last: Step) -> dict[Any, str]:
     """Return the types of a step's columns, including those that pruning has dropped."""
     known: dict[Step, Schema] = {}
     for step in steps.in_running_order(last):
-        if isinstance(list_functions(step)[0], DropColumns):
+        if isinstance(step.function, DropColumns):
             known[step] = find_schema(step.inputs[0], known)
     return {column.name: column.type for column in find_schema(last, known).columns}
 
 
 def _list_data(ordered: list[Step]) -> list[Any]:
-    return [_get_data(source) for step in ordered for source in getattr(step, "sources", ())]
+    return [_get_data(source) for source in steps.list_sources(ordered)]
 
 
 def _has_stored_types(data: Any) -> bool:
@@ -198,9 +200,9 @@ def _describe_items(source: steps.SourceFacts) -> Any:
     data = _get_data(source)
     if type(data).__module__ != files.__name__:
         return data if type(data) in (list, tuple, range) else _UNKNOWN
-    if getattr(data, "batches", False) or _has_users_arrow_types():
+    if (isinstance(data, files.Parquet) and data.batches) or _has_users_arrow_types():
         return _UNKNOWN
-    return getattr(data, "types", None), data.partitions
+    return data.types if isinstance(data, files.Csv) else None, data.partitions
 
 
 def _has_users_arrow_types() -> bool:
@@ -217,7 +219,7 @@ def _list_decimal_types(source: steps.SourceFacts) -> list[Any] | None:
         return []
     columns, found = read_schema(data, with_types=True).columns, []
     for column in columns:
-        if column.name in getattr(source, "unread", ()):
+        if column.name in source.unread:
             continue
         kind = column.arrow_field().type if column.arrow else column.type.lower()
         if column.type == "Decimal" and hasattr(kind, "scale"):
@@ -234,7 +236,7 @@ def _have_exact_sums(decimals: list[Any]) -> bool:
     return bool(digits + ROW_COUNT_DIGITS <= getcontext().prec)
 
 
-def _only_looks(step: Step) -> bool:
+def _only_inspects_items(step: Step) -> bool:
     """Whether the results of a step's functions only choose, order or pair its items."""
-    is_filter = isinstance(getattr(step, "operation", None), plan.FilterItems)
+    is_filter = isinstance(step.item_operation, plan.FilterItems)
     return is_filter or isinstance(step, steps.JoinStep | steps.SortStep | steps.DistinctStep)

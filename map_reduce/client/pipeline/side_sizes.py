@@ -73,7 +73,7 @@ def is_surely_storable(last: steps.Step) -> bool:
 
 
 def _can_make_objects(step: steps.Step) -> bool:
-    operation = getattr(step, "operation", None)
+    operation = step.item_operation
     if not isinstance(operation, plan.MapItems):
         return not (operation is None or isinstance(operation, plan.FilterItems))
     function: Any = operation.function
@@ -93,7 +93,7 @@ def find_seen_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.
         if _ignores_order(step):
             continue
         is_plain = isinstance(step, steps.JoinStep | steps.ConcatStep) or isinstance(
-            getattr(step, "operation", None), _ONE_BY_ONE
+            step.item_operation, _ONE_BY_ONE
         )
         if step in seen or not is_plain:
             seen.update(step.inputs)
@@ -105,8 +105,10 @@ def _ignores_order(step: steps.Step) -> bool:
         return step.name == steps.HELPER  # it sorts by places, which have no ties
     if not isinstance(step, steps.ReduceStep) or not isinstance(step.reduce, reducers.Reducer):
         return isinstance(step, steps.CountStep)
-    figures: Any = getattr(step.reduce, "figures", ())
-    used = [figure.reducer for figure in figures] or [step.reduce]
+    from map_reduce.reducers.figures import FiguresReducer  # late: few pipelines need it
+
+    aggregates = step.reduce.figures if isinstance(step.reduce, FiguresReducer) else ()
+    used = [aggregate.reducer for aggregate in aggregates] or [step.reduce]
     return all(any(one is known for known in _IN_ANY_ORDER) for one in used)
 
 

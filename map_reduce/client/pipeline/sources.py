@@ -48,6 +48,8 @@ class PipelineSource:
         store: stores data in the cluster; if its second argument is true, for a job with a cache.
     """
 
+    unread: tuple[str, ...] = ()
+
     def __init__(self, data: Any, store: Callable[[Any, bool], Dataset]) -> None:
         self._is_read_once = isinstance(data, ReadOnce)
         data = data.files if self._is_read_once else data

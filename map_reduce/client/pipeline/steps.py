@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
 from map_reduce.util.schema import Schema
 
@@ -18,6 +19,15 @@ HELPER = "seeding"
 
 DEDUPE = "dedupe"
 """The name of those that ``dedupe.py`` adds."""
+
+_WithFunction = (
+    plan.MapItems
+    | plan.FilterItems
+    | plan.FlatMapItems
+    | plan.ApplyReadyMade
+    | plan.MapBatches
+    | plan.CallItems
+)
 
 
 class SourceFacts(Protocol):
@@ -30,6 +40,14 @@ class SourceFacts(Protocol):
     @property
     def is_unordered(self) -> bool:
         """Whether it is (key, value) pairs whose order depends on the cluster."""
+
+    @property
+    def is_table(self) -> bool:
+        """Whether its items are known to be rows of Parquet or CSV files."""
+
+    @property
+    def unread(self) -> tuple[str, ...]:
+        """The columns that pruning has removed from it."""
 
     def size_bytes(self) -> float:
         """Return its approximate size; infinite if that is unknown."""
@@ -57,6 +75,43 @@ class Step(_Numbered, frozen=True, eq=False):
     name: str
     place: str
     inputs: tuple[Step, ...]
+
+    @property
+    def item_operation(self) -> ItemOperation | None:
+        """The operation of an :class:`ItemStep`; None for other steps."""
+        return self.operation if isinstance(self, ItemStep) else None
+
+    @property
+    def function(self) -> Any:
+        """The function that its operation calls, or None."""
+        return get_function(self.item_operation)
+
+    @property
+    def is_filter(self) -> bool:
+        """Whether it is a ``filter``, with or without managed calls."""
+        operation = self.item_operation
+        if isinstance(operation, plan.CallItems):
+            return operation.method == "filter"
+        return isinstance(operation, plan.FilterItems)
+
+    @property
+    def item_key(self) -> ItemKey:
+        """The key by which it groups, counts, deduplicates or sorts; None for other steps."""
+        if isinstance(self, GroupStep | CountStep | DistinctStep | SortStep):
+            return self.key
+        return None
+
+    @property
+    def join_kind(self) -> JoinKind | None:
+        """The ``how`` of a :class:`JoinStep`; None for other steps."""
+        return self.how if isinstance(self, JoinStep) else None
+
+    @property
+    def keys_and_reducers(self) -> tuple[Any, ...]:
+        """Its key, its pair of join keys, its reducer and its combiner; None for each it lacks."""
+        if isinstance(self, ReduceStep):
+            return None, None, self.reduce, self.combine
+        return self.item_key, self.keys if isinstance(self, JoinStep) else None, None, None
 
 
 class ReadStep(Step, frozen=True, eq=False):
@@ -125,6 +180,18 @@ class JoinStep(Step, frozen=True, eq=False):
     how: JoinKind
     blank_sides: tuple[Step | None, Step | None] = (None, None)
     """The inputs, as the user has written them, whose columns a merge needs if they are missing."""
+
+
+def get_function(operation: ItemOperation | None) -> Any:
+    """Return the function that an operation calls for its items or batches, or None."""
+    if isinstance(operation, _WithFunction):
+        return operation.function
+    return None
+
+
+def list_sources(ordered: list[Step]) -> list[SourceFacts]:
+    """Return the sources that these steps read."""
+    return [source for step in ordered if isinstance(step, ReadStep) for source in step.sources]
 
 
 def in_running_order(last: Step) -> list[Step]:
