@@ -85,7 +85,7 @@ def test_a_wrong_number_of_results_is_retried_and_then_an_error(read, calls):
     with pytest.raises(MapError, match=r"got 3 items and returned 2.*\n.*map_batches\(noted\)"):
         read([1, 2, 3]).map_batches(short, per_item=True, retry=2).start().result()
     assert calls.count("short") == 2
-    with pytest.raises(ConfigError, match="per_item is 'yes'"):
+    with pytest.raises(ConfigError, match="per_item must be True or False, got 'yes'"):
         read([1]).map_batches(short, per_item="yes")
 
 

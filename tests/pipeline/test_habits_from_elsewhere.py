@@ -103,7 +103,7 @@ def test_a_method_of_a_pool_says_what_to_write(server):
 @pytest.mark.parametrize(
     ("keyword", "text"),
     [
-        ("chunksize", "leave it out"),
+        ("chunksize", "remove it"),
         ("cache", r"write options=Options\(cache=True\)"),
         ("nonsense", "unexpected keyword argument 'nonsense'"),
     ],

@@ -121,7 +121,7 @@ def test_persist_runs_again_after_a_failure(read, tmp_path):
 
 @pytest.mark.long
 def test_only_a_persisted_pipeline_can_be_released(read):
-    with pytest.raises(ConfigError, match=r"the pipeline that persist\(\) has returned"):
+    with pytest.raises(ConfigError, match=r"the pipeline that persist\(\) returned"):
         read([1]).persist().map(str).release()
 
 

@@ -87,8 +87,8 @@ def test_one_key_can_have_more_rows_than_fit_in_memory(read, key, is_left):
 def test_wrong_arguments(read):
     rows = read([{"a": 1}])
     for arguments, message in [
-        ({}, "needs the key of both sides"),
-        ({"on": "a", "left_on": "a"}, "needs the key of both sides"),
+        ({}, "needs a key for both sides"),
+        ({"on": "a", "left_on": "a"}, "needs a key for both sides"),
         ({"on": "a", "how": "iner"}, "did you mean 'inner'"),
         ({"left_on": "a", "right_on": ["a", "b"]}, "different numbers of columns"),
     ]:

@@ -232,12 +232,12 @@ def test_a_key_of_another_length_than_the_directions(read):
         (lambda rows: rows.aggregate("a", a=reducers.count), "two columns the name 'a'"),
         (lambda rows: rows.aggregate(by=("a", reducers.sum)), "a name other than by"),
         (lambda rows: rows.aggregate(["a", len]), "needs a name for its column"),
-        (lambda rows: rows.aggregate(x=(reducers.sum, "a")), "a column and then a reducer"),
+        (lambda rows: rows.aggregate(x=(reducers.sum, "a")), r"a \(column, reducer\) pair"),
         (lambda rows: rows.aggregate(x=("a", sum)), "write reducers.sum"),
         (lambda rows: rows.aggregate(x=("a", "sum")), "such as reducers.sum"),
         (lambda rows: rows.sort(["a", "b"], reverse=[True]), "one direction for each column"),
         (lambda rows: rows.sort("a", reverse=[True, False]), "one direction for each column"),
-        (lambda rows: rows.sort(["a"], reverse=["desc"]), "it can be True, False"),
+        (lambda rows: rows.sort(["a"], reverse=["desc"]), "must be True, False"),
     ],
 )
 def test_arguments_are_checked_at_once(read, step, message):

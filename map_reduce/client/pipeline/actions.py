@@ -79,7 +79,7 @@ class Actions(Generic[T_co]):
         return explain.describe_steps(self._step)
 
     def __reduce__(self) -> Any:
-        raise TypeError("a pipeline runs only in the program that has made it")
+        raise TypeError("a pipeline runs only in the program that created it")
 
     if not TYPE_CHECKING:  # type checkers would accept any name
 
@@ -330,7 +330,7 @@ class Actions(Generic[T_co]):
             from map_reduce.client.results.save_options import check_partition_by
 
             if not save_as:
-                raise ConfigError("partition_by is for files; pass their format as save_as too")
+                raise ConfigError("partition_by is for files; also pass their format as save_as")
             check_format(save_as, TASK_FORMATS)
             return self._run_to_write(save_as, check_partition_by(partition_by), name)
         if not save_as:

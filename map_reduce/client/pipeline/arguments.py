@@ -90,7 +90,7 @@ def choose_step_policy(
     policy = choose_policy(function, concurrency, rate, retry, version, dedupe, calls_max)
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
-            f"{name_call(method, function)}: a ready-made function waits for nothing; leave out "
+            f"{name_call(method, function)}: a ready-made function never waits; remove "
             "the arguments for calls, such as concurrency, rate and retry"
         )
     return policy
@@ -105,15 +105,15 @@ def check_key(method: str, key: Any) -> ItemKey:
     if isinstance(key, list | tuple) and key and all(isinstance(n, str | int) for n in key):
         return tuple(key)
     raise FunctionError(
-        f"the key of {method} is {shown(key)}; it can be a function, the name of a column, or a "
-        "list of names"
+        f"the key of {method} must be a function, the name of a column, or a list of names, "
+        f"got {shown(key)}"
     )
 
 
 def check_count(method: str, count: Any, least: int = 0) -> int:
     """Return a number of items. Raises ConfigError if it is none."""
     if not hasattr(count, "__index__") or isinstance(count, bool) or count < least:
-        raise ConfigError(f"{method} needs a whole number, at least {least}, not {shown(count)}")
+        raise ConfigError(f"{method} needs a whole number of at least {least}, got {shown(count)}")
     return operator.index(count)
 
 
@@ -123,7 +123,7 @@ def check_pipeline_options(options: Options | None) -> Options:
     for limit in ("concurrency", "rate", "retry", "calls_max"):
         if (value := getattr(options, limit)) is not None:
             raise ConfigError(
-                f"in a pipeline, {limit} belongs to the step that makes the calls; leave it out of "
+                f"in a pipeline, {limit} belongs to the step that makes the calls; remove it from "
                 f"the options, and write .map(function, {limit}={shown(value)})"
             )
     return options
@@ -147,6 +147,6 @@ def merge_options(one: Options, other: Options) -> Options:
         elif value not in (merged[name], defaults[name]):
             raise ConfigError(
                 f"one input has {name}={merged[name]!s} and the other {name}={value!s}, but "
-                "options hold for a whole pipeline; give both the same value"
+                "options apply to the whole pipeline; give both the same value"
             )
     return Options(**merged)

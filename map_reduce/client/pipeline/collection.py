@@ -359,7 +359,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             "map_batches", function, concurrency, rate, retry, version, dedupe, calls_max
         )
         if not isinstance(per_item, bool):
-            raise ConfigError(f"per_item is {shown(per_item)}; it can be True or False")
+            raise ConfigError(f"per_item must be True or False, got {shown(per_item)}")
         if per_item or dedupe:
             policy = replace(policy or CallPolicy(), per_item=True)
         if size is None:
@@ -446,7 +446,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         if seed is None:
             seed = int.from_bytes(os.urandom(8), "big")
         elif not hasattr(seed, "__index__"):
-            raise ConfigError(f"the seed of sample is a whole number, not {shown(seed)}")
+            raise ConfigError(f"the seed of sample must be a whole number, got {shown(seed)}")
         operation = plan.SampleItems(fraction, int(seed))
         return self._then(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
 
@@ -501,7 +501,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         if not isinstance(self._step, steps.PersistStep):
             raise ConfigError(
                 f"this pipeline ends with {self._step.name}, so it keeps no items; call release() "
-                "on the pipeline that persist() has returned"
+                "on the pipeline that persist() returned"
             )
         self._step.persisted.release()
 
@@ -743,11 +743,11 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         kinds = get_args(plan.JoinKind)
         if how not in kinds:
             hint = did_you_mean(str(how), kinds)
-            raise ConfigError(f"how is {shown(how)}{hint}; it can be {', '.join(kinds)}")
+            raise ConfigError(f"how must be one of {', '.join(kinds)}, got {shown(how)}{hint}")
         keys = _join_keys(on, left_on, right_on)
         name = name_call("join", keys[0])
         if not isinstance(merge, bool):
-            raise ConfigError(f"merge is {shown(merge)}; it can be True or False")
+            raise ConfigError(f"merge must be True or False, got {shown(merge)}")
         pairs = self._then(steps.JoinStep, name, keys, how, other=other)
         if not merge or how in ("semi", "anti"):
             return pairs
@@ -786,7 +786,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                     "with server.read(data)"
                 )
             if other._runner.session is not self._runner.session:
-                raise ConfigError(f"{name} needs a pipeline of the same ServerInterface")
+                raise ConfigError(f"{name} needs a pipeline from the same ServerInterface")
             inputs.append(other._step)
             options = merge_options(options, other._options)
         step = kind(
@@ -798,7 +798,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
 def _join_keys(on: Any, left_on: Any, right_on: Any) -> tuple[plan.ItemKey, plan.ItemKey]:
     if (on is None) == (left_on is None) or (left_on is None) != (right_on is None):
         raise ConfigError(
-            'join needs the key of both sides, as in on="id", or one for each, as in '
+            'join needs a key for both sides, as in on="id", or one for each, as in '
             'left_on="customer_id", right_on="id"'
         )
     given = (left_on, right_on) if on is None else (on, on)

@@ -69,7 +69,7 @@ class Estimate(tuple[StepEstimate, ...]):
 
     def __repr__(self) -> str:
         return "\n".join((*map(str, self), *self.warnings)) or (
-            "no step has calls; give one an argument such as concurrency, rate or dedupe"
+            "no step has calls to estimate; pass concurrency, rate, dedupe or similar to a step"
         )
 
 

@@ -80,7 +80,7 @@ class StageBuilder:
     def add_stage(self, flow: Flow, output: StageOutput) -> Flow:
         if len(self.stages) == STAGES_MAX:
             raise ConfigError(
-                f"the pipeline needs more than {STAGES_MAX} stages. Run a part of it, and go on "
+                f"the pipeline needs more than {STAGES_MAX} stages. Run part of it, and continue "
                 "from its results: server.read(part.start())"
             )
         self.stages.append(PlannedStage(name_stage(*flow.names), flow.feeds, output))

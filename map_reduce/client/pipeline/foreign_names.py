@@ -151,7 +151,7 @@ def refuse_model_class(function: object) -> None:
 def advise_on_keyword(name: str, value: object) -> str:
     """Return what to do about a keyword that ``server.map`` does not have; "" if it is unknown."""
     if name in ("chunksize", "batch_size"):
-        return "leave it out: the size of batches adapts to the time that the calls take"
+        return "remove it: the batch size adapts to how long the calls take"
     if name in Options.__struct_fields__:
         return f"write options=Options({name}={shown(value)})"
     return ""

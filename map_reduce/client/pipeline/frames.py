@@ -24,8 +24,8 @@ def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
     if format not in formats:
         hint = did_you_mean(str(format), formats)
         raise ConfigError(
-            f"the format of map_batches is {shown(format)}{hint}; it can be {', '.join(formats)}. "
-            "For lists of items, leave it out"
+            f"the format of map_batches must be one of {', '.join(formats)}, got "
+            f"{shown(format)}{hint}. Omit it to get lists of items"
         )
     step = plan.OnFrames(function, format)
     if missing := [name for name in step.modules if find_spec(name) is None]:

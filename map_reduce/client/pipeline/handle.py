@@ -166,12 +166,12 @@ class PipelineHandle(JobControl, Generic[T]):
             written = partition_names(status.parts)
             if options.partition_by not in ((), written):
                 raise ConfigError(
-                    f"the tasks of job {self.id} have written their files with partition_by="
+                    f"the tasks of job {self.id} wrote their files with partition_by="
                     f"{[*written]}; to change that, pass partition_by to start() as well"
                 )
             if not written_limits(status.parts).is_within(options.limits):
                 raise ConfigError(
-                    f"the tasks of job {self.id} have already written their files, so these cannot "
+                    f"the tasks of job {self.id} already wrote their files, so the files cannot "
                     "be limited in rows or bytes; start the pipeline without save_as, or pass the "
                     "limit to the pipeline's own save()"
                 )
@@ -235,7 +235,7 @@ class PipelineHandle(JobControl, Generic[T]):
     def _await_items(self, start_s: float, timeout_s: float | None) -> JobStatus:
         status = self._await_success(start_s, timeout_s)
         if self._monitor.is_released:
-            raise JobError(f"the items of job {self.id} were released, so they are deleted")
+            raise JobError(f"the items of job {self.id} were released and have been deleted")
         self._reader.check_has_pairs(status)
         return status
 

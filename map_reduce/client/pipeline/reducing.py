@@ -55,12 +55,12 @@ def get_folded(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]
         return pairs[0][1]
     if handle._monitor.status(tally=True).tally.keys_skipped:
         raise JobError(
-            "the function of reduce has failed, and on_bad_record cannot skip a part of its "
+            "the function of reduce failed, and on_bad_record cannot skip part of its "
             f"result: {[*handle.bad_records()][-1].error}"
         )
     if not initial:
         raise InputError(
-            "reduce got no items; give it the result for this case, as in reduce(f, initial=0)"
+            "reduce got no items; pass the result for an empty input, as in reduce(f, initial=0)"
         )
     return copy.deepcopy(initial[0])
 
@@ -83,7 +83,9 @@ def check_not_a_fold(function: Any) -> None:
         and names_two_values(function.__code__)
         and any(is_same_function(function.__code__, fold.__code__) for fold in _SILENT_FOLDS)
     ):
-        warn(f"the function of {name} {advice}. If it is right, name its arguments key and values")
+        warn(
+            f"the function of {name} {advice}. If it is correct, name its arguments key and values"
+        )
 
 
 def _advise(function: Any) -> str:

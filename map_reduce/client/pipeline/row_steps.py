@@ -41,7 +41,7 @@ def select(
     for name in names:
         if not isinstance(name, str):
             raise ConfigError(
-                f"select needs names of columns, not {shown(name)}; write them one by one, as in "
+                f"select needs names of columns, not {shown(name)}; pass them separately, as in "
                 'select("a", "b") or select(*names), and give a function a name: select(c=function)'
             )
     if not (names or columns):
@@ -68,7 +68,7 @@ def drop(last: steps.Step, names: Sequence[Any], open_source: OpenSource) -> ste
     if not names or not all(isinstance(name, str) for name in names):
         given = f", not {', '.join(map(shown, names))}" if names else ""
         raise ConfigError(
-            f'drop needs names of columns{given}; write them one by one, as in drop("a", "b") or '
+            f'drop needs names of columns{given}; pass them separately, as in drop("a", "b") or '
             "drop(*names)"
         )
     unique = tuple(dict.fromkeys(names))
@@ -125,8 +125,8 @@ def sort(
     """Return the step of a sort with one direction for each part of the key."""
     if not directions or any(one not in (True, False) for one in directions):
         raise ConfigError(
-            f"reverse is {shown(directions)}; it can be True, False, or a list with one of these "
-            "for each column"
+            "reverse must be True, False, or a list with one of these for each column, "
+            f"got {shown(directions)}"
         )
     name, reverse = name_call("sort", key), all(directions)
     has_columns = key is not None and not callable(key)
@@ -148,7 +148,7 @@ def _warn_of_group_by(group: steps.GroupStep, sources: Sequence[ValueSource]) ->
         written = "function" if callable(key) else repr(key)
         warn(
             f"aggregate after {group.name} gives one row for all groups together. For one row for "
-            f"each group, leave group_by out, and write aggregate({written}, …). For the number "
+            f"each group, remove group_by and write aggregate({written}, …). For the number "
             "of groups, write count()"
         )
 
@@ -214,8 +214,8 @@ def _check_aggregate(name: str, given: Any, sources: list[ValueSource]) -> Figur
     if isinstance(given, tuple | list):
         if len(given) != 2 or isinstance(given[0], reducers.Reducer) or given[0] is None:
             raise FunctionError(
-                f"the aggregate {name!r} is {shown(given)}; it can be a reducer, or a column and "
-                f"then a reducer, as in {_EXAMPLE}"
+                f"the aggregate {name!r} must be a reducer or a (column, reducer) pair, as in "
+                f"{_EXAMPLE}, got {shown(given)}"
             )
         source, reducer = _check_source("aggregate", name, given[0]), given[1]
     reducer = check_reducer(f"the reducer of the aggregate {name!r}", reducers.as_reducer(reducer))

@@ -160,7 +160,7 @@ class PipelineSource:
         if self._is_lost:
             raise InputError(
                 f"{self.name} can be read only once, and an earlier run of the pipeline failed "
-                "while it did so; build the pipeline again from new data"
+                "while reading it; build the pipeline again from new data"
             )
 
 
