@@ -17,7 +17,7 @@ from map_reduce.testing import ChaosCluster
 
 
 def test_the_path_must_be_absolute():
-    with pytest.raises(ConfigError, match="write an absolute path"):
+    with pytest.raises(ConfigError, match="must be an absolute path"):
         ClusterConfig.from_environment({"MR_SHARED_CACHE_FOLDER": "cache"})
 
 

@@ -144,7 +144,7 @@ def test_rolling_over(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "::1")
     assert str(folder / "n1") in run("roll-over")
-    assert "a roll-over has begun" in run("roll-over", status=2)
+    assert "a roll-over is in progress" in run("roll-over", status=2)
     Certificates(folder / "n1")  # of the old authority, which is still trusted
     run("issue", "n2", "--host", "::1")
     assert len(run("show").splitlines()) == 4

@@ -40,7 +40,7 @@ def test_the_record_at_which_map_failed() -> None:
             job.replay()
         assert traceback.extract_tb(error.tb)[-1].name == "numbers"
         assert SEEN == ["two"]
-        with pytest.raises(ConfigError, match="there are 1"):
+        with pytest.raises(ConfigError, match="from 1 to 1"):
             job.replay(2)
 
 

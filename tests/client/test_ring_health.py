@@ -189,7 +189,7 @@ def test_jobs_that_wait_for_lost_records_are_a_problem(
 
 @pytest.mark.parametrize("wrong", [{"wait_s": -1.0}, {"wait_s": float("nan")}, {"nodes": 0}])
 def test_a_time_or_number_that_makes_no_sense_is_refused(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"--(wait|nodes) is (-1|nan|0);"):
+    with pytest.raises(ConfigError, match=r"--(wait|nodes) must be .*, got (-1|nan|0)$"):
         ring(None, None, **wrong)
 
 

@@ -132,14 +132,14 @@ def test_json_lines_come_back_as_they_were(tmp_path_factory, parts):
     ("format", "pair", "why"),
     [
         ("jsonl", ("key", b"x"), "bytes is not JSON serializable.*'key': b'x'"),
-        ("text", ("key", "two\nlines"), "line end"),
+        ("text", ("key", "two\nlines"), "line break"),
         ("text", ("a\tkey", 1), "tab"),
         ("csv", ("key", {1: 1, "1": 2}), "several columns would be named '1'"),
         ("csv", ("key", [b"1", 2]), "bytes"),
         ("lines", ("key", {"a": 1}), "neither a str nor a list of them: it is of type dict"),
         ("lines", ("key", ["a", 5]), "list of them: .* int found"),
-        ("lines", ("key", "two\nlines"), "line end"),
-        ("lines", ("key", ["a", "b\r"]), "line end"),
+        ("lines", ("key", "two\nlines"), "line break"),
+        ("lines", ("key", ["a", "b\r"]), "line break"),
         ("pickle", ("key", threading.Lock()), "lock.*'key'"),
     ],
 )

@@ -40,8 +40,8 @@ def warning_for(path: Path, kind: type[Files] = Csv, **how: Any) -> str:
         ("city;amount\na;1,5\nb;2\nSUMME;3,5\n", {}, r"row\['city'\] == 'SUMME'"),
         (f"{ROWS}Total,19.50,4\n", {"header": False}, r"row\[0\] == 'Total'"),
         (f"Place,,X\ncity,amount,days\n{ROWS}", {}, "line 2 .*amount, days.*skip_lines=1"),
-        (f"Bath,1.50,2\n{ROWS}", {}, "names of the columns .*'Bath, 1.50, 2'.*header=False"),
-        ("City,X\na,1\nb,2\n", {"header": ["city", "x"]}, "repeats the names.*skip_lines=1"),
+        (f"Bath,1.50,2\n{ROWS}", {}, "column names .*'Bath, 1.50, 2'.*header=False"),
+        ("City,X\na,1\nb,2\n", {"header": ["city", "x"]}, "repeats the column names.*skip_lines=1"),
     ],
 )  # fmt: skip
 def test_rows_that_are_not_data_cause_a_warning(

@@ -88,7 +88,7 @@ def test_compiled_lines_equal_those_written_key_by_key(wanted, again):
 def test_the_error_names_the_key_whose_line_has_a_line_break():
     got = saved(lambda key, values: [f"line {key}", "a\nb" if key == 4 else "c"], range(9))
     assert isinstance(got, Failed)
-    for part in ("OutputError", "it contains a line end", "in reduce, at key 4", "a\\nb"):
+    for part in ("OutputError", "it contains a line break", "in reduce, at key 4", "a\\nb"):
         assert part in got.failure.message
 
 

@@ -272,7 +272,7 @@ def test_a_file_that_changed_before_it_was_read(tmp_path: Path) -> None:
     with pytest.raises(InputChangedError, match="its content was changed"):
         records(split)
     path.write_text("abcd\n")
-    with pytest.raises(InputChangedError, match="it had 4 bytes and has 5"):
+    with pytest.raises(InputChangedError, match="it had 4 bytes and now has 5"):
         records(split)
 
 

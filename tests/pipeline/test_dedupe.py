@@ -109,7 +109,9 @@ def test_equal_bad_records_count_and_the_warning_names_their_cause(server, run):
         options = Options(on_bad_record=rule)
         return server.read(["1", "x", "x", "x", "2"], options=options).map(int, dedupe=True)
 
-    with pytest.warns(match=r"3 bad records \(2 as equal .* ValueError \(once\), as at item 1"):
+    with pytest.warns(
+        match=r"3 bad records \(2 for being equal .* ValueError \(once\), as at item 1"
+    ):
         assert run(numbers("skip:3")) == [1, 2]
     with pytest.raises(BadRecordsError):
         run(numbers("skip:2"))

@@ -87,7 +87,7 @@ def test_equal_files_in_other_partitions_have_their_own_entries(read, tmp_path):
 
 @pytest.mark.parametrize(
     ("partitions", "message"),
-    [({"payd": bool}, "no folder such as payd=.*'paid'"), ({"paid": int}, "'false' for 'paid'")],
+    [({"payd": bool}, "a folder such as payd=.*'paid'"), ({"paid": int}, "'false' for 'paid'")],
 )
 def test_partitions_that_do_not_fit(tmp_path, partitions, message):
     with pytest.raises(InputUnreadableError, match=message):

@@ -58,13 +58,13 @@ def test_the_ending_decides_unless_a_format_is_named(server, tmp_path):
 @pytest.mark.parametrize(
     ("name", "arguments", "message"),
     [
-        ("a", {"mode": "overwite"}, "mode is 'overwite'"),
-        ("a", {"partition_by": len}, "name of a column"),
+        ("a", {"mode": "overwite"}, "mode must be .*, got 'overwite'"),
+        ("a", {"partition_by": len}, "must be a column name"),
         ("a", {"partition_by": "_a"}, "cannot read the column '_a'"),
         ("a", {"partition_by": "a", "single_file": True}, "needs a folder"),
         ("a", {"mode": "append", "single_file": True}, "needs a folder"),
-        ("a.xlsx", {"single_file": True}, "no format has the ending"),
-        ("a.csv.gz", {"single_file": True, "format": "csv"}, r"end with \.csv"),
+        ("a.xlsx", {"single_file": True}, "no format matches the extension"),
+        ("a.csv.gz", {"single_file": True, "format": "csv"}, r"ends with \.csv"),
     ],
 )
 def test_wrong_arguments_leave_nothing(server, tmp_path, name, arguments, message):
@@ -90,7 +90,7 @@ def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
     path = tmp_path / "out" / name
     path.parent.mkdir(parents=True)
     path.touch()
-    with pytest.raises(OutputError, match=f"has {name}, which is no numbered part"):
+    with pytest.raises(OutputError, match=f"contains {name}, which is not a numbered part"):
         server.read([0]).map(lambda n: 1 / n).save(tmp_path / "out", mode=mode)
     assert path.exists()
 
@@ -121,7 +121,7 @@ def test_only_saved_parts_are_overwritten(server, tmp_path, name):
     assert sorted(path for path in out.rglob("*") if path.is_file()) == sorted(paths)
     (out / name).write_text("mine")
     before = contents(out)
-    with pytest.raises(OutputError, match=f"has {name}, which is not replaced"):
+    with pytest.raises(OutputError, match=f"contains {name}, which was not replaced"):
         server.read([0]).map(lambda n: 1 / n).save(out, mode="overwrite")
     assert contents(out) == before
 
@@ -136,7 +136,7 @@ def test_append_neither_replaces_nor_marks_the_files_of_others(server, tmp_path)
     server.read([{"x": 2}]).save(out, mode="append")
     before = contents(out)
     for mode in ("append", "overwrite"):
-        with pytest.raises(OutputError, match=r"has part-00000\.parquet, which is not replaced"):
+        with pytest.raises(OutputError, match=r" part-00000\.parquet, which was not replaced"):
             server.read([{"x": 2.5}]).save(out, mode=mode)
     assert contents(out) == before
 
@@ -296,13 +296,13 @@ def test_only_a_saved_single_file_is_overwritten(server, tmp_path):
     for text in ("first", "second"):
         assert server.read([text]).save(path, single_file=True, mode="overwrite") == [path]
     assert {*os.listdir(path.parent)} <= {"a.txt", ".a.txt.saved"}
-    with pytest.raises(OutputError, match="exists already; pass mode='overwrite'"):
+    with pytest.raises(OutputError, match="already exists; pass mode='overwrite'"):
         server.read(["third"]).save(path, single_file=True)
     with pytest.raises(ZeroDivisionError):
         server.read([0]).map(lambda n: 1 / n).save(path, single_file=True, mode="overwrite")
     assert path.read_text() == "second\n"
     path.write_text("mine")
-    with pytest.raises(OutputError, match=r"lacks the mark of save: .* changed or copied"):
+    with pytest.raises(OutputError, match=r"lacks the mark that save leaves: .* changed or copied"):
         server.read(["third"]).save(path, single_file=True, mode="overwrite")
 
 

@@ -60,10 +60,10 @@ def test_partitions_are_appended_and_overwritten(s3, server, monkeypatch):
     save(rows[:1], "overwrite")
     assert s3.files.find("books/out.parquet") == ["books/out.parquet/k=a%2Fb/part-00000.parquet"]
     s3.put("out.parquet/k=c/part-00000.parquet", b"x")
-    with pytest.raises(OutputError, match=r"has k=c/part-00000\.parquet, which is not replaced"):
+    with pytest.raises(OutputError, match=r"k=c/part-00000\.parquet, which was not replaced"):
         save(rows, "overwrite")
     s3.put("out.parquet/k=c/mine", b"x")
-    with pytest.raises(OutputError, match="has k=c/mine"):
+    with pytest.raises(OutputError, match="contains k=c/mine"):
         save(rows, "overwrite")
 
 
@@ -82,7 +82,7 @@ def test_only_a_saved_single_file_is_overwritten(s3, server):
         assert server.read([text]).save(address, **how) == [address]
     assert s3.files.cat("books/single/*") == {"books/single/a.txt": b"second\n"}
     s3.put("single/a.txt", b"mine")
-    with pytest.raises(OutputError, match="lacks the mark of save"):
+    with pytest.raises(OutputError, match="lacks the mark that save leaves"):
         server.read(["third"]).save(address, **how)
 
 

@@ -172,14 +172,14 @@ def test_a_list_of_files_that_is_too_long_is_refused_before_the_job_starts(
 )
 def test_a_row_of_csv_without_an_end(tmp_path: Path, line: str, size: int) -> None:
     path = long(tmp_path / "a.csv", 'a,b\n1,2\n3,"', line, size)
-    with at_most(1000), pytest.raises(InputUnreadableError, match=r"line 3 .* an end in 64 MiB or"):
+    with at_most(1000), pytest.raises(InputUnreadableError, match=r"line 3 .* within 64 MiB or"):
         read(Csv(path))
 
 
 @pytest.mark.timeout(20)
 def test_a_row_of_csv_without_an_end_is_not_sent(tmp_path: Path) -> None:
     path = long(tmp_path / "a.csv", 'a,b\n1,2\n3,"', "a line\n", ROW_BYTES_MAX + (9 << 20))
-    with at_most(300), pytest.raises(InputUnreadableError, match="without an end in 64 MiB"):
+    with at_most(300), pytest.raises(InputUnreadableError, match="not end within 64 MiB"):
         for _ in read_file_blocks(describe_input(Csv(path)), 1):
             pass
 

@@ -247,6 +247,6 @@ def test_staged_files_are_renamed_and_only_saved_files_are_overwritten(
         save([[[("a", 1)]]], open_destination(address, None, SaveOptions(mode), "text"), "text")
     [path] = (tmp_path / "out").iterdir()
     path.write_bytes(b"of Hadoop")
-    with pytest.raises(OutputError, match=f"has {path.name}, which is not replaced"):
+    with pytest.raises(OutputError, match=f"contains {path.name}, which was not replaced"):
         open_destination(address, None, SaveOptions("overwrite"), "text").check()
     connections.disconnect()

@@ -41,5 +41,5 @@ def test_a_quiet_script_is_warned_only_if_a_cluster_was_chosen(tmp_path, monkeyp
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         write_cluster_file(ClusterFile("gone", (address,), 0), tmp_path / "cluster.json")
-        with pytest.raises(MapReduceWarning, match=f"cache is out of reach.*insist.*{address}"):
+        with pytest.raises(MapReduceWarning, match=f"cache is unavailable.*require.*{address}"):
             ServerInterface(slots=1, quiet=True)

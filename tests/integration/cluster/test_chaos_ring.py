@@ -106,7 +106,7 @@ def test_a_ring_that_is_killed_paused_restarted_and_left_is_reported_as_it_is():
 def test_nobody_is_left_to_join():
     with ChaosCluster(1, seed=1) as cluster:
         cluster.kill_random()
-        with pytest.raises(NoNodeError, match="could be joined"):
+        with pytest.raises(NoNodeError, match="none to join"):
             cluster.restart(cluster.nodes[0])
         with pytest.raises(NoNodeError):
             cluster.server()

@@ -115,7 +115,7 @@ def test_the_advice_for_a_lost_host_suits_slurm(monkeypatch: pytest.MonkeyPatch)
     lost = Finding("nodes", "", "2 of 3 nodes are in the ring")
     assert "map-reduce up" in lost.advice
     monkeypatch.setenv("MAP_REDUCE_ORIGIN", "slurm")
-    assert "submit it again" in lost.advice
+    assert "resubmit it" in lost.advice
 
 
 def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) -> None:

@@ -85,7 +85,7 @@ def test_a_majority_is_lost_while_the_input_is_stored(
 
     with caplog.at_level(logging.WARNING):
         submitted = submit(ring.access, Job(by_rest, total), describe_inputs(items()), 2)
-    assert "is submitted again" in caplog.text
+    assert "was resubmitted as" in caplog.text
     job = JobHandle(ring.access, submitted, "", show_progress=False)
     assert job.result(WAIT_S) == EXPECTED
     eventually(lambda: is_clean(ring), CLEAN_S)

@@ -154,7 +154,7 @@ def test_a_cluster_in_the_background(folder, capsys):
         for arguments in (["--detach"], []):  # a second one does not take its place
             second = call("cluster", "--nodes", "1", *arguments)
             assert second.returncode == 2
-            assert "runs already" in second.stderr
+            assert "is already running" in second.stderr
         status = json.loads(printed("status", "--json"))
         assert len(status["nodes"]) == 2
         assert {"address", "pid", "id"} <= set(status["nodes"][0])

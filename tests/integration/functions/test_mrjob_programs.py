@@ -138,7 +138,7 @@ def test_commands_prepare_tasks(run, texts, working_folder):
     )
     more = "-c", "conf.json", "--setup", "mark# >told; export MARK=$(cat told)' mark#'"
     assert run(SetUp, *texts, *more) == '["archive", "of a script mark#", "XYZ"]\t5\n'
-    with pytest.raises(ConfigError, match="ended with status 3: no luck"):
+    with pytest.raises(ConfigError, match="exited with status 3: no luck"):
         run(SetUp, *texts, "--setup", "echo no luck; exit 3")
 
 
@@ -172,7 +172,7 @@ def test_a_command_that_fails_is_reported_with_its_output(run, texts):
         def mapper_cmd(self):
             return "cat > /dev/null; echo no such thing >&2; exit 3"
 
-    with pytest.raises(RuntimeError, match="ended with status 3: no such thing"):
+    with pytest.raises(RuntimeError, match="exited with status 3: no such thing"):
         run(Broken, *texts)
 
 

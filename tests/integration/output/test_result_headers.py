@@ -108,7 +108,7 @@ def test_a_wrong_header_is_refused_and_the_results_stay(server, tmp_path):
     for format, header, why in [
         ("csv", ["x"], "2 columns"),
         ("csv", "x,y", "a list of names"),
-        ("csv", ["x", "x"], "must differ"),
+        ("csv", ["x", "x"], "must be unique"),
         ("jsonl", True, "only CSV"),
     ]:
         with pytest.raises(ConfigError, match=why):
