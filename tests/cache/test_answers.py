@@ -255,7 +255,7 @@ class TestMerging:
                 return real(*arguments)
 
             def sync(path, inodes=synced_files, names=synced_names):
-                names.update(path.iterdir()) if path.is_dir() else inodes.add(path.stat().st_ino)
+                names.update(os.listdir(path)) if path.is_dir() else inodes.add(path.stat().st_ino)
 
             with monkeypatch.context() as patch:
                 patch.setattr(folder_store, "sync_path", sync)
@@ -268,7 +268,7 @@ class TestMerging:
                     is_done = False
             assert found(store, 3) == [0, 1, 2]
             for path in {*folder.iterdir()} - parts:
-                if path not in synced_names or path.stat().st_ino not in synced_files:
+                if path.name not in synced_names or path.stat().st_ino not in synced_files:
                     path.unlink()
             assert found(store, 3) == [0, 1, 2]
             if is_done:

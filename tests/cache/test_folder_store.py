@@ -176,7 +176,7 @@ assert hits
 def test_two_processes_store_fetch_and_evict_at_once(folder):
     commands = [[sys.executable, "-c", CHURN, folder, folder.parent / name] for name in "ab"]
     with ThreadPoolExecutor(2) as threads:
-        assert [*threads.map(lambda c: subprocess.call(c, timeout=60), commands)] == [0, 0]
+        assert [*threads.map(lambda c: subprocess.call(c, timeout=300), commands)] == [0, 0]
     assert disk_bytes(folder) < 1.5 * (1 << 20)
 
 

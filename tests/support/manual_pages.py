@@ -38,7 +38,7 @@ def run(command, folder, **options):
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=500 if os.name == "nt" else 100,  # under Wine, each worker takes seconds to start
         **options,
     )
 

@@ -34,7 +34,8 @@ def run(tmp_path):
         (tmp_path / "job.py").write_text(
             f"import os, pathlib, sys\nsys.path[1:] = {sys.path!r}\n{first}\n"
             "from map_reduce import ServerInterface, errors\n"
-            f"server = ServerInterface(slots=1, quiet=True)\n{body}\nserver.close()\n"
+            f"server = ServerInterface(slots=1, quiet=True)\n{body}\nserver.close()\n",
+            encoding="utf-8",
         )
         variables = {**os.environ, "PYTHONPATH": str(tmp_path / "site"), **variables}
         done = subprocess.run(
