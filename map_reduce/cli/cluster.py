@@ -15,7 +15,9 @@ def start_cluster(options: argparse.Namespace) -> int:
     if options.nodes < 1:
         raise ConfigError(f"--nodes must be at least 1, got {options.nodes}")
     if not 0 <= options.port <= (65536 - options.nodes if options.port else 0):
-        raise ConfigError(f"--port {options.port} is too high for {options.nodes} ports")
+        raise ConfigError(
+            f"--port must be between 0 and {65536 - options.nodes}, got {options.port}"
+        )
     if not options.detach:
         fork_if_init_process()
     run = run_detached if options.detach else run_in_foreground

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.formatting import format_duration, format_size
+from map_reduce.client.formatting import format_count, format_duration, format_size
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.stage_table import format_stage_lines
@@ -156,10 +156,10 @@ class JobReport(msgspec.Struct, frozen=True):
             repeated += f"; {self.calls:,} calls, {self.calls_retried:,} of them retries"
         return (
             f"{self.name}: {self.phase} in {format_duration(self.time_s)}, "
-            f"{self.busy_workers:.1f} of {_format_count(self.workers, 'worker')} busy on average "
+            f"{self.busy_workers:.1f} of {format_count(self.workers, 'worker')} busy on average "
             f"({format_duration(self.cpu_s)} of processor time in its tasks, {share_text}); "
-            f"{sizes}; {_format_count(self.attempts, 'attempt')} at "
-            f"{_format_count(self.tasks, 'task')}, {repeated}"
+            f"{sizes}; {format_count(self.attempts, 'attempt')} at "
+            f"{format_count(self.tasks, 'task')}, {repeated}"
             f"{f'; cache: {self.cache}' if self.cache else ''}"
         )
 
@@ -363,21 +363,21 @@ class Explanation:
             ("input", format_size(self.input_bytes), _format_spread(self.splits, "split")),
             (
                 "map",
-                _format_count(maps, "task"),
+                format_count(maps, "task"),
                 _format_spread(self.map_tasks, "", format_duration),
             ),
         ]
         if estimated:
-            rows[-1] = ("map", _format_count(maps, "task"), "")
+            rows[-1] = ("map", format_count(maps, "task"), "")
         if is_single_task:
             rows.append(("shuffle", "none", "one task maps and reduces"))
         else:
             shuffled = f"{at_most}{format_size(self.shuffled_bytes)}"
             rows.append(("shuffle", shuffled, _format_spread(self.partitions, "partition")))
         if estimated and not is_single_task:
-            rows.append(("reduce", f"{at_most}{_format_count(self.reduce_tasks_max, 'task')}", ""))
+            rows.append(("reduce", f"{at_most}{format_count(self.reduce_tasks_max, 'task')}", ""))
         elif not is_single_task:
-            tasks = _format_count(self.reduce_tasks.count, "task")
+            tasks = format_count(self.reduce_tasks.count, "task")
             rows.append(("reduce", tasks, _format_spread(self.reduce_tasks, "")))
             rows.append(("", "", _format_spread(self.reduce_times, "", format_duration)))
         return rows
@@ -388,7 +388,7 @@ class Explanation:
         share_text = _format_shares(self)
         rows = [("time", f"{roughly}{format_duration(self.cpu_s)} of processor time", share_text)]
         if estimated and self.slots:
-            slots = _format_count(self.slots, "slot")
+            slots = format_count(self.slots, "slot")
             duration = f"about {format_duration(self.cpu_s / self.slots)} on {slots}"
             rows.append(("", duration, "if nothing else runs"))
         return rows
@@ -541,7 +541,7 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
     if 0 < explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
         advice.append(
             f"there are {explanation.slots} slots and "
-            f"{_format_count(explanation.splits.count, 'split')}: a compressed "
+            f"{format_count(explanation.splits.count, 'split')}: a compressed "
             "file is a single split, so use several files"
         )
     return advice + _advice_on_time(explanation, combines)
@@ -583,10 +583,6 @@ def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str
     ]
 
 
-def _format_count(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
 def _format_spread(sizes: Sizes, noun: str, text: Callable[[float], str] = format_size) -> str:
     """Describe how even some sizes are; ``noun`` names them if the text before does not."""
     if not sizes.count:
@@ -594,7 +590,7 @@ def _format_spread(sizes: Sizes, noun: str, text: Callable[[float], str] = forma
     if sizes.count == 1:
         return f"{f'one {noun} of ' if noun else ''}{text(sizes.total)}"
     return (
-        f"{_format_count(sizes.count, noun) + ' of ' if noun else ''}"
+        f"{format_count(sizes.count, noun) + ' of ' if noun else ''}"
         f"{text(sizes.median)} (median), "
         f"{text(sizes.largest)} (largest, {sizes.skew:.1f} × mean)"
     )

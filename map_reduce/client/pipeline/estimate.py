@@ -12,6 +12,7 @@ from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
+from map_reduce.client.formatting import format_count
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
@@ -54,8 +55,10 @@ class StepEstimate(NamedTuple):
         different = "" if self.different is None else f", {self.different:,} different"
         cached = f"{self.cached:,} {'is' if self.cached == 1 else 'are'} in the cache"
         time = f"; about {_round_time(self.duration_s)} at this rate" if self.duration_s else ""
-        calls = ("at most " if self.is_limited and self.calls else "") + _count(self.calls, "call")
-        return f"{self.name}: {_count(self.items, 'item')}{different}; {cached}, so {calls}{time}"
+        calls = ("at most " if self.is_limited and self.calls else "") + format_count(
+            self.calls, "call"
+        )
+        return f"{self.name}: {format_count(self.items, 'item')}{different}; {cached}, so {calls}{time}"
 
 
 class Estimate(tuple[StepEstimate, ...]):
@@ -165,10 +168,6 @@ def _without_calls(stage: plan.PlannedStage) -> plan.PlannedStage:
     return replace(stage, feeds=(feed,))
 
 
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def _round_time(time_s: float) -> str:
     unit, unit_s = next((pair for pair in _UNITS if time_s >= 2 * pair[1]), _UNITS[-1])
-    return _count(math.ceil(round(time_s / unit_s, 3)) or 1, unit)
+    return format_count(math.ceil(round(time_s / unit_s, 3)) or 1, unit)

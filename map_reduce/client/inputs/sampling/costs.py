@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from map_reduce.client.formatting import format_count
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
@@ -130,16 +131,15 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         sample_bytes += len(block.data)
         read_bytes += file_bytes
     scale = plan.total_bytes / read_bytes if read_bytes else 1.0
-    description = f"{sample_bytes:,} bytes of {len(blocks)} files"
+    description = f"{sample_bytes:,} bytes of {format_count(len(blocks), 'file')}"
     kind = kinds.get_record_kind(source.format)
     if kind.unit:
         count = sum(
             kind.count(lines.Lines(block.path, block.format), block.data) for block in blocks
         )
         wording = "of text, about" if kind.is_text else "in"
-        description = (
-            f"{sample_bytes:,} bytes {wording} {count:,} {kind.unit}s from {len(blocks)} places"
-        )
+        records, places = format_count(count, kind.unit), format_count(len(blocks), "place")
+        description = f"{sample_bytes:,} bytes {wording} {records} from {places}"
     split_bytes = tuple(map(get_split_bytes, plan.splits))
     return SampleInput(tuple(blocks), split_bytes, max(1.0, scale), description)
 
@@ -186,7 +186,7 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
     chunks = max(1, min(slots * TASKS_PER_SLOT, total // items_per_chunk))
     chunks = max(chunks, min(total, -(-total_bytes // CHUNK_BYTES_TARGET)))
     split_bytes = (total_bytes // chunks,) * chunks if total else ()
-    text = f"{count:,} of {total:,} items, from {len(pieces)} places"
+    text = f"{count:,} of {format_count(total, 'item')}, from {format_count(len(pieces), 'place')}"
     return SampleInput(tuple(pieces), split_bytes, max(1.0, total / max(1, count)), text)
 
 
