@@ -51,5 +51,5 @@ def test_a_profiled_job_reports_the_time_of_its_functions() -> None:
         quiet = server.startup(["1"], numbers, total)
         quiet.result(WAIT_S)
         assert quiet.explain().functions == ()
-    with pytest.raises(ConfigError, match="profile is 1"):
+    with pytest.raises(ConfigError, match="profile must be True or False, got 1"):
         Options(profile=1)  # type: ignore[arg-type]

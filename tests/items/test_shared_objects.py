@@ -130,6 +130,6 @@ def test_a_queue_of_threads_as_an_item(server):
 def test_a_connection_fails_only_if_it_is_used(server):
     here, there = multiprocessing.Pipe()
     with here, there:
-        check_refused(server, there, lambda end: end.fileno(), "a connection of multiprocessing")
+        check_refused(server, there, lambda end: end.fileno(), "a multiprocessing connection")
         settings = SimpleNamespace(end=there, factor=2)
         assert list(server.map(lambda n: n * settings.factor, [3])) == [6]

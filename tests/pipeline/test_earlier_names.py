@@ -190,5 +190,5 @@ def test_the_answers_of_another_step_in_the_run_are_not_offered(read, calls, ver
 
 
 def test_a_code_is_checked():
-    with pytest.raises(ConfigError, match="give the code that the warning"):
+    with pytest.raises(ConfigError, match="must be the code from the warning"):
         Cache(take_over="../draft")

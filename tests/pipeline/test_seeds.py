@@ -260,7 +260,7 @@ def test_concurrent_draws_from_a_set_up_are_told(read):
 
     items = read(range(20), options=SEED)
     assert items.map(lambda _: noise() is None, concurrency=4).map(draw).count() == 20
-    with pytest.warns(MapReduceWarning, match="side by side"):
+    with pytest.warns(MapReduceWarning, match="run concurrently"):
         items.map(lambda _: noise().random(), concurrency=4).collect()
 
 
@@ -325,7 +325,7 @@ def test_ready_made_steps_still_find_the_decimal_mark(read, tmp_path):
 def test_draws_that_cannot_be_seeded_are_told(read):
     items = read(range(20), options=SEED)
     assert items.map(abs, concurrency=4).collect() == [*range(20)]
-    with pytest.warns(MapReduceWarning, match="side by side"):
+    with pytest.warns(MapReduceWarning, match="run concurrently"):
         items.map(draw, concurrency=4).collect()
     pairs = items.map(lambda number: (0, number))
     with pytest.warns(MapReduceWarning, match="combine draws"):

@@ -137,7 +137,7 @@ def test_functions_with_one_name_in_one_pipeline_are_not_mixed(read, version):
 
 
 def test_a_version_is_checked_and_needs_the_cache(read):
-    with pytest.raises(ConfigError, match=r"version is 1\.5"):
+    with pytest.raises(ConfigError, match=r"version must be .*, got 1\.5"):
         read([1]).map(abs, version=1.5)
     with warning_of("Options(cache=True)"):
         read([1]).map(abs, version=1).collect()

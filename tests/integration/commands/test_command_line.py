@@ -106,7 +106,7 @@ def test_run_skips_bad_records_and_prints_the_counters(folder):
     assert "ValueError: invalid literal for int() with base 10: 'three'" in again.stderr
     done = call(*arguments, "--on-bad-record", "maybe", folder=folder)
     assert done.returncode == 2
-    assert "it can be 'fail', 'skip:10' (up to ten) or 'skip:1%'" in done.stderr
+    assert "must be 'fail', 'skip:10' (up to ten), 'skip:1%'" in done.stderr
 
 
 def test_run_saves_files_in_a_folder_that_is_empty(folder):
