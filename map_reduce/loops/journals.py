@@ -80,7 +80,9 @@ class LoopJournals:
                 while (write := self._take_next()) is not None:
                     write(writer)
         except Exception:
-            log.exception("the answers of loop %s are not stored, and can be repeated", self.job_id)
+            log.exception(
+                "the answers of loop %s were not stored, so its calls may be repeated", self.job_id
+            )
         finally:
             self.stored.set()
 

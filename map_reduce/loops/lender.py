@@ -95,7 +95,7 @@ NEWS_BYTES_MAX = 1 << 20
 STORE_HOLD_S, STORE_S_MAX = 1.0, 10.0
 """How long a request of a script, and a node that closes, wait until answers are stored."""
 
-CLOSING, LEFT = "the node is closing", "its script has left the loop"
+CLOSING, LEFT = "the node is closing", "its script left the loop"
 
 
 class LenderHooks(NamedTuple):
@@ -162,7 +162,7 @@ class Lender:
                 loop.refusal = No(CLOSING)
                 self._clear(loop)
         if not _await_stored(journals, STORE_S_MAX):
-            log.warning("the last answers of a loop are not stored, and can be repeated")
+            log.warning("the last answers of a loop were not stored, so calls may be repeated")
 
     def _await_answers(self, message: AwaitLoopAnswers) -> Message:
         self.end(message.job_id, LEFT, tells_others=True)
@@ -265,7 +265,7 @@ class Lender:
             if ordered or (known is not None and known.link > link):
                 return NoJob(job_id)
             if known is None and len(self._loops) >= LOOPS_MAX:
-                return No(f"the node works for {LOOPS_MAX} loops already")
+                return No(f"the node is already running {LOOPS_MAX} loops")
             loop = self._loops[job_id] = LentLoop(job_id, link)
             loop.ordering.acquire()  # the pool must have stopped the earlier link's attempts first
         try:
@@ -307,7 +307,7 @@ class Lender:
                     self._carry_out_all(loop, message.orders)
                     loop.ordered += 1
             except (MapReduceError, OSError, KeyError) as error:
-                loop.refusal = No(f"the orders of the loop were not carried out: {error}")
+                loop.refusal = No(f"the node could not run the loop's tasks: {error}")
             if loop.refusal is not None or loop.job_id not in self._loops:  # or it has ended
                 self._clear(loop)
         if loop.refusal is not None:
@@ -359,9 +359,9 @@ class Lender:
                 file.write(order.data)
         except OSError as error:
             raise Refused(
-                f"its functions, arrays and items cannot be written to {self._folder}: "
-                f"{error.strerror or error}. Make room there, or choose another folder with TMPDIR "
-                "(for a node of a cluster, with MR_DATA_FOLDER)"
+                f"functions, arrays and items cannot be written to {self._folder}: "
+                f"{error.strerror or error}. Free some space there, or choose another folder with "
+                "TMPDIR (or MR_DATA_FOLDER on a cluster node)"
             ) from error
 
     def _start(self, loop: LentLoop, order: StartAttempt) -> None:

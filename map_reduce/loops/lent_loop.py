@@ -74,5 +74,5 @@ def load_results(
         if size_bytes <= bytes_max:
             return {name: path.read_bytes() for name, path in files.items()}, size_bytes
     except OSError as error:
-        log.info("the results of a loop are not kept for its script: %s", error)
+        log.info("the results of a loop could not be kept for its script: %s", error)
     return None

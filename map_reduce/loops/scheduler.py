@@ -168,7 +168,7 @@ class LoopScheduler:
                 for task in self._abandon(attempt):
                     task.losses += 1
                     if task.losses > LOSSES_MAX:
-                        why = f"{member} was given up: {reason}"
+                        why = f"the loop stopped using {member}: {reason}"
                         self.ledger.fail(job_failures.lost_too_often(task, why), task.place)
 
     def tick(self) -> None:

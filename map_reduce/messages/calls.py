@@ -81,9 +81,9 @@ class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
     def describe(self) -> str:
         """Return the error with which it ends the job."""
         return (
-            f"the calls for {self.failures} records in a row have failed, so the job was stopped. "
+            f"the calls for {self.failures} records in a row failed, so the job was stopped. "
             f"The last error: {self.error}. If the service was down, run the job again; with "
-            "Options(cache=True), calls that have succeeded are not repeated"
+            "Options(cache=True), successful calls are not repeated"
         )
 
 

@@ -258,7 +258,7 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     def __post_init__(self) -> None:
         if not {row[0] for row in self.rows} <= set(range(len(self.nodes))):
-            raise ValueError("the node of a map output is missing in the list of nodes")
+            raise ValueError("the node of a map output is missing from the list of nodes")
 
     @classmethod
     def of(cls, first: int, last: int, partitions: int, sources: Iterable[Source]) -> "ReduceWork":
@@ -322,7 +322,7 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_
     stage: int = 0
 
     def __str__(self) -> str:
-        part = f" from record {self.first} on" if self.first else ""
+        part = f" starting at record {self.first}" if self.first else ""
         stage = f"stage {self.stage}, " if self.stage else ""
         return f"{stage}{self.phase} task {self.task}{part}, attempt {self.number + 1}"
 

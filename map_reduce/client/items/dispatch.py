@@ -355,16 +355,16 @@ class CallDispatcher(BaseDispatcher):
 
 
 def _describe_stop() -> Exception:
-    return JobCancelledError("the call was ended, because its executor was stopped")
+    return JobCancelledError("the call was cancelled because its executor was stopped")
 
 
 def _describe_left_out(bad: BadRecord | None) -> Exception:
     from map_reduce.client.items.deaths import CallWorkerDiedError
 
     if bad is None:
-        return CallWorkerDiedError("the call has ended its worker process, or has taken too long")
+        return CallWorkerDiedError("the call crashed its worker process or timed out")
     kind = TaskTimeoutError if bad.kind == TaskTimeoutError.__name__ else CallWorkerDiedError
-    return kind(f"the call has failed: {bad.error}")
+    return kind(f"the call failed: {bad.error}")
 
 
 def finish_executors(session: Session | None = None, *, aborts: bool = False) -> None:

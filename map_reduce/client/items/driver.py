@@ -253,7 +253,7 @@ class LoopDriver:
             self._silent_rounds[member] = self._silent_rounds[member] + 1 if link.is_silent else 0
             rounds_max = SILENT_ROUNDS_MAX if member in members else 0
             if self._silent_rounds[member] > rounds_max:
-                self._lose(link, "it does not answer")
+                self._lose(link, "it did not answer")
         self._set_members(members)
         self._scheduler.note_members(members)
 
@@ -345,5 +345,5 @@ class LoopDriver:
         deadline_s = time.monotonic() + STORE_S_MAX
         for member, link in self._links.items():
             if not link.await_storing(deadline_s):
-                text = "node %s may not have stored the last answers of %s, so they can be repeated"
+                text = "node %s may not have stored the last answers of %s; calls may be repeated"
                 log.warning(text, member, self._identity.name)

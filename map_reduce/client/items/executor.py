@@ -56,8 +56,8 @@ def check_call_options(options: Options | None, method: str) -> Options:
     for name in _REFUSED_OPTIONS:
         if getattr(options, name) != getattr(defaults, name):
             raise ConfigError(
-                f"{method} does not take the option {name}, because its calls are independent "
-                "of each other; use server.map(function, items) for that"
+                f"{method} does not support the option {name}, because its calls are independent "
+                "of each other; use server.map(function, items) instead"
             )
     return replace(options, on_bad_record="skip")  # a call that ends its worker fails alone
 

@@ -48,7 +48,7 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
             raise _JobCountError(
-                "n_jobs is 0; it is a number of calls at a time, or -1 for all slots"
+                "n_jobs must be a number of concurrent calls, or -1 for all slots, got 0"
             )
         if n_jobs is not None and n_jobs > 0:
             return n_jobs

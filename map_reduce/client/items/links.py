@@ -74,7 +74,7 @@ class LinkIsCleared(Refused):
     """A node has freed what a link had there. ``calls_started`` is as in its answer."""
 
     def __init__(self, answer: LinkCleared) -> None:
-        super().__init__("it had lost its connection to this script")
+        super().__init__("it lost its connection to this script")
         self.calls_started = answer.calls_started
 
 
@@ -185,7 +185,7 @@ class NodeLink:
             raise LoopIsOver(reply.reason)
         if isinstance(reply, LinkCleared):
             raise LinkIsCleared(reply)
-        raise Refused("it was started again" if isinstance(reply, NoJob) else str(reply))
+        raise Refused("it was restarted" if isinstance(reply, NoJob) else str(reply))
 
     def _send(self, message: Message) -> Message:
         return self._session.peers.send(self.member.address, message)

@@ -97,8 +97,8 @@ class MapLoop:
     def _watch_input(self) -> None:
         self._input.on_arrival = self._run.wake
         self._warn_of_input = prepare_warning(
-            f"{self._name} has waited {INPUT_WAIT_S_MAX:g} seconds for its input to give the next "
-            "item, and can hand out no results meanwhile. If the input is slow, or waits for these "
+            f"{self._name} has waited {INPUT_WAIT_S_MAX:g} seconds for its input to yield the next "
+            "item, and cannot return results until then. If the input is slow, or waits for these "
             "results, pass read_in_thread=True to server.map"
         )
         self._run.watch(self._check_input)

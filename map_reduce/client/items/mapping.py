@@ -94,14 +94,14 @@ def map_items(
 
 def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engine: bool) -> str:
     if is_on_engine:
-        reason, remedy = "limits on calls on Dask, Ray or Spark", "use a cluster of map-reduce"
+        reason, remedy = "call limits on Dask, Ray or Spark", "use a map-reduce cluster"
     elif maps.is_ready_made(function):
-        reason, remedy = "a ready-made map", "pass a function of your own"
+        reason, remedy = "a ready-made map", "pass your own function"
     else:
-        reason, remedy = "the cache and no limits on calls", "add a limit such as retry=1"
+        reason, remedy = "the cache but no call limits", "add a limit such as retry=1"
     return (
         f"{name}: read_in_thread=True does not work with {reason}, because such a loop runs as "
-        f"jobs, which need their items before they start. Leave the argument out, or {remedy}"
+        f"jobs, which need their items before they start. Remove the argument, or {remedy}"
     )
 
 

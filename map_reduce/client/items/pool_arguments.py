@@ -61,11 +61,14 @@ def _check_context(context: Any) -> None:
     """Workers have what people choose a start method for: the script's globals, as with "fork",
     and none of its threads and locks, as with "spawn"."""
     if not hasattr(context, "get_start_method"):
-        raise TypeError("mp_context must be a context, as multiprocessing.get_context() returns it")
+        raise TypeError(
+            "mp_context must be a context from multiprocessing.get_context(), "
+            f"got {type(context).__name__}"
+        )
     if not context.Process.__module__.startswith("multiprocessing."):
         warn(
             "the Process class of mp_context is not used, because the nodes start the workers; "
-            "prepare them with initializer= instead"
+            "use initializer= to set them up"
         )
 
 
@@ -77,7 +80,7 @@ def _names_sigint(initializer: partial[object]) -> bool:
 def check_map_arguments(chunksize: int, buffersize: int | None) -> int | None:
     """Return how many calls can be ahead of the loop over the results; None: all."""
     if isinstance(chunksize, int) and chunksize < 1:  # released versions accept it
-        warn("chunksize must be >= 1; leave it out, since calls travel in batches by their speed")
+        warn("chunksize must be >= 1; you can omit it, since calls are batched automatically")
     if buffersize is None:
         return None
     if not isinstance(buffersize, int):

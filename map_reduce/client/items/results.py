@@ -72,7 +72,7 @@ class _GeneratorWithLength(itertools.compress, metaclass=_PassesForGenerator):  
         is_unused = inspect.getgeneratorstate(self) == inspect.GEN_CREATED
         length = count_items(object.__getattribute__(self, "_unread")) if is_unused else None
         if length is None:
-            raise TypeError("the results of server.map have a length only until the loop begins")
+            raise TypeError("the results of server.map have no length once iteration has started")
         return length
 
 

@@ -76,8 +76,8 @@ def map_in_windows(
     is_one_job = bool(policy and policy.dedupe)  # no job knows the answers of an earlier one
     if is_one_job and all(find_length(iterable) is None for iterable in iterables):
         raise ConfigError(
-            f"{name}: on Dask, Ray and Spark, dedupe=True needs all items at once, and these have "
-            "no length; pass list(items)"
+            f"{name}: on Dask, Ray and Spark, dedupe=True needs all items at once, but the input "
+            "has no length; pass list(items)"
         )
     rate_per_s = policy.rate_per_s if policy else 0.0
     loop = WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
@@ -210,7 +210,7 @@ class WindowLoop:
             if options is not self._options:
                 error.args = (
                     f"on_bad_record is '{skip}', and {self._skipped:,} items before item "
-                    f"{bar.window.start:,} were skipped. Of the next {len(bar.window):,}: {error}",
+                    f"{bar.window.start:,} were skipped. In the next {len(bar.window):,}: {error}",
                 )
             raise
         finally:
