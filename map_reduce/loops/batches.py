@@ -27,9 +27,9 @@ from typing import cast
 
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
-from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, NewsItem
+from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopEvent
 from map_reduce.messages.work import HEAVY_S, AttemptId, Failed, MapOutput, MapWork, Rest
 
 BATCHES_PER_SLOT = 4
@@ -50,8 +50,8 @@ BACKUP_AFTER_S, BACKUP_AFTER_TIMES = 1.0, 3
 class BatchScheduler(LoopScheduler):
     """Gives batches of items to any free slots."""
 
-    def __init__(self, terms: LoopTerms, now_s: Callable[[], float]) -> None:
-        super().__init__(terms, now_s)
+    def __init__(self, settings: LoopSettings, now_s: Callable[[], float]) -> None:
+        super().__init__(settings, now_s)
         self._withdrawing: set[AttemptId] = set()  # a node does not answer if it is too late
         self._rest_item_s: dict[int, float] = {}  # of batches that were slower than expected
         self._result_bytes: dict[int, float] = {}  # for an item of these, by their latest output
@@ -66,22 +66,22 @@ class BatchScheduler(LoopScheduler):
     @property
     def _attempts_max(self) -> float:
         """A single worker is always a limit, since it has to keep the order of the items."""
-        most = self._terms.workers_max
+        most = self._settings.workers_max
         return most if most is not None and most < max(2, self.slots) else math.inf
 
-    def note_news(self, member: Member, news: NewsItem) -> None:
-        assert isinstance(news, BatchEnded | BatchShortened | BatchWithdrawn)
+    def note_event(self, member: Member, event: LoopEvent) -> None:
+        assert isinstance(event, BatchEnded | BatchShortened | BatchWithdrawn)
         self._stop_unwanted()
-        if (attempt := self.attempts.get(news.attempt)) is None:  # it was stopped
+        if (attempt := self.attempts.get(event.attempt)) is None:  # it was stopped
             return
         task = attempt.task
         assert isinstance(task, MapTask)
-        if isinstance(news, BatchShortened):
-            self._shorten(attempt, task, news.rest)
-        elif isinstance(news, BatchWithdrawn):
+        if isinstance(event, BatchShortened):
+            self._shorten(attempt, task, event.rest)
+        elif isinstance(event, BatchWithdrawn):
             self._on_withdrawal(attempt, task)
         else:
-            outcome = news.outcome
+            outcome = event.outcome
             assert isinstance(outcome, MapOutput | Failed)
             if outcome.rest is not None:
                 self._shorten(attempt, task, outcome.rest)
@@ -97,7 +97,7 @@ class BatchScheduler(LoopScheduler):
             if self._now_s() - attempt.heard_s >= URGENT_WAIT_S and self._find_blocker(attempt):
                 self._urgent = attempt
                 self._withdraw([attempt])
-        if self._terms.rules.backups and self.ledger.peek() is None:
+        if self._settings.rules.backups and self.ledger.peek() is None:
             self._start_backups()
 
     def _find_blocker(self, urgent: Attempt) -> Attempt | None:
@@ -125,8 +125,8 @@ class BatchScheduler(LoopScheduler):
             task = attempt.task
             assert isinstance(task, MapTask)
             is_slow = not attempt.waits and self._now_s() - attempt.since_s > slow_s
-            has_room = len(self.attempts) < self._attempts_max
-            if is_slow and has_room and len(task.attempts) == 1 and self.ledger.tasks_done:
+            has_capacity = len(self.attempts) < self._attempts_max
+            if is_slow and has_capacity and len(task.attempts) == 1 and self.ledger.tasks_done:
                 others = (node for node in self._choose_nodes(task) if node is not attempt.node)
                 if (free := next((node for node in others if node.queued < 0), None)) is not None:
                     self._start(task, free)
@@ -153,10 +153,11 @@ class BatchScheduler(LoopScheduler):
 
     def _fill_free_slots(self) -> None:
         free = [node for node in self.nodes.values() if node.queued < 0]
-        if not (room := -sum(node.queued for node in free if node.rest_until_s <= self._now_s())):
+        free_slots = -sum(node.queued for node in free if node.rest_until_s <= self._now_s())
+        if not free_slots:
             return
         waiting = [a for a in self.attempts.values() if a.waits and not a.task.avoid]
-        self._withdraw(waiting[-room:])
+        self._withdraw(waiting[-free_slots:])
 
     def _withdraw(self, attempts: list[Attempt]) -> None:
         for attempt in attempts:
@@ -171,19 +172,21 @@ class BatchScheduler(LoopScheduler):
             in_time = (PART_S + self.round_trip_s) / item_s
             fitting = PART_BYTES / max(1.0, self._result_bytes.get(task.index, 0.0))
             self.ledger.divide(task, task.first + math.ceil(min(in_time, fitting)))
-        id_ = AttemptId(self._terms.job_id, "map", task.index, task.attempts_begun, 1, task.first)
+        id_ = AttemptId(
+            self._settings.job_id, "map", task.index, task.attempts_begun, 1, task.first
+        )
         patience_s = PATIENCE * item_s or HEAVY_S
         work = MapWork(batch.split, 1, first=task.first, last=task.last, patience_s=patience_s)
-        careful = bool(task.endings or task.known_bad or task.unfit)
+        is_isolated = bool(task.endings or task.known_bad or task.unfit)
         task.attempts_begun += 1
-        task.attempts += (self._begin(id_, task, node, work, careful=careful),)
+        task.attempts += (self._begin(id_, task, node, work, is_isolated=is_isolated),)
         running = min(len(node.attempts), node.slots)
         self._workers[node.member] = max(self._workers[node.member], running)
 
     def _end(self, attempt: Attempt, kind: str) -> None:
         super()._end(attempt, kind)
         if kind:
-            self.figures.count_attempt(has_failed=kind == "failed")
+            self.metrics.count_attempt(has_failed=kind == "failed")
         self._withdrawing.discard(attempt.id)
         task = attempt.task
         task.attempts = tuple(other for other in task.attempts if other is not attempt)
@@ -212,7 +215,7 @@ class BatchScheduler(LoopScheduler):
         attempt.node.refusals, self._task_s = 0, output.counts.wall_s
         self._end(attempt, "map")
         self._stop_all([*task.attempts])
-        self.figures.add(output.counts)
+        self.metrics.add(output.counts)
         self.ledger.complete(task, output)
         if task.index not in self.ledger.batches:
             self._rest_item_s.pop(task.index, None)
@@ -245,7 +248,7 @@ class BatchScheduler(LoopScheduler):
         self.ledger.fail(failure, (rest or task).place)
 
     def _stop_unwanted(self) -> None:
-        """Stop the attempts at the tasks that a failure has given up."""
+        """Stop the attempts at the tasks that a failure has cancelled."""
         for attempt in [*self.attempts.values()] if self.ledger.is_failing else ():
             assert isinstance(attempt.task, MapTask)
             if not self.ledger.is_open(attempt.task):

@@ -88,9 +88,21 @@ class LoopBoard:
         if (state := self._find(job_id)) is None:
             return None
         job = state.job
-        status = JobStatus(job_id, job.name, job.progress, (), 0, job.failure, me, job.tally)
-        status = replace(status, epoch=job.epoch, figures=job.figures, is_loop=True)
-        return replace(status, owner=job.owner, title=job.title)
+        return JobStatus(
+            job_id=job_id,
+            name=job.name,
+            progress=job.progress,
+            parts=(),
+            parts_total=0,
+            failure=job.failure,
+            master=me,
+            tally=job.tally,
+            epoch=job.epoch,
+            figures=job.figures,
+            owner=job.owner,
+            title=job.title,
+            is_loop=True,
+        )
 
     def has(self, job_id: str) -> bool:
         return self._find(job_id) is not None

@@ -69,7 +69,7 @@ class LoopJournals:
                 self._changed.notify()
 
     def close(self) -> None:
-        """Note that all lanes were told to stop. This does not wait."""
+        """Note that all lanes were asked to stop. This does not wait."""
         with self._changed:
             self._is_closed = True
             self._changed.notify()
@@ -105,11 +105,11 @@ class LaneJournal:
         self._journals = journals
         self._sent: set[int] = set()  # the items answered since the latest journal
 
-    def note(self, news: LaneAnswers) -> None:
-        self._sent.update(answer.number for answer in news.answers)
+    def note(self, event: LaneAnswers) -> None:
+        self._sent.update(answer.number for answer in event.answers)
 
     def take(self, name: str, path: Path, *, is_stopped: bool) -> LaneAnswers | None:
-        """Store a journal and delete its file. Returns the news that its worker has not sent."""
+        """Store a journal and delete its file. Returns the answers that its worker has not sent."""
         sent, self._sent = self._sent, set()
         if name != OPEN_JOURNAL_FILE:
             self._journals.add(partial(_store_journal, path))
@@ -121,12 +121,12 @@ class LaneJournal:
             return None
         finally:
             discard_file(path)
-        kept, rescued, room_bytes = [], [], RESCUED_BYTES_MAX
+        kept, rescued, free_bytes = [], [], RESCUED_BYTES_MAX
         for row in rows:
             if not (is_stopped or row.number in sent or is_script_digest(row.digest)):
-                if len(encoded := msgspec.msgpack.encode(row)) > room_bytes:
+                if len(encoded := msgspec.msgpack.encode(row)) > free_bytes:
                     continue
-                room_bytes -= len(encoded)
+                free_bytes -= len(encoded)
                 rescued.append(RescuedAnswer(row.number, encoded))
             kept.append(row)
         self._journals.add(lambda writer: writer.add(tokens, kept))

@@ -9,7 +9,7 @@ in the same way as the attempts of a job's stage (``jobs/scheduling/call_shares.
    limit, each slot runs one call, so lanes are opened for the extra items too.
 3. When a lane ends, its unanswered items return to the queue.
 4. A crash cannot be traced to one item while calls run concurrently. An item that was involved in
-   two crashes therefore goes to a *careful* lane, which runs one item at a time in isolation.
+   two crashes therefore goes to an *isolated* lane, which runs one item at a time.
 5. If no lane is suitable for the first waiting item, the lanes run out of items and end, which
    frees their slots.
 6. With the cache, a result that a dead worker left in its journal is sent to the next lane along
@@ -17,7 +17,8 @@ in the same way as the attempts of a job's stage (``jobs/scheduling/call_shares.
 7. An urgent item (``pending_errors.py``) is never queued behind later ones. If later items fill all
    lanes, one lane is stopped, unless the loop uses the cache or ``calls_max``, because such calls
    can cost money.
-8. A lane is told when the loop has no item for it. Its node then ends it if another job is waiting.
+8. A lane is notified when the loop has no item for it. Its node then ends it if another job is
+   waiting.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from map_reduce.jobs.scheduling.call_shares import CallShares
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
 from map_reduce.loops.ledger import LoopBatch
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
-from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.calls import (
     Allowance,
@@ -49,7 +50,7 @@ from map_reduce.messages.calls import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.lanes import FeedLane, LaneAnswers, LaneItem
-from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, NewsItem
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopEvent
 from map_reduce.messages.orders import AllowCalls
 from map_reduce.messages.tally import Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
@@ -66,10 +67,10 @@ RECALL_BYTES = 4 * AHEAD_BYTES_MAX
 """They are recalled if results have grown so much that theirs would take this."""
 
 SIZE_MEMORY = 0.99
-"""The size of a large item or result counts so much less with each later one."""
+"""The size of a large item or result decays by this factor with each later one."""
 
 FEED_ITEMS_MAX = 256
-"""Of one order."""
+"""The maximum number of items in one order."""
 
 PACE_S = 0.5
 """About the time over which the pace of answers and calls is measured."""
@@ -93,7 +94,7 @@ class _OpenLane(msgspec.Struct, eq=False):
     """
 
     attempt: Attempt
-    is_careful: bool
+    is_isolated: bool
     status: CallStatus
     calls: int  # of its latest allowance
     items: dict[int, MapTask] = msgspec.field(default_factory=dict)
@@ -117,16 +118,16 @@ class LaneScheduler(LoopScheduler):
 
     def __init__(
         self,
-        terms: LoopTerms,
+        settings: LoopSettings,
         limits: CallLimits,
         now_s: Callable[[], float],
         *,
         has_answers: bool = False,
     ) -> None:
-        super().__init__(terms, now_s)
+        super().__init__(settings, now_s)
         self._has_answers = has_answers
         self._limits = limits
-        self._shares = CallShares(limits, 1, terms.lease_s, can_change=True)
+        self._shares = CallShares(limits, 1, settings.lease_s, can_change=True)
         self._budget = None if limits.calls_max is None else CallBudget(limits)
         self._lanes: dict[AttemptId, _OpenLane] = {}
         self._lanes_opened = 0
@@ -135,7 +136,7 @@ class LaneScheduler(LoopScheduler):
         self._rescued: dict[int, bytes] = {}  # for the items of these batches
         self._item_bytes = self._result_bytes = 0.0
         self._is_ending = False
-        self._stop_at_s = math.inf  # when a lane has to make room for an urgent item
+        self._stop_at_s = math.inf  # when a lane is preempted for an urgent item
         self._streak, self._streak_since_s = FailureStreak(), 0.0
         self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
 
@@ -146,11 +147,14 @@ class LaneScheduler(LoopScheduler):
 
     @property
     def calls(self) -> CallProgress:
-        statuses, figures = [lane.status for lane in self._lanes.values()], self.figures
-        in_flight = sum(status.in_flight for status in statuses)
-        waiting = sum(status.waiting for status in statuses)
-        totals = figures.calls_started, figures.calls_retried
-        return CallProgress(self._calls_per_s, in_flight, waiting, *totals)
+        statuses = [lane.status for lane in self._lanes.values()]
+        return CallProgress(
+            per_s=self._calls_per_s,
+            in_flight=sum(status.in_flight for status in statuses),
+            waiting=sum(status.waiting for status in statuses),
+            started=self.metrics.calls_started,
+            retried=self.metrics.calls_retried,
+        )
 
     @property
     def has_cache(self) -> bool:
@@ -166,26 +170,26 @@ class LaneScheduler(LoopScheduler):
             self._tokens = batch.tokens
             self._item_bytes = _follow_size(self._item_bytes, batch.size_bytes)
 
-    def note_news(self, member: Member, news: NewsItem) -> None:
-        assert isinstance(news, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
-        id_ = news.lane if isinstance(news, LaneAnswers | LaneStatus) else news.attempt
+    def note_event(self, member: Member, event: LoopEvent) -> None:
+        assert isinstance(event, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
+        id_ = event.lane if isinstance(event, LaneAnswers | LaneStatus) else event.attempt
         if (lane := self._lanes.get(id_)) is None:  # it was stopped, or has ended
             return
-        if isinstance(news, LaneAnswers):
-            self._on_answers(lane, news)
-        elif isinstance(news, BatchEnded):
-            assert isinstance(news.outcome, MapOutput | Failed)
-            self._on_end(lane, news.outcome)
-        elif isinstance(news, BatchWithdrawn):
+        if isinstance(event, LaneAnswers):
+            self._on_answers(lane, event)
+        elif isinstance(event, BatchEnded):
+            assert isinstance(event.outcome, MapOutput | Failed)
+            self._on_end(lane, event.outcome)
+        elif isinstance(event, BatchWithdrawn):
             self._on_withdrawal(lane)
         else:
-            self._on_status(lane, news.status)
+            self._on_status(lane, event.status)
             self._rebalance()
 
     def tick(self) -> None:
         now_s, lanes = self._now_s(), self._lanes.values()
         if (passed_s := now_s - self._ticked_s) > 0:
-            weight, calls = min(1.0, passed_s / PACE_S), self.figures.calls_started
+            weight, calls = min(1.0, passed_s / PACE_S), self.metrics.calls_started
             recent_per_s = (calls - self._ticked_calls) / passed_s
             self._calls_per_s += weight * (recent_per_s - self._calls_per_s)
             self._ticked_s, self._ticked_calls = now_s, calls
@@ -195,14 +199,14 @@ class LaneScheduler(LoopScheduler):
         for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
             self._on_status(lane, lane.status)
         self._rebalance()
-        self._make_room_if_urgent()
+        self._preempt_if_urgent()
         if self.ledger.peek() is None and not self._is_ending:
             if any(lane.takes_items and not lane.items for lane in lanes):
                 self._recall()
             elif (task := self._find_waiting()) is not None:
                 self._open_lanes(task)
 
-    def _make_room_if_urgent(self) -> None:
+    def _preempt_if_urgent(self) -> None:
         """A lane that has not begun can be loading a model, or waiting behind the other lanes. It
         is withdrawn to find that out."""
         self._errors.forget_settled()
@@ -263,12 +267,14 @@ class LaneScheduler(LoopScheduler):
 
     def _assign(self) -> None:
         feeds: dict[_OpenLane, list[LaneItem]] = {}
-        rooms = {lane: self._count_room(lane) for lane in self._lanes.values() if lane.takes_items}
+        capacities = {
+            lane: self._count_capacity(lane) for lane in self._lanes.values() if lane.takes_items
+        }
         while not self._is_ending and (task := self.ledger.peek()) is not None:
             if task.known_bad:
-                self._leave_out(task, task.known_bad[0])
+                self._skip(task, task.known_bad[0])
                 continue
-            if (lane := self._choose_lane(task, rooms)) is None:
+            if (lane := self._choose_lane(task, capacities)) is None:
                 self._open_lanes(task)
                 break
             self.ledger.pop()
@@ -282,17 +288,17 @@ class LaneScheduler(LoopScheduler):
                 tokens = None if lane.tokens == self._tokens else self._tokens
                 lane.tokens = self._tokens
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, some, tokens=tokens))
-        for lane in rooms:
+        for lane in capacities:
             if not (lane.items or lane.is_idle or self._is_ending):
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), is_idle=True))
             lane.is_idle = not lane.items
 
-    def _choose_lane(self, task: MapTask, rooms: Mapping[_OpenLane, int]) -> _OpenLane | None:
+    def _choose_lane(self, task: MapTask, capacities: Mapping[_OpenLane, int]) -> _OpenLane | None:
         is_suspect = self._is_suspect(task)
         lanes = [
             lane
-            for lane, room in rooms.items()
-            if len(lane.items) < room and lane.is_careful == is_suspect
+            for lane, capacity in capacities.items()
+            if len(lane.items) < capacity and lane.is_isolated == is_suspect
         ]
         if task.avoid:
             nodes = self._choose_nodes(task)
@@ -308,8 +314,8 @@ class LaneScheduler(LoopScheduler):
     def _is_suspect(self, task: MapTask) -> bool:
         return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
 
-    def _count_room(self, lane: _OpenLane) -> int:
-        is_single = lane.is_careful or self._terms.is_inline
+    def _count_capacity(self, lane: _OpenLane) -> int:
+        is_single = lane.is_isolated or self._settings.is_inline
         return 1 if is_single else 2 * max(1, lane.calls) + self._count_ahead(lane)
 
     def _count_ahead(self, lane: _OpenLane) -> int:
@@ -327,25 +333,25 @@ class LaneScheduler(LoopScheduler):
         free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
         items: float = len(self.ledger)
         if not self._lanes_opened:  # the first lane must not get the shares of all
-            items = self._terms.length or math.inf
+            items = self._settings.length or math.inf
         wanted = min(items, self._limits.concurrency or math.inf)
         return int(max(0, min(free, wanted - len(self._lanes))))
 
     def _open_lanes(self, task: MapTask) -> None:
-        now_s, budget, is_careful = self._now_s(), self._budget, self._is_suspect(task)
+        now_s, budget, is_isolated = self._now_s(), self._budget, self._is_suspect(task)
         for openings in range(self._shares.openings(self._count_missing_lanes(task), now_s), 0, -1):
             node = min(self._choose_nodes(task), key=attrgetter("load"))
-            id_ = AttemptId(self._terms.job_id, "map", self._lanes_opened, 0)
+            id_ = AttemptId(self._settings.job_id, "map", self._lanes_opened, 0)
             self._lanes_opened += 1
             self._reserve()
             total = None if budget is None else budget.begin(id_, openings)
             allowance = self._shares.begin(id_, openings, now_s, total)
             work = LaneWork(
-                CallWork(self._limits, allowance, label=self._terms.label), self._has_answers
+                CallWork(self._limits, allowance, label=self._settings.label), self._has_answers
             )
-            attempt = self._begin(id_, task, node, work, careful=is_careful)
+            attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
             self._lanes[id_] = _OpenLane(
-                attempt, is_careful, CallStatus(allowance), allowance.calls
+                attempt, is_isolated, CallStatus(allowance), allowance.calls
             )
 
     def _reserve(self) -> None:
@@ -366,8 +372,8 @@ class LaneScheduler(LoopScheduler):
 
     def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
         started, retried = max(started, lane.started), max(retried, lane.retried)
-        self.figures.calls_started += started - lane.started
-        self.figures.calls_retried += retried - lane.retried
+        self.metrics.calls_started += started - lane.started
+        self.metrics.calls_retried += retried - lane.retried
         lane.started, lane.retried = started, retried
 
     def _rebalance(self) -> None:
@@ -377,7 +383,7 @@ class LaneScheduler(LoopScheduler):
             self._allow(self._lanes[id_], allowance)
         if self._budget is not None and (failure := self._budget.verdict()) is not None:
             self.ledger.fail(failure)
-            if self._terms.is_inline:  # the reader, who would end the lane, is inside it
+            if self._settings.is_inline:  # the reader, who would end the lane, is inside it
                 self.end_calls()
 
     def _allow(self, lane: _OpenLane, allowance: Allowance) -> None:
@@ -389,18 +395,18 @@ class LaneScheduler(LoopScheduler):
             if len(lane.items) > lane.calls:
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
-    def _on_answers(self, lane: _OpenLane, news: LaneAnswers) -> None:
-        lane.has_begun, lane.takes_items = True, not news.is_closing
-        lane.answered += len(news.answers)
-        self.ledger.count(news.tally)
-        self.figures.add_lane_time(news.counts)
-        self._count_calls(lane, news.counts.calls_started, news.counts.calls_retried)
-        for number in news.given_back:
+    def _on_answers(self, lane: _OpenLane, event: LaneAnswers) -> None:
+        lane.has_begun, lane.takes_items = True, not event.is_closing
+        lane.answered += len(event.answers)
+        self.ledger.count(event.tally)
+        self.metrics.add_lane_time(event.counts)
+        self._count_calls(lane, event.counts.calls_started, event.counts.calls_retried)
+        for number in event.given_back:
             self.ledger.put_back(lane.items.pop(number))
-        for rescued in news.rescued:
+        for rescued in event.rescued:
             if (task := lane.items.get(rescued.number)) is not None:
                 self._rescued[task.index] = rescued.row
-        for answer in news.answers:
+        for answer in event.answers:
             task, outcome = lane.items.pop(answer.number), answer.outcome
             if not self.ledger.is_open(task):
                 continue
@@ -410,14 +416,14 @@ class LaneScheduler(LoopScheduler):
                 self._complete(task, outcome)
                 if answer.stored_id is not None:
                     self.ledger.mark_reused(answer.stored_id)
-        ahead = len(lane.items) - self._count_room(lane)
-        if news.answers and ahead * self._result_bytes > RECALL_BYTES:
+        ahead = len(lane.items) - self._count_capacity(lane)
+        if event.answers and ahead * self._result_bytes > RECALL_BYTES:
             self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
     def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
         self._crashes.pop(task.index, None)
         self._rescued.pop(task.index, None)
-        self.figures.count_item()
+        self.metrics.count_item()
         if isinstance(output, bytes):
             self.ledger.complete_with(task, output)
         else:
@@ -428,21 +434,24 @@ class LaneScheduler(LoopScheduler):
             return
         known, now_s = self._streak, self._now_s()
         self._streak_since_s = self._streak_since_s if known.failures else now_s
-        sums = known.failures + 1, known.outages + output.streak.outages
-        self._streak = FailureStreak(0, *sums, output.streak.error)
+        self._streak = FailureStreak(
+            failures=known.failures + 1,
+            outages=known.outages + output.streak.outages,
+            error=output.streak.error,
+        )
         if self._streak.is_too_long(self._limits.concurrency, now_s - self._streak_since_s):
             self.ledger.fail(Failure(BadRecordsError.__name__, self._streak.describe()))
 
-    def _leave_out(self, task: MapTask, suspect: Suspect) -> None:
-        """Answer for an item that has ended earlier attempts."""
+    def _skip(self, task: MapTask, suspect: Suspect) -> None:
+        """Skip an item that made earlier attempts fail."""
         kind = suspect.cause or "Error"
         bad, number = replace(suspect.bad, kind=kind), self.ledger.number_of(task)
-        tally = Tally((), 1, skipped=(bad,), errors=((kind, 1),), left_out=(number,))
-        self._complete(task, MapOutput("", (), Counts(records_in=1), tally))
+        tally = Tally(records_skipped=1, skipped=(bad,), errors=((kind, 1),), left_out=(number,))
+        self._complete(task, MapOutput(name="", sizes=(), counts=Counts(records_in=1), tally=tally))
 
     def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
-        id_ = AttemptId(self._terms.job_id, "map", task.index, len(task.endings))
-        self.figures.count_attempt(has_failed=True)
+        id_ = AttemptId(self._settings.job_id, "map", task.index, len(task.endings))
+        self.metrics.count_attempt(has_failed=True)
         if (failure := self._judge(Attempt(id_, task, node, self._now_s()), failed)) is None:
             self._errors.add(task)
             self.ledger.put_back(task)
@@ -466,9 +475,9 @@ class LaneScheduler(LoopScheduler):
 
     def _blame(self, lane: _OpenLane, tasks: list[MapTask], outcome: Failed) -> None:
         """Count the failure of a lane against items. One that is judged is taken from ``tasks``."""
-        if tasks and not lane.is_careful and outcome.failure.kind in _UNTRACED:
+        if tasks and not lane.is_isolated and outcome.failure.kind in _UNTRACED:
             self._crashes.update(task.index for task in tasks)
-            self.figures.count_attempt(has_failed=True)
+            self.metrics.count_attempt(has_failed=True)
             for task in tasks:
                 self._errors.add(task)
             if self._errors:

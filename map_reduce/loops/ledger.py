@@ -232,7 +232,7 @@ class LoopLedger:
         self.results += count - len(skipped)
         if skipped:
             errors = ((skipped[0].kind, len(skipped)),)
-            tally = Tally((), len(skipped), skipped=(skipped[0],), errors=errors)
+            tally = Tally(records_skipped=len(skipped), skipped=(skipped[0],), errors=errors)
             self.count(tally, (self.batches_added, self.items_copied))
 
     def count(self, tally: Tally, place: TaskPlace = (0, 0)) -> None:
@@ -241,7 +241,7 @@ class LoopLedger:
             self.tally.add("map", place, tally)
 
     def fail(self, failure: Failure, place: TaskPlace = (0, 0)) -> None:
-        """Give up the tasks from this place on, unless an earlier one has failed, or the loop's
+        """Cancel the tasks from this place on, unless an earlier one has failed, or the loop's
         failure is final already."""
         if self._failure is None or (self._open and place < self._failure[0]):
             self._failure = place, failure

@@ -1,7 +1,7 @@
 """Lends the workers of a node to loops.
 
 The node does no scheduling for a loop. It passes the script's attempts to its pool, where they
-share the slots with the attempts of jobs, and keeps their reports until the script fetches them.
+share the slots with the attempts of jobs, and keeps their events until the script fetches them.
 Data that is too large for a message in either direction is passed in files.
 
 If a script stops responding, the node *clears* its link: it frees the slots, processes and files,
@@ -48,11 +48,11 @@ from map_reduce.messages.loops import (
     LaneStatus,
     LinkCleared,
     LoopData,
-    LoopNews,
+    LoopEvent,
+    LoopEvents,
     LoopOrder,
     LoopOver,
     LoopRoom,
-    NewsItem,
     OrderLoop,
     PutData,
     ShowLoop,
@@ -87,10 +87,10 @@ LOOPS_MAX = 4096
 """Of one node at a time. It remembers as many that have ended."""
 
 CLEARED_LOOPS_MAX, CLEARED_BYTES_MAX = 256, 64 << 20
-"""How many loops of absent scripts a node remembers, and how much of their news in total."""
+"""How many loops of absent scripts a node remembers, and how many bytes of their events."""
 
-NEWS_BYTES_MAX = 1 << 20
-"""An answer ends with the item of news that exceeds this."""
+EVENTS_BYTES_MAX = 1 << 20
+"""A reply ends with the event that exceeds this size."""
 
 STORE_HOLD_S, STORE_S_MAX = 1.0, 10.0
 """How long a request of a script, and a node that closes, wait until answers are stored."""
@@ -102,17 +102,17 @@ class LenderHooks(NamedTuple):
     """What a lender needs of the rest of its node.
 
     Attributes:
-        on_news: called with the id of a loop that has news, or the name of an attendance that is
-            over. It must not wait.
+        on_events: called with the id of a loop that has events, or the name of an attendance that
+            is over. It must not wait.
         refusal: returns why the node cannot take data now, or "".
         wrote: takes the lines that the attempts of a loop print.
         attempt_ended: takes the phase and the outcome of each attempt.
-        loop_ended: takes the last state of a loop that was shown here, and whether to tell others.
+        loop_ended: takes the last state of a loop that was shown here, and whether to announce it.
         open_writer: returns what stores the answers of the loop with this id and these calls.
         open_reader: returns what finds the answers under a key of the cache.
     """
 
-    on_news: Callable[[str], None]
+    on_events: Callable[[str], None]
     refusal: Callable[[], str]
     wrote: Callable[[str, Sequence[WrittenLine]], None]
     attempt_ended: Callable[[str, Outcome], None]
@@ -145,7 +145,7 @@ class Lender:
         """Return the handler of each request of a loop's script."""
         return {
             OrderLoop: self._order,
-            GetLoopNews: self._get_news,
+            GetLoopNews: self._get_events,
             GetLoopData: self._get_data,
             AttendLoop: lambda message: Done(),
             AwaitLoopAnswers: self._await_answers,
@@ -178,7 +178,7 @@ class Lender:
         if isinstance(loop, Message) or loop.cleared is not None:
             return True
         with self._lock:
-            return loop.received + len(loop.news) > message.received
+            return loop.received + len(loop.events) > message.received
 
     def end(self, job_id: str, reason: str = CANCELLED, *, tells_others: bool = False) -> None:
         """Stop a loop and forget it, if the node has one with this id.
@@ -207,30 +207,30 @@ class Lender:
             loops = [*self._loops.values()]
         for loop in loops:
             if loop.cleared is None and is_held(name_attendance(loop.job_id, loop.link)):
-                loop.heard_s = time.monotonic()
-            elif time.monotonic() - loop.heard_s > SCRIPT_ABSENT_S:
+                loop.last_seen_s = time.monotonic()
+            elif time.monotonic() - loop.last_seen_s > SCRIPT_ABSENT_S:
                 with loop.ordering:
                     self._clear_absent(loop)
         self._limit_cleared()
 
     def _clear_absent(self, loop: LentLoop) -> None:
-        """Stop a loop without ending it. The news of its lanes stay in memory, since these calls
+        """Stop a loop without ending it. The events of its lanes stay in memory, since these calls
         can have cost money, and count towards ``calls_max``."""
         from map_reduce.loops.lent_loop import load_results
 
         with self._lock:
             if not self._is_current(loop):
                 return
-            loop.heard_s, is_new = math.inf, loop.cleared is None
+            loop.last_seen_s, is_new = math.inf, loop.cleared is None
             loop.cleared = loop.cleared or loop.count_calls()
-            news = [item for item, _ in loop.news]
-            kept = (name for _, results in loop.news for name in results)
+            events = [event for event, _ in loop.events]
+            kept = (name for _, results in loop.events for name in results)
             files = {name: loop.files[name] for name in kept if name in loop.files}
         if is_new:
-            loaded = load_results(news, files, CLEARED_BYTES_MAX) if loop.has_lanes else None
+            loaded = load_results(events, files, CLEARED_BYTES_MAX) if loop.has_lanes else None
             with self._lock:
                 if loaded is None:
-                    loop.drop_news()
+                    loop.drop_events()
                 else:
                     loop.results, loop.kept_bytes = loaded
             self._clear(loop)
@@ -240,11 +240,13 @@ class Lender:
     def _limit_cleared(self) -> None:
         """Most scripts never return, so keep only what the latest ones have left."""
         with self._lock:
-            absent = [loop for loop in reversed(self._loops.values()) if loop.heard_s == math.inf]
+            absent = [
+                loop for loop in reversed(self._loops.values()) if loop.last_seen_s == math.inf
+            ]
             size_bytes = 0
             for loop in absent:
                 if size_bytes + loop.kept_bytes > CLEARED_BYTES_MAX:
-                    loop.drop_news()
+                    loop.drop_events()
                 size_bytes += loop.kept_bytes
             for loop in absent[CLEARED_LOOPS_MAX:]:
                 del self._loops[loop.job_id]
@@ -260,7 +262,7 @@ class Lender:
             if job_id in self._over:
                 return self._over[job_id]
             if known is not None and known.link == link and known.ordered >= ordered:
-                known.heard_s = time.monotonic()
+                known.last_seen_s = time.monotonic()
                 return known.refusal or known
             if ordered or (known is not None and known.link > link):
                 return NoJob(job_id)
@@ -289,8 +291,8 @@ class Lender:
             lookups.close()
         for path in files:
             discard_file(path)
-        self._hooks.on_news(name_attendance(loop.job_id, loop.link))
-        self._hooks.on_news(loop.job_id)
+        self._hooks.on_events(name_attendance(loop.job_id, loop.link))
+        self._hooks.on_events(loop.job_id)
 
     def _is_current(self, loop: LentLoop) -> bool:
         return self._loops.get(loop.job_id) is loop
@@ -304,7 +306,7 @@ class Lender:
                 return self._over.get(loop.job_id) or NoJob(loop.job_id)
             try:
                 if message.number == loop.ordered and loop.refusal is None:
-                    self._carry_out_all(loop, message.orders)
+                    self._execute_all(loop, message.orders)
                     loop.ordered += 1
             except (MapReduceError, OSError, KeyError) as error:
                 loop.refusal = No(f"the node could not run the loop's tasks: {error}")
@@ -314,16 +316,16 @@ class Lender:
             return self._over.get(loop.job_id) or loop.refusal
         return LoopRoom(self._pool.slots, self._gpus)
 
-    def _carry_out_all(self, loop: LentLoop, orders: Sequence[LoopOrder]) -> None:
-        if loop.cleared is not None:  # the script learns that after the last news
+    def _execute_all(self, loop: LentLoop, orders: Sequence[LoopOrder]) -> None:
+        if loop.cleared is not None:  # the script learns that after the last event
             orders = [order for order in orders if isinstance(order, ShowLoop | EndLoop)]
-        needs_room = not loop.ordered or any(isinstance(order, PutData) for order in orders)
-        if needs_room and (refusal := self._hooks.refusal()):
+        needs_space = not loop.ordered or any(isinstance(order, PutData) for order in orders)
+        if needs_space and (refusal := self._hooks.refusal()):
             raise Refused(refusal)
         for order in orders:
-            self._carry_out(loop, order)
+            self._execute(loop, order)
 
-    def _carry_out(self, loop: LentLoop, order: LoopOrder) -> None:
+    def _execute(self, loop: LentLoop, order: LoopOrder) -> None:
         match order:
             case StartAttempt():
                 self._start(loop, order)
@@ -336,7 +338,7 @@ class Lender:
             case AllowCalls() if (link := loop.attempts.get(order.attempt)) is not None:
                 link.allow(order.allowance)
                 if not link.is_connected:  # otherwise its worker confirms that
-                    self._add_news(loop, LaneStatus(order.attempt, link.status))
+                    self._add_event(loop, LaneStatus(order.attempt, link.status))
             case PutData():
                 self._put(loop, order)
             case DropData():
@@ -377,15 +379,17 @@ class Lender:
             link = LaneLink(
                 work.calls.allowance,
                 time.monotonic,
-                lambda status: self._add_news(loop, LaneStatus(id_, status)),
+                lambda status: self._add_event(loop, LaneStatus(id_, status)),
                 partial(self._on_answers, loop, journal),
             )
         elif not (isinstance(work, MapWork) and isinstance(work.split, InlineItems | BlockItems)):
             raise Refused(f"{id_} has no items")
         elif isinstance(work.split, BlockItems):
             split = _find_file(loop, work.split.ref)
-        sides = tuple(_find_file(loop, side.end) for side in order.side_inputs)
-        local = LocalInput(_find_file(loop, order.functions.ref), split, (), False, sides)
+        side_inputs = tuple(_find_file(loop, side.end) for side in order.side_inputs)
+        local = LocalInput(
+            _find_file(loop, order.functions.ref), split, digests=False, side_inputs=side_inputs
+        )
         task = Assignment(order, local, partial(self._on_end, loop, id_), calls=link)
         task.wrote = partial(self._hooks.wrote, loop.job_id)
         task.made_entry = partial(self._on_entry, loop, id_, journal)
@@ -393,7 +397,7 @@ class Lender:
             task.supervised = journals.expecting
         if isinstance(work, LaneWork) and work.has_answers and link is not None:
             task.look_up = partial(self._get_lookups(loop, work.calls).look_up, link)
-        task.gave_back = lambda rest: self._add_news(loop, BatchShortened(id_, rest))
+        task.gave_back = lambda rest: self._add_event(loop, BatchShortened(id_, rest))
         with self._lock:
             loop.attempts[id_] = link
         self._pool.submit(task)
@@ -426,7 +430,7 @@ class Lender:
         with self._lock:
             loop.attempts.pop(id_, None)
         if order.if_waiting:
-            self._add_news(loop, BatchWithdrawn(id_))
+            self._add_event(loop, BatchWithdrawn(id_))
         else:
             self._pool.stop(*astuple(id_))
 
@@ -439,8 +443,8 @@ class Lender:
             discard_file(path)
         elif journal is None or name.isdigit():
             self._keep(loop, f"item-{id_.task}-{name}", path)
-        elif (news := journal.take(name, path, is_stopped=id_ not in loop.attempts)) is not None:
-            self._add_news(loop, news)
+        elif (event := journal.take(name, path, is_stopped=id_ not in loop.attempts)) is not None:
+            self._add_event(loop, event)
 
     def _keep(self, loop: LentLoop, name: str, path: Path) -> None:
         with self._lock:
@@ -449,15 +453,15 @@ class Lender:
                 return
         discard_file(path)
 
-    def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, news: LaneAnswers) -> None:
+    def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, event: LaneAnswers) -> None:
         if journal is not None:
-            journal.note(news)
-        answers, kept = [*news.answers], []
+            journal.note(event)
+        answers, kept = [*event.answers], []
         for place, answer in enumerate(answers):
             if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
-                kept.append(f"item-{news.lane.task}-{answer.number}")
+                kept.append(f"item-{event.lane.task}-{answer.number}")
                 answers[place] = replace(answer, outcome=_with_name(output, kept[-1]))
-        self._add_news(loop, replace(news, answers=tuple(answers)) if kept else news, kept)
+        self._add_event(loop, replace(event, answers=tuple(answers)) if kept else event, kept)
 
     def _on_end(self, loop: LentLoop, id_: AttemptId, outcome: Outcome, data: OutputData) -> None:
         kept = []
@@ -466,45 +470,45 @@ class Lender:
             outcome = _with_name(outcome, kept[0])
             self._keep(loop, kept[0], data)
         self._hooks.attempt_ended(id_.phase, outcome)
-        self._add_news(loop, BatchEnded(id_, outcome), kept)
-        with self._lock:  # last, or a link that is cleared now would tell nothing of this lane
+        self._add_event(loop, BatchEnded(id_, outcome), kept)
+        with self._lock:  # last, or a link that is cleared now would report nothing of this lane
             loop.attempts.pop(id_, None)
 
-    def _add_news(self, loop: LentLoop, news: NewsItem, kept: Sequence[str] = ()) -> None:
+    def _add_event(self, loop: LentLoop, event: LoopEvent, kept: Sequence[str] = ()) -> None:
         with self._lock:
-            is_outdated = len(loop.news) > LOOPS_MAX and isinstance(news, LaneStatus)
+            is_outdated = len(loop.events) > LOOPS_MAX and isinstance(event, LaneStatus)
             # Statuses would pile up while the script is cut off.
             if not is_outdated and loop.cleared is None:
-                loop.news.append((news, [*kept]))
-        self._hooks.on_news(loop.job_id)
+                loop.events.append((event, [*kept]))
+        self._hooks.on_events(loop.job_id)
 
-    def _get_news(self, message: GetLoopNews) -> Message:
+    def _get_events(self, message: GetLoopNews) -> Message:
         loop = self._find(message.job_id, message.link, message.ordered)
         if isinstance(loop, Message):
             return loop
         fetched: list[Path | None] = []
         with self._lock:
-            while loop.news and loop.received < message.received:
-                fetched += (loop.files.pop(name, None) for name in loop.news.popleft()[1])
+            while loop.events and loop.received < message.received:
+                fetched += (loop.files.pop(name, None) for name in loop.events.popleft()[1])
                 loop.received += 1
-            waiting = [news for news, _ in loop.news]
+            waiting = [event for event, _ in loop.events]
             if loop.cleared is not None and not waiting:
                 return loop.cleared
         for path in filter(None, fetched):
             discard_file(path)
         size_bytes = 0
-        for count, news in enumerate(waiting[:-1], 1):
-            size_bytes += len(msgspec.msgpack.encode(news))
-            if size_bytes > NEWS_BYTES_MAX:
-                return LoopNews(tuple(waiting[:count]))
-        return LoopNews(tuple(waiting))
+        for count, event in enumerate(waiting[:-1], 1):
+            size_bytes += len(msgspec.msgpack.encode(event))
+            if size_bytes > EVENTS_BYTES_MAX:
+                return LoopEvents(tuple(waiting[:count]))
+        return LoopEvents(tuple(waiting))
 
     def _get_data(self, message: GetLoopData) -> Message:
         with self._lock:
             loop = self._loops.get(message.job_id)
             path = None if loop is None else loop.files.get(message.name)
             if loop is not None and path is not None:
-                loop.heard_s = time.monotonic()
+                loop.last_seen_s = time.monotonic()
             elif loop is not None and loop.cleared is not None:
                 if (data := loop.results.get(message.name)) is None:
                     return LinkCleared()

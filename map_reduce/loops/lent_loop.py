@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from map_reduce.messages.base import No
-from map_reduce.messages.loops import LinkCleared, NewsItem
+from map_reduce.messages.loops import LinkCleared, LoopEvent
 from map_reduce.messages.work import AttemptId
 from map_reduce.workers.call_link import LaneLink
 
@@ -25,20 +25,20 @@ log = logging.getLogger(__name__)
 
 
 class LentLoop:
-    """The attempts, files and news of one link.
+    """The attempts, files and events of one link.
 
     Attributes:
-        heard_s: when its script was last known to be there; infinite while it is absent.
-        cleared: the answer after the last news, once the node has cleared the link.
-        results: those of the news of a cleared link, by their names.
-        kept_bytes: the size of these news and results.
+        last_seen_s: when its script was last known to be there; infinite while it is absent.
+        cleared: the answer after the last event, once the node has cleared the link.
+        results: those of the events of a cleared link, by their names.
+        kept_bytes: the size of these events and results.
     """
 
     def __init__(self, job_id: str, link: int) -> None:
         self.job_id = job_id
         self.link = link
-        self.heard_s = time.monotonic()
-        self.ordering = threading.Lock()  # held while orders are carried out
+        self.last_seen_s = time.monotonic()
+        self.ordering = threading.Lock()  # held while orders are executed
         self.ordered = 0
         self.refusal: No | None = None  # the answer to all requests, once an order has failed
         self.attempts: dict[AttemptId, LaneLink | None] = {}
@@ -47,14 +47,14 @@ class LentLoop:
         self.journals: LoopJournals | None = None  # once it has a lane with a cache
         self.lookups: LoopLookups | None = None  # if that cache has answers
         self.received = 0
-        self.news: deque[tuple[NewsItem, list[str]]] = deque()  # with the names of their results
+        self.events: deque[tuple[LoopEvent, list[str]]] = deque()  # with the names of their results
         self.cleared: LinkCleared | None = None
         self.results: dict[str, bytes] = {}
         self.kept_bytes = 0
 
-    def drop_news(self) -> None:
-        """Keep nothing for the script's return. It then has to repeat the calls of these news."""
-        self.news.clear()
+    def drop_events(self) -> None:
+        """Keep nothing for the script's return. It then has to repeat these calls."""
+        self.events.clear()
         self.cleared, self.results, self.kept_bytes = LinkCleared(), {}, 0
 
     def count_calls(self) -> LinkCleared:
@@ -64,12 +64,12 @@ class LentLoop:
 
 
 def load_results(
-    news: Iterable[NewsItem], files: dict[str, Path], bytes_max: int
+    events: Iterable[LoopEvent], files: dict[str, Path], bytes_max: int
 ) -> tuple[dict[str, bytes], int] | None:
-    """Return the contents of the files, and their size together with that of the news; None if
+    """Return the contents of the files, and their size together with that of the events; None if
     that is too large, or a file cannot be read."""
     try:
-        size_bytes = sum(len(msgspec.msgpack.encode(item)) for item in news)
+        size_bytes = sum(len(msgspec.msgpack.encode(event)) for event in events)
         size_bytes += sum(path.stat().st_size for path in files.values())
         if size_bytes <= bytes_max:
             return {name: path.read_bytes() for name, path in files.items()}, size_bytes

@@ -1,7 +1,7 @@
 """Decides where the tasks of a loop run. This module has the logic that batches and lanes share.
 
-A scheduler is pure. Its driver tells it about items, nodes, the nodes' reports and the time, and
-then calls :meth:`LoopScheduler.take_orders`. The reports of each node arrive in order, exactly
+A scheduler is pure. Its driver passes it items, nodes, the nodes' events and the time, and
+then calls :meth:`LoopScheduler.take_orders`. The events of each node arrive in order, exactly
 once. After :meth:`LoopScheduler.lose`, no more arrive from the attempts that were on that node.
 """
 
@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from map_reduce.jobs.scheduling import job_failures
 from map_reduce.jobs.scheduling.retries import RetryPolicy
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
-from map_reduce.loops.figures import LoopFigures
 from map_reduce.loops.ledger import LoopBatch, LoopLedger
+from map_reduce.loops.metrics import LoopMetrics
 from map_reduce.loops.pending_errors import PendingErrors
 from map_reduce.messages.calls import CallProgress
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.loops import LoopOrder, LoopRoom, NewsItem
+from map_reduce.messages.loops import LoopEvent, LoopOrder, LoopRoom
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.tally import Skipping
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
@@ -37,7 +37,7 @@ stopped or cut off, so it knows nothing about the nodes of that time."""
 NO_MASTER = Address("a script", 0)
 
 
-class LoopTerms(NamedTuple):
+class LoopSettings(NamedTuple):
     """The settings of a loop.
 
     Attributes:
@@ -70,22 +70,22 @@ class LoopScheduler:
         round_trip_s: about how long a node takes to answer.
     """
 
-    def __init__(self, terms: LoopTerms, now_s: Callable[[], float]) -> None:
-        self.ledger = LoopLedger(terms.untaken_bytes_max)
-        self.figures = LoopFigures(now_s(), terms.length)
+    def __init__(self, settings: LoopSettings, now_s: Callable[[], float]) -> None:
+        self.ledger = LoopLedger(settings.untaken_bytes_max)
+        self.metrics = LoopMetrics(now_s(), settings.length)
         self.nodes: dict[Member, NodeState] = {}
         self.attempts: dict[AttemptId, Attempt] = {}
         self.round_trip_s = 0.0
-        self._terms = terms
-        self._errors = PendingErrors(self.ledger, skips=terms.rules.skips)
+        self._settings = settings
+        self._errors = PendingErrors(self.ledger, skips=settings.rules.skips)
         self._now_s = now_s
         self._orders: list[tuple[Member, LoopOrder]] = []
-        self._rooms: dict[Member, LoopRoom] = {}
+        self._capacities: dict[Member, LoopRoom] = {}
         self._refusal: tuple[Member, str] | None = None
         self._stalled_s = 0.0  # for how long tasks have waited that no node can run
         self._listed_s = math.inf  # when the members were last noted during that time
-        unlimited = replace(terms.rules, skips_max=-1)
-        self._retries = RetryPolicy(unlimited, terms.attempts_max, self.ledger, self)
+        unlimited = replace(settings.rules, skips_max=-1)
+        self._retries = RetryPolicy(unlimited, settings.attempts_max, self.ledger, self)
 
     @property
     def slots(self) -> int:
@@ -121,29 +121,30 @@ class LoopScheduler:
         for batch in batches:
             self.ledger.add(batch)
 
-    def note_room(self, member: Member, room: LoopRoom) -> None:
-        """Note what a node has, and so that it takes orders."""
-        rules, self._rooms[member] = self._terms.rules, room
-        slots = min(room.slots, rules.workers_per_node or room.slots)
+    def note_capacity(self, member: Member, capacity: LoopRoom) -> None:
+        """Record a node's capacity, which also shows that it accepts orders."""
+        rules, self._capacities[member] = self._settings.rules, capacity
+        slots = min(capacity.slots, rules.workers_per_node or capacity.slots)
         if rules.gpus_per_worker:
-            slots = min(slots, room.gpus // rules.gpus_per_worker)
+            slots = min(slots, capacity.gpus // rules.gpus_per_worker)
         if slots and member not in rules.avoided_nodes:
-            self.nodes.setdefault(member, NodeState(member, slots, False, 0.0)).slots = slots
+            node = NodeState(member, slots, reader=False, heard_s=0.0)
+            self.nodes.setdefault(member, node).slots = slots
 
-    def note_news(self, member: Member, news: NewsItem) -> None:
+    def note_event(self, member: Member, event: LoopEvent) -> None:
         raise NotImplementedError
 
     def note_members(self, members: Collection[Member]) -> None:
         """Note the nodes of a cluster that answers. Fail the loop if none will run its tasks."""
-        now_s, rules = self._now_s(), self._terms.rules
+        now_s, rules = self._now_s(), self._settings.rules
         if self.nodes or not self.ledger:
             self._stalled_s, self._listed_s = 0.0, math.inf
             return
         self._stalled_s += min(max(0.0, now_s - self._listed_s), MEMBERS_GAP_S_MAX)
         self._listed_s = now_s
-        has_slots = [member for member, room in self._rooms.items() if room.slots]
+        has_slots = [member for member, capacity in self._capacities.items() if capacity.slots]
         is_lacking = bool(has_slots) and not {*has_slots} - {*rules.avoided_nodes}
-        if has_slots and not is_lacking and self._rooms.keys() >= {*members}:
+        if has_slots and not is_lacking and self._capacities.keys() >= {*members}:
             self.ledger.fail(job_failures.no_gpus(rules.gpus_per_worker))
         elif self._stalled_s > NO_NODE_S_MAX:
             self.ledger.fail(self._describe_stall(is_lacking))
@@ -159,8 +160,8 @@ class LoopScheduler:
         it. None means that the number is unknown. An attempt that is not listed never started."""
 
     def lose(self, member: Member, reason: str) -> None:
-        """Give a node up, and let its tasks wait for others."""
-        self._rooms.pop(member, None)
+        """Stop using a node, and let its tasks wait for others."""
+        self._capacities.pop(member, None)
         self._refusal = member, reason
         self._orders = [order for order in self._orders if order[0] != member]
         if (node := self.nodes.pop(member, None)) is not None:
@@ -197,7 +198,7 @@ class LoopScheduler:
         raise NotImplementedError
 
     def _choose_nodes(self, task: MapTask) -> list[NodeState]:
-        """Return the nodes on which a task should run, whether they have room or not."""
+        """Return the nodes on which a task should run, even if they are full."""
         nodes, now_s = self.able(), self._now_s()
         if task.avoid:
             nodes = [node for node in nodes if node.member not in task.unfit] or nodes
@@ -205,7 +206,7 @@ class LoopScheduler:
         return [node for node in nodes if node.rest_until_s <= now_s] or nodes
 
     def _begin(
-        self, id_: AttemptId, task: MapTask, node: NodeState, work: Work, *, careful: bool
+        self, id_: AttemptId, task: MapTask, node: NodeState, work: Work, *, is_isolated: bool
     ) -> Attempt:
         """Order an attempt with the functions of this task."""
         now_s, waits = self._now_s(), node.queued >= 0
@@ -213,8 +214,18 @@ class LoopScheduler:
         attempt = Attempt(id_, task, node, now_s, since_s=now_s, waits=waits, slot=slot)
         node.attempts[id_] = self.attempts[id_] = attempt
         batch, skipping = self.ledger.batches[task.index], self._skipping(task, node)
-        terms = self._terms.rules, careful, skipping, batch.side_inputs
-        self._order(node, StartAttempt(id_, 1, NO_MASTER, batch.functions, work, *terms))
+        order = StartAttempt(
+            attempt=id_,
+            epoch=1,
+            master=NO_MASTER,
+            functions=batch.functions,
+            work=work,
+            rules=self._settings.rules,
+            careful=is_isolated,
+            skipping=skipping,
+            side_inputs=batch.side_inputs,
+        )
+        self._order(node, order)
         return attempt
 
     def _skipping(self, task: MapTask, node: NodeState) -> Skipping | None:
@@ -232,7 +243,7 @@ class LoopScheduler:
         node, now_s = attempt.node, self._now_s()
         del self.attempts[attempt.id], node.attempts[attempt.id]
         if kind and not attempt.waits:
-            self.figures.timeline.ended(attempt, kind, now_s)
+            self.metrics.timeline.ended(attempt, kind, now_s)
         if (successor := node.next_to_run()) is not None:
             successor.slot = node.free_slot()
             successor.waits, successor.since_s = False, now_s

@@ -1,8 +1,8 @@
 """Messages between the script of a loop and the nodes that lend it their workers.
 
-The script sends *orders* and fetches *news*. Both are numbered, so a message can be repeated. They
-belong to a *link*: if the script gives a node up and later returns to it, it begins a link with a
-higher number, and the node forgets all that the earlier one has left.
+The script sends *orders* and fetches *events*. Both are numbered, so a message can be repeated.
+They belong to a *link*: if the script drops a node and later returns to it, it begins a link with a
+higher number, and the node forgets all state of the earlier one.
 """
 
 from typing import Annotated
@@ -52,7 +52,7 @@ LoopOrder = (
 
 
 class OrderLoop(ClientRequest, frozen=True):
-    """Carry out these orders. ``number`` counts the messages of the link, from 0.
+    """Execute these orders. ``number`` counts the messages of the link, from 0.
     -> LoopRoom, LoopOver, NoJob (the node does not have the earlier ones)"""
 
     job_id: str
@@ -62,7 +62,7 @@ class OrderLoop(ClientRequest, frozen=True):
 
 
 class LoopRoom(Response, frozen=True):
-    """What the node has for all its jobs and loops together."""
+    """The node's capacity, which all its jobs and loops share."""
 
     slots: Count
     gpus: Count = 0
@@ -101,15 +101,15 @@ class LaneStatus(msgspec.Struct, frozen=True, tag=True, array_like=True):
     status: CallStatus
 
 
-NewsItem = BatchEnded | BatchShortened | BatchWithdrawn | LaneAnswers | LaneStatus
+LoopEvent = BatchEnded | BatchShortened | BatchWithdrawn | LaneAnswers | LaneStatus
 
 
 class LinkCleared(Response, frozen=True):
     """The script was absent, so the node has stopped the link's attempts and deleted its data.
 
-    ``calls_started`` has the lanes whose ends were not in the news, each with the number of calls
-    that it has begun, or None if that is unknown. Any other lane has not begun. The whole field is
-    None if news were lost.
+    ``calls_started`` has the lanes whose ends were not in the events, each with the number of
+    calls that it has begun, or None if that is unknown. Any other lane has not begun. The whole
+    field is None if events were lost.
     """
 
     calls_started: tuple[tuple[AttemptId, Count | None], ...] | None = None
@@ -132,8 +132,8 @@ def name_attendance(job_id: str, link: int) -> str:
 
 
 class GetLoopNews(ClientRequest, frozen=True):
-    """Ask for the news after the first ``received``, and wait up to ``hold_s`` for some.
-    -> LoopNews, LinkCleared, LoopOver, NoJob
+    """Ask for the events after the first ``received``, and wait up to ``hold_s`` for some.
+    -> LoopEvents, LinkCleared, LoopOver, NoJob
 
     The node forgets the received ones, with their data. ``ordered``: how many messages with orders
     it has confirmed.
@@ -146,10 +146,10 @@ class GetLoopNews(ClientRequest, frozen=True):
     hold_s: Seconds = 0.0
 
 
-class LoopNews(Response, frozen=True):
-    """As many of the news as fit into an answer, in order."""
+class LoopEvents(Response, frozen=True):
+    """As many events as fit into a reply, in order."""
 
-    news: tuple[NewsItem, ...]
+    events: tuple[LoopEvent, ...]
 
 
 class GetLoopData(ClientRequest, frozen=True):

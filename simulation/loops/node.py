@@ -136,7 +136,7 @@ class LendingNode:
         self.pool, self.folder = pool, folder
         self.is_alive = self.is_reachable = True
         self.attendances: dict[str, Callable[[], bool]] = {}
-        hooks = LenderHooks(self._on_news, str, _ignore, _ignore, _ignore, _no_cache, _no_cache)
+        hooks = LenderHooks(self._on_events, str, _ignore, _ignore, _ignore, _no_cache, _no_cache)
         self.lender = Lender(cast(WorkerPool, pool), 0, folder, hooks)
         self._handlers = self.lender.answers()
         self._held: dict[GetLoopNews, Callable[[Message], None]] = {}
@@ -160,7 +160,7 @@ class LendingNode:
         files = [path.name for path in self.folder.glob("*") if path.read_text() == job_id]
         return files + ["slots or processes"] * (job_id in self.pool.jobs)
 
-    def _on_news(self, job_id: str) -> None:
+    def _on_events(self, job_id: str) -> None:
         self.pool.time.after(0, self._release_ready, job_id)
 
     def _release_ready(self, job_id: str) -> None:

@@ -10,7 +10,7 @@ from map_reduce.client.items.needs import CodeBytes, ItemNeeds
 from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.lanes import LaneScheduler
 from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
-from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.base import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.lanes import FeedLane
@@ -18,7 +18,7 @@ from map_reduce.messages.loops import (
     EndLoop,
     GetLoopNews,
     LinkCleared,
-    LoopNews,
+    LoopEvents,
     LoopOrder,
     LoopOver,
     LoopRoom,
@@ -87,11 +87,11 @@ class SimulatedLoop:
         self.code.name = "code"
         plan, now_s = judge.plan, self.world.time.now_s
         rules = TaskRules(skips=plan.skips, backups=plan.backups)
-        terms = LoopTerms(judge.job_id, rules, ATTEMPTS_MAX, ALLOWANCE_LEASE_S, plan.items)
-        terms = terms._replace(untaken_bytes_max=UNTAKEN_BYTES_MAX)
-        self.scheduler: LoopScheduler = BatchScheduler(terms, now_s)
+        settings = LoopSettings(judge.job_id, rules, ATTEMPTS_MAX, ALLOWANCE_LEASE_S, plan.items)
+        settings = settings._replace(untaken_bytes_max=UNTAKEN_BYTES_MAX)
+        self.scheduler: LoopScheduler = BatchScheduler(settings, now_s)
         if plan.limits is not None:
-            self.scheduler = LaneScheduler(terms, plan.limits, now_s)
+            self.scheduler = LaneScheduler(settings, plan.limits, now_s)
         self.links: dict[Member, _SimulatedLink] = {}
         self._link_numbers = count(1)
         self._has_begun = False
@@ -244,11 +244,11 @@ class _SimulatedLink:
         if not isinstance(reply, LoopRoom):
             self._world.tell(self._job_id, "from", member, reply)
         if isinstance(reply, LoopRoom):
-            scheduler.note_room(member, reply)
-        elif isinstance(reply, LoopNews):
-            self._received += len(reply.news)
-            for news in reply.news:
-                scheduler.note_news(member, news)
+            scheduler.note_capacity(member, reply)
+        elif isinstance(reply, LoopEvents):
+            self._received += len(reply.events)
+            for event in reply.events:
+                scheduler.note_event(member, event)
             self._fetch()
         elif isinstance(reply, LoopOver):
             loop.close()

@@ -164,19 +164,19 @@ def test_a_slow_new_item_holds_back_no_stored_answer(server, cached, gate):
 
 @pytest.mark.long
 def test_stored_answers_behind_a_slow_item_take_bounded_memory(server, cached, gate, monkeypatch):
-    wait, numbers, has_room = gate.waiter(), itertools.count(), map_loop.MapLoop._has_room
+    wait, numbers, has_capacity = gate.waiter(), itertools.count(), map_loop.MapLoop._has_capacity
 
     def work(number):
         return number or wait()
 
     def open_when_full(loop):
-        if not (room := has_room(loop)):
+        if not (capacity := has_capacity(loop)):
             gate.open()
-        return room
+        return capacity
 
     assert len([*server.map(work, range(1, 300), concurrency=2, options=cached)]) == 299
     monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", 1000)
-    monkeypatch.setattr(map_loop.MapLoop, "_has_room", open_when_full)
+    monkeypatch.setattr(map_loop.MapLoop, "_has_capacity", open_when_full)
     assert next(server.map(work, numbers, concurrency=2, options=cached)) is True
     assert next(numbers) < 50
 

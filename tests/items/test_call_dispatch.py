@@ -33,7 +33,7 @@ class FakeRun:
     def __init__(self, is_open, batches):
         self.items_added = 0
         self._is_open, self._batches = is_open, batches
-        self._news = queue.SimpleQueue()
+        self._updates = queue.SimpleQueue()
         self._is_gone = False
 
     def was_cut_off_before(self, time_s):
@@ -43,7 +43,7 @@ class FakeRun:
         assert self._is_open.wait(WAIT_S)
         items = [argument for _, (argument,) in calls]
         if self._is_gone:
-            self._news.put(JobLostError("no node answers"))
+            self._updates.put(JobLostError("no node answers"))
             self.items_added += len(items)
             return len(items)
         self._is_gone = "is the last before a restart" in items
@@ -51,17 +51,17 @@ class FakeRun:
         half = len(items) // 2
         for start, part in ((half, items[half:]), (0, items[:half])):
             if "ends the run" in part:
-                self._news.put(JobCancelledError("the job was cancelled"))
+                self._updates.put(JobCancelledError("the job was cancelled"))
             elif part:
-                self._news.put(answer(self.items_added + start, part))
+                self._updates.put(answer(self.items_added + start, part))
         self.items_added += len(items)
         return len(items)
 
     def receive(self, timeout_s):
         with suppress(queue.Empty):
-            if isinstance(news := self._news.get(timeout=timeout_s), Exception):
-                raise news
-            return [news]
+            if isinstance(update := self._updates.get(timeout=timeout_s), Exception):
+                raise update
+            return [update]
         return []
 
     def unpickle(self, outcomes):

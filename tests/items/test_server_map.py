@@ -112,15 +112,15 @@ def test_a_slow_item_holds_back_only_the_order(server, gate):
 def test_results_behind_a_slow_item_take_bounded_memory(server, gate, monkeypatch):
     monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", 1)
     wait, numbers, seen = gate.waiter(), itertools.count(), []
-    has_room = map_loop.MapLoop._has_room
+    has_capacity = map_loop.MapLoop._has_capacity
 
     def open_when_full(loop):
-        if loop._waiting_bytes and loop._run.batches_in_flight == 1 and not has_room(loop):
+        if loop._waiting_bytes and loop._run.batches_in_flight == 1 and not has_capacity(loop):
             seen.append(loop._run.items_added)
             gate.open()
-        return has_room(loop)
+        return has_capacity(loop)
 
-    monkeypatch.setattr(map_loop.MapLoop, "_has_room", open_when_full)
+    monkeypatch.setattr(map_loop.MapLoop, "_has_capacity", open_when_full)
     assert next(server.map(lambda n: n or wait(), numbers)) is True
     assert seen[0] < 100
 

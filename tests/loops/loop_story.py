@@ -5,7 +5,7 @@ import math
 from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.lanes import LaneScheduler
 from map_reduce.loops.ledger import LoopBatch
-from map_reduce.loops.scheduler import LoopTerms
+from map_reduce.loops.scheduler import LoopSettings
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.loops import LoopRoom
 from map_reduce.messages.splits import InlineItems
@@ -30,15 +30,15 @@ class LoopStory:
         **rules,
     ):
         self.now_s, self.items, self.orders = 0.0, 0, []
-        terms = LoopTerms("loop", TaskRules(**rules), 4, lease_s, length, workers_max)
-        terms = terms._replace(untaken_bytes_max=untaken_bytes_max)
+        settings = LoopSettings("loop", TaskRules(**rules), 4, lease_s, length, workers_max)
+        settings = settings._replace(untaken_bytes_max=untaken_bytes_max)
         if limits is None:
-            self.scheduler = BatchScheduler(terms, lambda: self.now_s)
+            self.scheduler = BatchScheduler(settings, lambda: self.now_s)
         else:
-            self.scheduler = LaneScheduler(terms, limits, lambda: self.now_s)
+            self.scheduler = LaneScheduler(settings, limits, lambda: self.now_s)
         self.ledger = self.scheduler.ledger
         for member, count in slots.items():
-            self.scheduler.note_room(member, LoopRoom(count))
+            self.scheduler.note_capacity(member, LoopRoom(count))
 
     def act(self):
         """Return the new orders."""
@@ -53,8 +53,8 @@ class LoopStory:
             self.items += size
         return self.act()
 
-    def hear(self, member, news):
-        self.scheduler.note_news(member, news)
+    def hear(self, member, event):
+        self.scheduler.note_event(member, event)
         return self.act()
 
     def lose(self, member):

@@ -35,8 +35,8 @@ class Lane:
     def fed(self):
         return [item.split.first_index for feed in self.feeds for item in feed.items]
 
-    def say(self, **news):
-        return self.story.hear(self.node, LaneAnswers(self.id, **news))
+    def say(self, **fields):
+        return self.story.hear(self.node, LaneAnswers(self.id, **fields))
 
     begin = say
 
@@ -55,9 +55,9 @@ def lanes_of(story):
     return [Lane(story, *pair) for pair in story.orders if isinstance(pair[1], StartAttempt)]
 
 
-def begin(slots, items, *limits, calls_max=None, **terms):
+def begin(slots, items, *limits, calls_max=None, **settings):
     """Return a story with these items, and its lanes, which have begun."""
-    story = LoopStory(slots, CallLimits(*limits, calls_max=calls_max), **terms)
+    story = LoopStory(slots, CallLimits(*limits, calls_max=calls_max), **settings)
     story.add(*[1] * items)
     for lane in lanes_of(story):
         lane.begin()
@@ -145,7 +145,7 @@ def test_an_error_waits_for_the_items_before_it():
 
 
 @pytest.mark.parametrize("skips", [False, True])
-def test_a_careful_lane_finds_the_item_that_crashes(skips):
+def test_an_isolated_lane_finds_the_item_that_crashes(skips):
     story, lane = begin({A: 1}, 2, 2, skips=skips)
     for _ in range(2):
         assert (lane.order.careful, lane.fed) == (False, [0, 1])
@@ -197,7 +197,7 @@ def test_calls_that_a_lane_has_not_made_go_to_another_before_the_loop_fails():
 def test_the_limit_on_calls_does_not_replace_the_error_of_an_item():
     story, lane = begin({A: 1}, 4, 3, calls_max=2)
     lane.answer(0)
-    story.scheduler.note_news(A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),)))
+    story.scheduler.note_event(A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),)))
     lane.report(admitted=1, waiting=1, wanted=1, started=2)
     assert story.ledger.failure.message == "at item 1"
 
@@ -306,7 +306,7 @@ def test_a_node_that_has_cleared_its_lanes_gives_their_unused_calls_back(started
     story, *lanes = begin({A: 2}, 9, 2, calls_max=8)
     story.scheduler.settle_calls(A, dict(zip((lane.id for lane in lanes), started, strict=False)))
     story.lose(A)
-    story.scheduler.note_room(A, LoopRoom(1))
+    story.scheduler.note_capacity(A, LoopRoom(1))
     story.tick(10)
     assert [lane.allowance.total for lane in lanes_of(story)[2:]] == [left]
 

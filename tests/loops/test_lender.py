@@ -16,7 +16,7 @@ from map_reduce.loops import lender as lender_module
 from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.journals import RESCUED_BYTES_MAX
 from map_reduce.loops.lender import Lender, LenderHooks
-from map_reduce.loops.scheduler import NO_MASTER, LoopTerms
+from map_reduce.loops.scheduler import NO_MASTER, LoopSettings
 from map_reduce.messages.base import Busy, Done, No
 from map_reduce.messages.calls import Allowance, CallLimits, CallStatus, CallWork
 from map_reduce.messages.jobs import NoJob
@@ -62,7 +62,7 @@ ITEMS = InlineItems(b"", 1, 0, False)
 BATCH, LANE = MapWork(ITEMS, 1), LaneWork(CallWork(CallLimits(2), Allowance()))
 DONE = MapOutput("", (), Counts())
 LARGE = replace(DONE, kept=KeptOutput(OutputPart(1, b"", BlockRef("", 7, b""))))
-ROOM = LoopRoom(2, 1)
+CAPACITY = LoopRoom(2, 1)
 WAIT_S = 30
 
 
@@ -108,7 +108,7 @@ class FakeNode:
         self.folder, self.pool, self.history, self.refusal = folder, FakePool(), [], str
         self.writer = FakeWriter()
         hooks = LenderHooks(
-            on_news=lambda job_id: None,
+            on_events=lambda job_id: None,
             refusal=lambda: self.refusal(),
             wrote=lambda job_id, lines: None,
             attempt_ended=lambda phase, outcome: None,
@@ -124,7 +124,7 @@ class FakeNode:
     def order(self, number, *orders, link=1):
         return self.ask(OrderLoop(JOB, link, number, orders))
 
-    def news(self, received=0, link=1):
+    def events(self, received=0, link=1):
         return self.ask(GetLoopNews(JOB, link, received, 1))
 
     def write_results(self):
@@ -155,49 +155,51 @@ def start(task, work=BATCH):
 
 
 def show(phase):
-    scheduler = BatchScheduler(LoopTerms(JOB, TaskRules(), 1), float)
+    scheduler = BatchScheduler(LoopSettings(JOB, TaskRules(), 1), float)
     return describe_loop(LoopIdentity(JOB, "map", "", "me", 0.0, 1), scheduler, 1, phase, None)
 
 
 def test_a_repeated_message_is_carried_out_once(node):
     for number in (0, 0, 1, 0, 1):
-        assert node.order(number, PUT_CODE, start(number)) == ROOM
+        assert node.order(number, PUT_CODE, start(number)) == CAPACITY
     assert (node.tasks, node.files) == ([0, 1], [b"codecode"])
 
 
 def test_a_node_that_lacks_earlier_messages_says_so(node):
-    assert node.order(1, PUT_CODE) == node.news() == NoJob(JOB)
+    assert node.order(1, PUT_CODE) == node.events() == NoJob(JOB)
     node.order(0)
     assert node.order(2, PUT_CODE) == NoJob(JOB)
     assert node.files == []
 
 
-def test_news_and_their_results_are_kept_until_they_were_received(node):
+def test_events_and_their_results_are_kept_until_they_were_received(node):
     node.order(0, PUT_CODE, start(0), start(1))
     assert not node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
     node.pool.tasks[0].ended(LARGE, node.write_results())
     node.pool.tasks[1].ended(DONE, None)
     assert node.lender.has_news(GetLoopNews(JOB, 1, 1, 1))
-    assert node.news() == node.news()
-    large, small = node.news().news
+    assert node.events() == node.events()
+    large, small = node.events().events
     assert node.ask(GetLoopData(JOB, large.outcome.kept.part.ref.name, 2, 99)).data == b"sults"
-    assert node.news(1).news == (small,) == (BatchEnded(id_of(1), DONE),)
+    assert node.events(1).events == (small,) == (BatchEnded(id_of(1), DONE),)
     assert node.files == [b"code"]
 
 
-def test_many_news_come_in_several_answers(node, monkeypatch):
-    monkeypatch.setattr(lender_module, "NEWS_BYTES_MAX", 1)
+def test_many_events_come_in_several_answers(node, monkeypatch):
+    monkeypatch.setattr(lender_module, "EVENTS_BYTES_MAX", 1)
     node.order(0, PUT_CODE, start(0), start(1))
     for task in node.pool.tasks:
         task.ended(DONE, None)
-    assert [node.news(n).news for n in (0, 1)] == [(BatchEnded(id_of(n), DONE),) for n in (0, 1)]
+    assert [node.events(n).events for n in (0, 1)] == [
+        (BatchEnded(id_of(n), DONE),) for n in (0, 1)
+    ]
 
 
 def test_only_an_attempt_that_waits_is_withdrawn(node):
     node.order(0, PUT_CODE, start(0), start(1), start(2))
     stops = {0: True, 2: True, 1: False, 9: False}
     node.order(1, *(StopAttempt(id_of(task), 1, if_waiting) for task, if_waiting in stops.items()))
-    assert (node.tasks, node.news().news) == ([0], (BatchWithdrawn(id_of(2)),))
+    assert (node.tasks, node.events().events) == ([0], (BatchWithdrawn(id_of(2)),))
 
 
 def test_a_lane_gets_its_items_and_its_large_results_are_deleted_when_received(node):
@@ -208,11 +210,11 @@ def test_a_lane_gets_its_items_and_its_large_results_are_deleted_when_received(n
     assert (fed, path.read_bytes()) == (feed, b"code")
     task.made_entry("0", node.write_results())
     task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
-    confirmed, answers = node.news().news
+    confirmed, answers = node.events().events
     assert confirmed.status.allowance.version == 5
     name = answers.answers[0].outcome.kept.part.ref.name
     assert node.ask(GetLoopData(JOB, name, 0, 99)).data == b"results"
-    node.news(2)
+    node.events(2)
     node.order(1, DropData(CODE.name))
     assert node.files == []
 
@@ -220,10 +222,10 @@ def test_a_lane_gets_its_items_and_its_large_results_are_deleted_when_received(n
 def test_a_new_link_replaces_all_of_the_earlier_one(node):
     node.order(0, PUT_CODE, PutData("old", b"old"), start(0))
     [old] = node.pool.tasks
-    assert node.order(0, PUT_CODE, start(1), link=2) == ROOM
+    assert node.order(0, PUT_CODE, start(1), link=2) == CAPACITY
     old.ended(LARGE, node.write_results())
-    assert node.order(0, start(2)) == node.order(1, start(2)) == node.news() == NoJob(JOB)
-    assert (node.tasks, node.files, node.news(link=2).news) == ([1], [b"code"], ())
+    assert node.order(0, start(2)) == node.order(1, start(2)) == node.events() == NoJob(JOB)
+    assert (node.tasks, node.files, node.events(link=2).events) == ([1], [b"code"], ())
 
 
 def test_orders_that_a_new_link_overtakes_do_not_disturb_it(node):
@@ -242,12 +244,12 @@ def test_orders_that_a_new_link_overtakes_do_not_disturb_it(node):
     assert (node.tasks, node.files) == ([1], [b"code"])
 
 
-@pytest.mark.parametrize(("told", "noted"), [("done", "done"), ("map", "cancelled")])
-def test_the_end_leaves_only_an_entry_in_the_history(node, told, noted):
+@pytest.mark.parametrize(("shown", "noted"), [("done", "done"), ("map", "cancelled")])
+def test_the_end_leaves_only_an_entry_in_the_history(node, shown, noted):
     node.order(0, PUT_CODE, start(0), start(1), show("map"))
     assert [line.job_id for line in node.lender.board.lines()] == [JOB]
     node.pool.tasks[0].ended(LARGE, node.write_results())
-    assert node.order(1, show(told), EndLoop()) == ROOM
+    assert node.order(1, show(shown), EndLoop()) == CAPACITY
     assert isinstance(node.order(0, PUT_CODE, start(2), link=2), LoopOver)
     assert (node.tasks, node.files, node.lender.board.lines()) == ([], [], ())
     assert [job.progress.phase for job in node.history] == [noted]
@@ -257,7 +259,7 @@ def test_the_script_learns_why_its_loop_was_cancelled(node):
     node.order(0, PUT_CODE, start(0), show("map"))
     node.lender.end(JOB, "cancelled by Ann")
     assert node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
-    replies = node.news(), node.order(1, start(1)), node.ask(GetLoopData(JOB, CODE.name, 0, 9))
+    replies = node.events(), node.order(1, start(1)), node.ask(GetLoopData(JOB, CODE.name, 0, 9))
     assert {*replies} == {LoopOver("cancelled by Ann")}
     assert "cancelled by Ann" in node.lender.board.status(JOB, None).failure.message
 
@@ -295,10 +297,10 @@ def test_the_loop_of_an_absent_script_has_a_provisional_end_and_can_go_on(node, 
     node.pool.tasks[0].ended(LARGE, node.write_results())
     leave()
     leave()
-    assert node.order(1, PUT_CODE, start(1)) == ROOM
-    assert (node.tasks, node.files, node.news()) == ([], [], LinkCleared())
+    assert node.order(1, PUT_CODE, start(1)) == CAPACITY
+    assert (node.tasks, node.files, node.events()) == ([], [], LinkCleared())
     assert node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
-    assert node.order(0, PUT_CODE, start(1), show("map"), link=2) == ROOM
+    assert node.order(0, PUT_CODE, start(1), show("map"), link=2) == CAPACITY
     assert (node.tasks, node.lender.board.status(JOB, None).progress.phase) == ([1], "map")
     node.order(1, show("done"), EndLoop(), link=2)
     assert [job.failure for job in node.history] == [SCRIPT_ABSENT, None]
@@ -316,7 +318,7 @@ def test_the_loop_of_an_absent_script_can_be_cancelled(node, leave):
     leave()
     assert node.lender.board.has(JOB)
     node.lender.end(JOB, "cancelled by Ann")
-    assert node.news() == node.order(0, link=2) == LoopOver("cancelled by Ann")
+    assert node.events() == node.order(0, link=2) == LoopOver("cancelled by Ann")
     assert node.history[-1].failure.message == "cancelled by Ann"
     assert node.lender.has_news(AttendLoop(JOB, 1))
 
@@ -332,9 +334,9 @@ def test_the_answers_and_the_calls_of_lanes_await_an_absent_script(node, leave):
     node.pool.tasks[0].calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
     leave()
     assert (node.tasks, node.files) == ([], [])
-    name = node.news().news[2].answers[0].outcome.kept.part.ref.name
+    name = node.events().events[2].answers[0].outcome.kept.part.ref.name
     assert node.ask(GetLoopData(JOB, name, 2, 3)).data == b"sul"
-    assert node.news(3) == LinkCleared(((id_of(0), 3), (id_of(1), 0), (id_of(2), None)))
+    assert node.events(3) == LinkCleared(((id_of(0), 3), (id_of(1), 0), (id_of(2), None)))
 
 
 @pytest.mark.parametrize(
@@ -344,10 +346,10 @@ def test_what_absent_scripts_leave_is_bounded(node, leave, monkeypatch, limit, r
     node.order(0, PUT_CODE, start(0, LANE))
     node.pool.tasks[0].ended(DONE, None)
     leave()
-    assert node.news().news == (BatchEnded(id_of(0), DONE),)
+    assert node.events().events == (BatchEnded(id_of(0), DONE),)
     monkeypatch.setattr(lender_module, limit, 0)
     leave()
-    assert node.news() == reply
+    assert node.events() == reply
 
 
 def test_a_folder_that_takes_no_data_is_named(tmp_path):
@@ -379,8 +381,8 @@ def test_a_refusal_is_repeated_if_its_answer_was_lost(node):
     refusal = node.order(1, PutData("items", b"items"))
     assert "its disk is full" in str(refusal)
     node.refusal = str
-    assert node.order(1, PutData("items", b"items")) == node.news() == refusal
-    assert node.order(0, PUT_CODE, link=2) == ROOM
+    assert node.order(1, PutData("items", b"items")) == node.events() == refusal
+    assert node.order(0, PUT_CODE, link=2) == CAPACITY
 
 
 CACHED_LANE = LaneWork(CallWork(CallLimits(2, cache_key="key"), Allowance()))
@@ -416,7 +418,7 @@ def test_unsent_answers_of_a_dead_worker_reach_the_script_or_are_not_stored(node
     [task] = node.pool.tasks
     task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, b"sent"),)))
     leave_open_journal(node, task, 1, 2 * RESCUED_BYTES_MAX, 1)
-    assert [answer.number for answer in node.news().news[1].rescued] == [2]
+    assert [answer.number for answer in node.events().events[1].rescued] == [2]
     node.lender.stop_calls()
     assert (node.writer.stored, node.tasks) == ([0, 2], [])
     assert "closing" in node.order(0, PUT_CODE, start(1, CACHED_LANE), link=2).reason

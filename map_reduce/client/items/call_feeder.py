@@ -60,7 +60,7 @@ class CallFeeder:
     def can_feed(self) -> bool:
         if self._equal_items is not None and self._equal_items.is_full:
             return False
-        return self._count_room() > 0 and (bool(self._group) or self._input.can_read())
+        return self._count_free_capacity() > 0 and (bool(self._group) or self._input.can_read())
 
     def feed(self) -> Iterable[Outcomes]:
         group = self._group or self._read_group()
@@ -106,12 +106,12 @@ class CallFeeder:
         if self._equal_items is not None:
             self._equal_items.close()
 
-    def _count_room(self) -> int:
+    def _count_free_capacity(self) -> int:
         return self._run.latest.batches_wanted - self._run.batches_in_flight
 
     def _read_group(self) -> list[_ReadItem]:
         items, cache, equal_items = self._input, self._cache, self._equal_items
-        size = min(max(self._count_room(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
+        size = min(max(self._count_free_capacity(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
         if items.must_go_singly or (items.can_change and not (cache or equal_items)):
             size = 1
         group: list[_ReadItem] = []

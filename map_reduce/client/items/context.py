@@ -32,14 +32,14 @@ class LoopContext(NamedTuple):
     show_progress: bool | None
     pipelines: Callable[[], PipelineRunner]
 
-    def tell_end(self, state: PastJob, told: set[str]) -> None:
-        """Raise the warnings of a loop that is done, but for the subjects that were ``told``. Show
+    def report_end(self, state: PastJob, warned: set[str]) -> None:
+        """Raise the warnings of a loop that is done, except for the subjects in ``warned``. Show
         its report where the progress bar was, or in the log."""
         if state.tally.warnings or state.skipped:
             from map_reduce.client.job_warnings import list_warnings
 
             for subject, text in list_warnings(state.job_id, state.tally, self.session.flags):
-                if subject not in told:
+                if subject not in warned:
                     warn(text, subject=subject)
         bar = ProgressBar(state.name, self.show_progress)
         if (is_due := bar.is_due(state.progress.elapsed_s)) or log.isEnabledFor(logging.INFO):

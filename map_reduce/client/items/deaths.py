@@ -11,7 +11,7 @@ from map_reduce.errors import WorkerDiedError
 
 
 class CallWorkerDiedError(WorkerDiedError, BrokenProcessPool):
-    """Code for the standard pool catches it too, although the executor goes on."""
+    """Code for the standard pool catches it too, although the executor keeps running."""
 
 
 CallWorkerDiedError.__name__ = WorkerDiedError.__name__  # programs record errors by this name

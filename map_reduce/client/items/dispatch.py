@@ -145,7 +145,7 @@ class CallDispatcher(BaseDispatcher):
             queue.ranges.append((self._added, calls, needs))
             queue.calls += len(calls.calls)
             self._added += len(calls.calls)
-            if self._has_room():
+            if self._has_capacity():
                 self._can_send.notify()
             if not self._threads:
                 interrupts.CTRL_C.watch()
@@ -195,14 +195,14 @@ class CallDispatcher(BaseDispatcher):
             self.abort()
             raise
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return len(self._running) < BATCHES_PER_SLOT * self._slots
 
     def _send_all(self) -> None:
         while True:
             with self._can_send:
                 self._can_send.wait_for(
-                    lambda: self._has_room() if self._queues else not self.is_open
+                    lambda: self._has_capacity() if self._queues else not self.is_open
                 )
                 if not self._queues:
                     self._is_all_sent = True
@@ -224,23 +224,25 @@ class CallDispatcher(BaseDispatcher):
         if first.recipient.takes_long_batches:
             batch_s = choose_batch_s(time.monotonic() - self._busy_since_s)
         share = queue.calls // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
-        room = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
-        room, ranges, size_bytes = 1 if self._go_singly else room, list[CallRange](), 0
+        capacity = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
+        capacity, ranges, size_bytes = 1 if self._go_singly else capacity, list[CallRange](), 0
         end = self._added
         if self._workers_max == 1:  # a single worker makes the calls in their order
             others = (other.ranges[0][0] for other in self._queues.values() if other is not queue)
             end = min(others, default=end)
-        while room and queue.ranges and queue.ranges[0][2] == needs and queue.ranges[0][0] < end:
+        while (
+            capacity and queue.ranges and queue.ranges[0][2] == needs and queue.ranges[0][0] < end
+        ):
             number, calls, _ = queue.ranges.popleft()
             if not calls.recipient.begin():
                 queue.calls -= len(calls.calls)
                 self._ended += len(calls.calls)
                 continue
-            if len(calls.calls) > room:
-                queue.ranges.appendleft((number + room, calls.cut(room), needs))
-                calls = calls.cut(0, room)
+            if len(calls.calls) > capacity:
+                queue.ranges.appendleft((number + capacity, calls.cut(capacity), needs))
+                calls = calls.cut(0, capacity)
             ranges.append(calls)
-            room, queue.calls = room - len(calls.calls), queue.calls - len(calls.calls)
+            capacity, queue.calls = capacity - len(calls.calls), queue.calls - len(calls.calls)
             size_bytes += count_call_bytes(calls.calls[0]) * len(calls.calls)
             if size_bytes > CHUNK_BYTES_TARGET:
                 break
@@ -281,16 +283,16 @@ class CallDispatcher(BaseDispatcher):
                 else:
                     self._receive(run)
             except Exception as error:  # noqa: BLE001  no future may be left without an end
-                self._give_up_run(run, error)
+                self._abort_run(run, error)
         if run is not None and (state := run.finish()) is not None:
-            self._context.tell_end(state, {left_out_subject(run.id)})  # futures have these errors
+            self._context.report_end(state, {left_out_subject(run.id)})  # futures have these errors
 
     def _receive(self, run: LoopRun) -> None:
         arrived = run.receive(TURN_S)
         with self._can_send:
             self._slots = min(run.latest.slots, self._workers_max or run.latest.slots)
             self._round_trip_s = run.latest.round_trip_s
-            if self._has_room():
+            if self._has_capacity():
                 self._can_send.notify()
         for outcomes in arrived:
             values = run.unpickle(outcomes)
@@ -318,7 +320,7 @@ class CallDispatcher(BaseDispatcher):
             if rest := [calls for calls in (first.cut(ended), *others) if calls.calls]:
                 self._send(_SentCalls(rest, batch.needs, batch.pacer))
 
-    def _give_up_run(self, run: LoopRun, error: Exception) -> None:
+    def _abort_run(self, run: LoopRun, error: Exception) -> None:
         batches = self._close_run(run)
         is_gone = isinstance(error, JobCancelledError | JobLostError) and not self._abort_error
         for batch in batches:
@@ -341,7 +343,7 @@ class CallDispatcher(BaseDispatcher):
                 self._can_send.notify()
         for place, number in enumerate(outcomes.left_out):
             bad = outcomes.bad[place] if place < len(outcomes.bad) else None
-            values.insert(number - outcomes.first, _describe_left_out(bad))
+            values.insert(number - outcomes.first, _describe_skipped(bad))
         taken = 0
         for calls in batch.select(*span):
             calls.recipient.take(calls.first, values[taken : taken + len(calls.calls)])
@@ -358,7 +360,7 @@ def _describe_stop() -> Exception:
     return JobCancelledError("the call was cancelled because its executor was stopped")
 
 
-def _describe_left_out(bad: BadRecord | None) -> Exception:
+def _describe_skipped(bad: BadRecord | None) -> Exception:
     from map_reduce.client.items.deaths import CallWorkerDiedError
 
     if bad is None:

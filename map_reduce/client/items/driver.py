@@ -1,9 +1,9 @@
 """Runs the scheduler of a loop in a thread of the script, and carries out its orders.
 
-    the loop's thread ── batches ──▶ ┌ events ─▶ scheduler ─▶ orders ┐ ──▶ a link for each node
-                      ◀── outcomes ─ └───────────────────────────────┘ ◀── news, room, members
+    the loop's thread ── batches ──▶ ┌ actions ─▶ scheduler ─▶ orders ┐ ──▶ a link for each node
+                      ◀── outcomes ─ └────────────────────────────────┘ ◀── events, capacity
 
-This one thread handles every event. As a result, the scheduler needs no lock, Ctrl-C never
+This one thread runs every action. As a result, the scheduler needs no lock, Ctrl-C never
 interrupts it, and calls continue while the body of the user's loop is running.
 """
 
@@ -32,7 +32,7 @@ from map_reduce.loops.ledger import ItemOutcomes
 from map_reduce.loops.scheduler import LoopScheduler
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member, distance, identifier_of
-from map_reduce.messages.loops import LoopRoom, NewsItem
+from map_reduce.messages.loops import LoopEvent, LoopRoom
 from map_reduce.messages.work import Failure
 from map_reduce.session.cluster import Session
 
@@ -47,7 +47,7 @@ FIRST_LINKS = 16
 """A loop on a larger ring asks twice as many nodes each time that all are at work."""
 
 SILENT_ROUNDS_MAX = 5
-"""A silent node is given up when the ring has dropped it, or others have answered so often."""
+"""A silent node is dropped once the ring drops it, or after this many member lists."""
 
 END_S_MAX = 3.0
 """How long a script waits until the nodes know that a loop is over."""
@@ -59,8 +59,8 @@ STORE_S_MAX = 30.0
 """How long a script waits until the nodes have stored the answers of a loop that is over."""
 
 
-class RunNews(NamedTuple):
-    """What the driver tells the loop's thread. The numbers are as in its scheduler."""
+class RunUpdate(NamedTuple):
+    """The scheduler's state and new outcomes, which the driver sends to the loop's thread."""
 
     outcomes: Sequence[ItemOutcomes] = ()
     batches_done: int = 0
@@ -79,8 +79,8 @@ class LoopDriver:
         data: all that the loop's batches refer to, by name.
 
     Attributes:
-        news: gets a :class:`RunNews` after each change, or an error that ends the loop. Other
-            threads can put None there, to wake its reader.
+        updates: gets a :class:`RunUpdate` after each change, or an error that ends the loop.
+            Other threads can put None there, to wake its reader.
         on_tick: is called in this thread at each tick.
         last_state: gets the loop's entry for the history, when it is closed.
         reached_s: the latest ``reached_s`` of all its links.
@@ -93,7 +93,7 @@ class LoopDriver:
         scheduler: LoopScheduler,
         data: Mapping[str, SharedBytes],
     ) -> None:
-        self.news: SimpleQueue[RunNews | BaseException | None] = SimpleQueue()
+        self.updates: SimpleQueue[RunUpdate | BaseException | None] = SimpleQueue()
         self.on_tick: Callable[[], None] = lambda: None
         self.last_state: SimpleQueue[PastJob | None] = SimpleQueue()
         self.is_closing = False
@@ -102,7 +102,7 @@ class LoopDriver:
         self._identity = identity
         self._scheduler = scheduler
         self._data = data
-        self._events: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._actions: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._members: list[Member] = []  # in ring order, from the place of the loop's id
         self._links: dict[Member, NodeLink] = {}
         self._links_max, self._link_numbers = FIRST_LINKS, itertools.count(1)
@@ -111,15 +111,15 @@ class LoopDriver:
         self._hosts: list[Member] = []  # the nodes that were asked to show the loop
         self._watch: RingWatch | None = None
         self._ticked_s, self._shown_s = time.monotonic(), -math.inf
-        self._told = RunNews()
+        self._published = RunUpdate()
         self._ending: tuple[str, Failure | None] | None = None
-        self._has_given_up = False
+        self._is_aborted = False
         self._thread = threading.Thread(target=self._run, name="map-reduce-loop", daemon=True)
         session.loops.add(self)
         self._thread.start()
 
     def call_soon(self, action: Callable[[], None]) -> None:
-        self._events.put(action)
+        self._actions.put(action)
 
     def close(self, phase: str = "cancelled", failure: Failure | None = None) -> None:
         """End the loop in this phase, unless it has failed or was closed already."""
@@ -132,11 +132,11 @@ class LoopDriver:
             storing_s = SETTLE_S_MAX + STORE_S_MAX if self._scheduler.has_cache else 0
             self._thread.join(END_S_MAX + storing_s + 1)
 
-    def note_room(self, link: NodeLink, room: LoopRoom) -> None:
-        self.call_soon(partial(self._on_room, link, room))
+    def note_capacity(self, link: NodeLink, capacity: LoopRoom) -> None:
+        self.call_soon(partial(self._on_capacity, link, capacity))
 
-    def note_news(self, link: NodeLink, news: list[NewsItem]) -> None:
-        self.call_soon(partial(self._on_news, link, news))
+    def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
+        self.call_soon(partial(self._on_events, link, events))
 
     def note_end(self, link: NodeLink, error: Exception) -> None:
         self.call_soon(partial(self._on_end, link, error))
@@ -146,16 +146,16 @@ class LoopDriver:
             self._begin()
             while self._ending is None:
                 self._act()
-                self._handle_events()
+                self._run_actions()
             if self._ending[0] == "failed" and self._scheduler.has_cache:
                 self._await_calls()
         except BaseException as error:  # noqa: BLE001  the loop's thread raises it
-            self._give_up(error)
+            self._abort(error)
         try:
             self._finish()
         finally:
             self.last_state.put(None)
-            self.news.put(ClusterError("the loop was closed"))
+            self.updates.put(ClusterError("the loop was closed"))
             self._session.loops.discard(self)
 
     def _begin(self) -> None:
@@ -168,7 +168,7 @@ class LoopDriver:
                 self._identity.job_id,
                 lambda: not all(link.is_silent for link in [*self._links.values()]),
                 lambda members: self.call_soon(partial(self._on_members, members)),
-                lambda error: self.call_soon(partial(self._give_up, error)),
+                lambda error: self.call_soon(partial(self._abort, error)),
             )
         own = [Member(session.entries[0], 0)]
         self._set_members(own if session.is_embedded else session.last_members)
@@ -177,17 +177,17 @@ class LoopDriver:
         deadline_s = time.monotonic() + SETTLE_S_MAX
         self._scheduler.end_calls()
         while self._scheduler.has_calls_to_await and time.monotonic() < deadline_s:
-            if self._has_given_up:
+            if self._is_aborted:
                 return
             self._act()
-            self._handle_events()
+            self._run_actions()
 
-    def _handle_events(self) -> None:
+    def _run_actions(self) -> None:
         with suppress(Empty):
-            self._events.get(timeout=TICK_S)()
-            for _ in range(self._events.qsize()):
-                self._events.get_nowait()()
-            self._events.get_nowait()()  # fetching from the node in this process adds an event
+            self._actions.get(timeout=TICK_S)()
+            for _ in range(self._actions.qsize()):
+                self._actions.get_nowait()()
+            self._actions.get_nowait()()  # fetching from the node in this process adds an action
 
     def _act(self) -> None:
         scheduler, now_s = self._scheduler, time.monotonic()
@@ -201,13 +201,13 @@ class LoopDriver:
             self._links[member].queue(order)
         for link in self._links.values():
             link.flush()
-        self._tell()
+        self._publish()
 
     def _tick(self, now_s: float) -> None:
         scheduler = self._scheduler
         scheduler.tick()
         self.on_tick()
-        scheduler.figures.mark(now_s, scheduler.ledger, len(scheduler.attempts), scheduler.slots)
+        scheduler.metrics.mark(now_s, scheduler.ledger, len(scheduler.attempts), scheduler.slots)
         for link in self._links.values():
             link.drop_unused_data()
         if len(self._members) > self._links_max and len(scheduler.attempts) >= scheduler.slots:
@@ -216,9 +216,9 @@ class LoopDriver:
         if self._session.is_embedded:
             scheduler.note_members(self._members)
 
-    def _tell(self) -> None:
+    def _publish(self) -> None:
         scheduler, ledger = self._scheduler, self._scheduler.ledger
-        state = RunNews(
+        state = RunUpdate(
             batches_done=ledger.batches_added - len(ledger.batches),
             batches_wanted=scheduler.batches_wanted,
             slots=max(1, scheduler.slots),
@@ -227,9 +227,11 @@ class LoopDriver:
             failure=ledger.failure,
             bytes_done=ledger.bytes_done,
         )
-        if ledger.outcomes or (state != self._told and (ledger.is_failing or self.news.empty())):
-            self.news.put(state._replace(outcomes=ledger.outcomes))
-            self._told, ledger.outcomes = state, []
+        if ledger.outcomes or (
+            state != self._published and (ledger.is_failing or self.updates.empty())
+        ):
+            self.updates.put(state._replace(outcomes=ledger.outcomes))
+            self._published, ledger.outcomes = state, []
 
     def _set_members(self, members: Sequence[Member]) -> None:
         place = identifier_of(self._identity.job_id)
@@ -244,8 +246,8 @@ class LoopDriver:
                 link = kind(session, self._identity.job_id, member, number, self._data, self)
                 link.open()
                 self._links[member] = link
-                if (room := session.rooms.get(member)) is not None:  # that saves a round trip
-                    self._scheduler.note_room(member, room)
+                if (capacity := session.rooms.get(member)) is not None:  # that saves a round trip
+                    self._scheduler.note_capacity(member, capacity)
 
     def _on_members(self, members: Sequence[Member]) -> None:
         self._lost.clear()
@@ -257,24 +259,24 @@ class LoopDriver:
         self._set_members(members)
         self._scheduler.note_members(members)
 
-    def _on_room(self, link: NodeLink, room: LoopRoom) -> None:
+    def _on_capacity(self, link: NodeLink, capacity: LoopRoom) -> None:
         self.reached_s = max(self.reached_s, link.reached_s)
         if self._links.get(link.member) is link:
-            self._session.rooms[link.member] = room
-            self._scheduler.note_room(link.member, room)
+            self._session.rooms[link.member] = capacity
+            self._scheduler.note_capacity(link.member, capacity)
             times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
             self._scheduler.round_trip_s = times[len(times) // 2] if times else 0.0
 
-    def _on_news(self, link: NodeLink, news: list[NewsItem]) -> None:
+    def _on_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
         if self._links.get(link.member) is link:
-            for item in news:
-                self._scheduler.note_news(link.member, item)
+            for event in events:
+                self._scheduler.note_event(link.member, event)
 
     def _on_end(self, link: NodeLink, error: Exception) -> None:
         if isinstance(error, LoopIsOver):
-            self._give_up(JobCancelledError(str(error)))
+            self._abort(JobCancelledError(str(error)))
         elif self._session.is_embedded or not isinstance(error, ClusterError):
-            self._give_up(error)
+            self._abort(error)
         elif self._links.get(link.member) is link:
             if isinstance(error, LinkIsCleared):
                 self._relink(link, error)
@@ -299,7 +301,7 @@ class LoopDriver:
         self._shown_s = -math.inf
 
     def _show(self, phase: str, failure: Failure | None) -> PastJob:
-        """Tell the loop's state to the nodes that show it, or else to the first that answers."""
+        """Send the loop's state to the nodes that show it, or else to the first that answers."""
         links = [self._links[member] for member in self._members if member in self._links]
         addresses = {member.address for member in self._hosts}  # a history outlasts a restart
         hosts = [link for link in self._links.values() if link.member.address in addresses]
@@ -307,16 +309,16 @@ class LoopDriver:
             hosts += itertools.islice((link for link in links if not link.is_silent), 1)
             self._hosts += (link.member for link in hosts if link.member not in self._hosts)
         state = describe_loop(self._identity, self._scheduler, len(self._hosts), phase, failure)
-        told = state
+        redacted = state
         if state.job.failure is not None or state.job.skipped or phase != "map":
-            told = replace(state, job=without_secrets(state.job))  # nodes do not know them
+            redacted = replace(state, job=without_secrets(state.job))  # nodes do not know them
         for link in hosts:
-            link.show(told)
+            link.show(redacted)
         return state.job
 
-    def _give_up(self, error: BaseException) -> None:
-        self._has_given_up = True
-        self.news.put(error)
+    def _abort(self, error: BaseException) -> None:
+        self._is_aborted = True
+        self.updates.put(error)
         kind = type(error) if isinstance(error, MapReduceError) else MapReduceError
         self._end("failed", Failure(kind.__name__, str(error)))
 

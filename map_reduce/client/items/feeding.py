@@ -159,7 +159,7 @@ class Feeder(Protocol):
     """Gives the items of a :class:`LoopInput` to a run."""
 
     def can_feed(self) -> bool:
-        """Whether items are left, and the run has room for them."""
+        """Whether items are left, and the run has capacity for them."""
 
     def feed(self) -> Iterable[Outcomes]:
         """Send the next items. Returns the outcomes of those that need no worker."""

@@ -49,7 +49,7 @@ class InlineDispatcher(BaseDispatcher):
             state = run.finish()
             run.close()
             if state is not None:
-                self._context.tell_end(state, set())
+                self._context.report_end(state, set())
 
     def abort(self, error: Exception | None = None) -> None:
         self.close()

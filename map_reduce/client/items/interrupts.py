@@ -84,7 +84,7 @@ def _is_main_thread() -> bool:
 
 
 def _replace_descriptor(old: int, new: int) -> bool:
-    """Return whether ``old`` was in place. Python tells that only in exchange for another."""
+    """Return whether ``old`` was in place. Python only reveals that by replacing it."""
     present = None
     with suppress(OSError, ValueError):  # its owner has closed it
         if (present := signal.set_wakeup_fd(new, warn_on_full_buffer=False)) != old:

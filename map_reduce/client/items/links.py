@@ -32,11 +32,11 @@ from map_reduce.messages.loops import (
     GetLoopNews,
     LinkCleared,
     LoopData,
-    LoopNews,
+    LoopEvent,
+    LoopEvents,
     LoopOrder,
     LoopOver,
     LoopRoom,
-    NewsItem,
     OrderLoop,
     PutData,
     ShowLoop,
@@ -67,7 +67,7 @@ _Outcome = TypeVar("_Outcome")
 
 
 class LoopIsOver(Refused):
-    """A node has said that the loop was cancelled."""
+    """A node reported that the loop was cancelled."""
 
 
 class LinkIsCleared(Refused):
@@ -79,11 +79,11 @@ class LinkIsCleared(Refused):
 
 
 class LinkListener(Protocol):
-    """Takes what comes over links. Any thread can call it, and it never waits."""
+    """Receives the replies from links. Any thread can call it, and it never waits."""
 
-    def note_room(self, link: NodeLink, room: LoopRoom) -> None: ...
+    def note_capacity(self, link: NodeLink, capacity: LoopRoom) -> None: ...
 
-    def note_news(self, link: NodeLink, news: list[NewsItem]) -> None: ...
+    def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None: ...
 
     def note_end(self, link: NodeLink, error: Exception) -> None:
         """The link is of no more use."""
@@ -147,7 +147,7 @@ class NodeLink:
             self._queue.append(DropData(name))
 
     def open(self) -> None:
-        """Begin to fetch news."""
+        """Begin to fetch events."""
         raise NotImplementedError
 
     def flush(self) -> None:
@@ -155,8 +155,8 @@ class NodeLink:
         raise NotImplementedError
 
     def close(self, *, ends_loop: bool) -> None:
-        """Fetch no more news, and drop the queued orders. ``ends_loop``: try once to tell the node
-        that the loop is over."""
+        """Fetch no more events, and drop the queued orders. ``ends_loop``: try once to notify the
+        node that the loop is over."""
         self._queue.clear()
         if ends_loop:
             self._queue.append(EndLoop())
@@ -205,25 +205,25 @@ class NodeLink:
     def _order(self, orders: list[LoopOrder]) -> None:
         message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
         asked_s = time.monotonic()
-        room = self._ask(message, LoopRoom)
+        capacity = self._ask(message, LoopRoom)
         taken_s = time.monotonic() - asked_s
         self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
         self.reached_s = asked_s
         self._ordered += 1
-        self._listener.note_room(self, room)
+        self._listener.note_capacity(self, capacity)
 
-    def _fetch_news(self, hold_s: float) -> list[NewsItem]:
-        """Return the next news, with all results inline."""
+    def _fetch_events(self, hold_s: float) -> list[LoopEvent]:
+        """Return the next events, with all results inline."""
         message = GetLoopNews(self._job_id, self._number, self._received, self._ordered, hold_s)
-        news = [*self._ask(message, LoopNews).news]
-        for place, item in enumerate(news):
-            if isinstance(item, BatchEnded):
-                news[place] = BatchEnded(item.attempt, self._with_results(item.outcome))
-            elif isinstance(item, LaneAnswers):
-                answers = map(self._with_result, item.answers)
-                news[place] = replace(item, answers=tuple(answers))
-        self._received += len(news)
-        return news
+        events = [*self._ask(message, LoopEvents).events]
+        for place, event in enumerate(events):
+            if isinstance(event, BatchEnded):
+                events[place] = BatchEnded(event.attempt, self._with_results(event.outcome))
+            elif isinstance(event, LaneAnswers):
+                answers = map(self._with_result, event.answers)
+                events[place] = replace(event, answers=tuple(answers))
+        self._received += len(events)
+        return events
 
     def _with_result(self, answer: ItemAnswer) -> ItemAnswer:
         if isinstance(answer.outcome, MapOutput):
@@ -262,8 +262,8 @@ class LocalLink(NodeLink):
         self.flush()
 
     def _receive(self) -> None:
-        if news := self._fetch_news(0.0):
-            self._listener.note_news(self, news)
+        if events := self._fetch_events(0.0):
+            self._listener.note_events(self, events)
             self._wake()  # there can be more, and the node can delete these
 
     def _try(self, action: Callable[[], None]) -> None:
@@ -274,8 +274,8 @@ class LocalLink(NodeLink):
 
 
 class RemoteLink(NodeLink):
-    """The link to another process: one thread sends, and one waits for news. Both repeat a request
-    for as long as the node is silent, since only the loop can decide to give it up."""
+    """The link to another process: one thread sends, and one waits for events. Both repeat a
+    request for as long as the node is silent, since only the loop can decide to drop it."""
 
     def open(self) -> None:
         self._has_orders, self._closed = threading.Event(), threading.Event()
@@ -341,8 +341,8 @@ class RemoteLink(NodeLink):
                 # If there is no connection to attend with, a quick request leaves one.
                 hold_s = HOLD_S if attendance.renew() or not is_first else 0.0
                 is_first = False
-                if news := self._fetch_news(hold_s):
-                    self._listener.note_news(self, news)
+                if events := self._fetch_events(hold_s):
+                    self._listener.note_events(self, events)
                 else:  # a node that holds too many requests answers at once
                     self._closed.wait(RETRY_S / 10)
         except LoopIsOver:

@@ -26,7 +26,7 @@ WAITING_BYTES_MAX = 256 << 20
 added, and only items before these results are started."""
 
 TAKEN_BYTES_MIN = 1 << 20
-"""The run is told of results that were taken in portions of this size, unless it needs the room."""
+"""The run learns of consumed results in portions of this size, or sooner if memory is low."""
 
 INPUT_WAIT_S_MAX = 3.0
 """If the input keeps results or earlier items waiting for this long, the loop warns."""
@@ -43,7 +43,7 @@ class StartedRun(NamedTuple):
 
     run: LoopRun
     feeder: Feeder
-    told: set[str]
+    warned: set[str]
 
 
 class MapLoop:
@@ -80,17 +80,17 @@ class MapLoop:
         self._before_first_call = self._start_s, 0
         with closing(self._input):
             if not self._input.is_empty():
-                self._run, self._feeder, told = self._start()
+                self._run, self._feeder, warned = self._start()
                 with closing(self._feeder), closing(self._run):
                     self._watch_input()
                     with self._bar:
-                        yield from self._hand_out(ordered)
+                        yield from self._yield_results(ordered)
                     state = self._run.finish()
                     self._feeder.finish()
                 if state is not None:
                     if state.failure is not None:  # such as too many counters in the last batch
                         raise self._run.fail(state.failure)
-                    self._context.tell_end(state, told)
+                    self._context.report_end(state, warned)
         if self._input.error is not None:
             raise self._input.error
 
@@ -107,12 +107,12 @@ class MapLoop:
         """This runs in the run's thread, because the loop's own one may be blocked in the input."""
         items = self._input
         items.hurry()
-        is_in_the_way = self._run.has_outcomes or items.count_so_far > self._items_fed
-        if is_in_the_way and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
+        is_blocking = self._run.has_outcomes or items.count_so_far > self._items_fed
+        if is_blocking and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
             warn, self._warn_of_input = self._warn_of_input, None
             warn()
 
-    def _hand_out(self, ordered: bool) -> Iterator[Any]:
+    def _yield_results(self, ordered: bool) -> Iterator[Any]:
         items, run, skips, waiting = self._input, self._run, self._skips, self._waiting
         wanted = 0
         while items.has_more or self._items_done < items.count:
@@ -153,8 +153,8 @@ class MapLoop:
         if self._taken and self._waiting_bytes + self._taken_bytes >= WAITING_BYTES_MAX:
             self._report_taken()
         run, timeout_s = self._run, self._feed()
-        expects_news = self._items_done < self._input.count or self._input.is_awaited
-        if expects_news or run.latest.is_failing or timeout_s == 0:
+        expects_update = self._items_done < self._input.count or self._input.is_awaited
+        if expects_update or run.latest.is_failing or timeout_s == 0:
             for outcomes in run.receive(timeout_s):
                 self._keep([outcomes])
                 self._keep(self._feeder.note(outcomes))
@@ -162,21 +162,21 @@ class MapLoop:
             self._show_progress()
 
     def _feed(self) -> float | None:
-        """Add items while there is room. Returns how long the loop can then wait for outcomes."""
+        """Add items while there is capacity. Returns the timeout for the next outcomes."""
         deadline_s = time.monotonic() + FEED_S_MAX
-        while self._has_room():
+        while self._has_capacity():
             start_s, done = time.monotonic(), self._items_done
             self._keep(self._feeder.feed())
             self._items_fed = self._input.count
             if self._items_done > done:
                 return 0.0
-            if (taken_s := time.monotonic() - start_s) > BATCH_S_MIN and self._has_room():
+            if (taken_s := time.monotonic() - start_s) > BATCH_S_MIN and self._has_capacity():
                 return min(taken_s, BAR_S)  # the results need not wait for a slow input
             if start_s > deadline_s:
                 return 0.0
         return BAR_S if self._bar.is_shown else signals.TURN_S
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         has_memory = self._waiting_bytes < WAITING_BYTES_MAX and self._run.has_memory_for_items
         return has_memory and not self._run.latest.is_failing and self._feeder.can_feed()
 

@@ -133,7 +133,7 @@ def _start(
             from map_reduce.client.items.loop_cache import LoopCache
 
             cache = LoopCache(session, job, loop, policy)
-        told = {subject for subject, _ in warnings_so_far()}
+        warned = {subject for subject, _ in warnings_so_far()}
     start_run = partial(
         LoopRun,
         session,
@@ -144,7 +144,7 @@ def _start(
     )
     if policy is None:
         run = start_run()
-        return map_loop.StartedRun(run, BatchFeeder(items, run, ItemNeeds(code)), told)
+        return map_loop.StartedRun(run, BatchFeeder(items, run, ItemNeeds(code)), warned)
     equal_items = None
     if policy.dedupe:
         from map_reduce.client.items.equal_items import EqualItems
@@ -156,7 +156,7 @@ def _start(
     )
     run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
     return map_loop.StartedRun(
-        run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items), told
+        run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items), warned
     )
 
 

@@ -99,17 +99,17 @@ class MapRecipient:
         self.count = 0
         self._changed = signals.Condition()
         self._outcomes: dict[int, Sequence[CallOutcome | BaseException]] = {}
-        self._is_left = False
+        self._is_abandoned = False
 
     def begin(self) -> bool:
-        return not self._is_left
+        return not self._is_abandoned
 
     def cancel(self, first: int, count: int) -> None:
         self.take(first, [futures.CancelledError()] * count)
 
     def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
         with self._changed:
-            if not self._is_left:
+            if not self._is_abandoned:
                 self._outcomes[first] = outcomes
                 self._changed.notify()
 
@@ -127,7 +127,7 @@ class MapRecipient:
                     yield _get_result(outcome)  # no variable keeps it alive
         finally:
             with self._changed:
-                self._is_left, self._outcomes = True, {}
+                self._is_abandoned, self._outcomes = True, {}
 
     def _await_outcomes(
         self, first: int, deadline_s: float | None

@@ -15,10 +15,10 @@ INTERVAL_S = 1.0
 
 
 class RingWatch:
-    """A thread that asks for the members again and again.
+    """A thread that asks for the members periodically.
 
     Args:
-        is_heard: whether any node answers the loop itself.
+        is_reachable: whether any node answers the loop itself.
         on_members, on_loss: take each answer, or the error with which the loop has to end.
     """
 
@@ -26,13 +26,13 @@ class RingWatch:
         self,
         session: Session,
         job_id: str,
-        is_heard: Callable[[], bool],
+        is_reachable: Callable[[], bool],
         on_members: Callable[[Sequence[Member]], None],
         on_loss: Callable[[JobLostError], None],
     ) -> None:
         self._session = session
         self._job_id = job_id
-        self._is_heard = is_heard
+        self._is_reachable = is_reachable
         self._on_members = on_members
         self._on_loss = on_loss
         self._closed = threading.Event()
@@ -53,7 +53,7 @@ class RingWatch:
             try:
                 members = session.recent_members()
             except ClusterError as error:
-                outage = None if self._is_heard() else outage or Outage(session)
+                outage = None if self._is_reachable() else outage or Outage(session)
                 is_silent = session.peers.silences > silences
                 if outage is not None and not outage.allows_retry(is_silent=is_silent):
                     self._on_loss(outage.describe_loss(self._job_id, error))

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.items.chunking import pickle_chunks
-from map_reduce.client.items.driver import LoopDriver, RunNews
+from map_reduce.client.items.driver import LoopDriver, RunUpdate
 from map_reduce.client.items.needs import ItemNeeds, SharedBytes
 from map_reduce.client.items.state import LoopIdentity
 from map_reduce.client.task_terms import check_placement, make_task_rules
@@ -25,7 +25,7 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.job import Job
 from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
-from map_reduce.loops.scheduler import LoopScheduler, LoopTerms
+from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.history import PastJob
@@ -71,7 +71,7 @@ class LoopRun:
             the items before them are started.
 
     Attributes:
-        latest: what the loop's scheduler has said last.
+        latest: the latest update from the loop's scheduler.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class LoopRun:
         rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
-        terms = LoopTerms(
+        settings = LoopSettings(
             job_id=self.id,
             rules=rules,
             attempts_max=session.cluster.attempts_max,
@@ -110,12 +110,12 @@ class LoopRun:
             untaken_bytes_max=untaken_bytes_max,
             is_inline=self.is_inline,
         )
-        self._scheduler = _create_scheduler(terms, limits, has_answers)
+        self._scheduler = _create_scheduler(settings, limits, has_answers)
         if session.is_embedded and self._scheduler.has_cache:
             from map_reduce.client import termination  # late: few loops have a cache
 
             termination.keep_answers_at_sigterm(session)
-        self.latest = RunNews(batches_wanted=self._scheduler.batches_wanted)
+        self.latest = RunUpdate(batches_wanted=self._scheduler.batches_wanted)
         owner, title = session.certificate_name or user_name(), make_title(job.name, ())
         assert isinstance(job.map, LoopFunction)
         step = job.map.label.text.removeprefix("step 1, ")
@@ -149,7 +149,7 @@ class LoopRun:
 
     def wake(self) -> None:
         """Let the current or next :meth:`receive` return at once. For any thread."""
-        self._driver.news.put(None)
+        self._driver.updates.put(None)
 
     def was_cut_off_before(self, time_s: float) -> bool:
         """Whether nodes have accepted its orders, but none that were sent since that time."""
@@ -222,7 +222,7 @@ class LoopRun:
         self._driver.call_soon(partial(self._scheduler.add, *batches))
 
     def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:
-        """Return the new outcomes; none if the time is over, or there was other news.
+        """Return the new outcomes; none if the time is over, or the update had none.
 
         Raises:
             MapReduceError: as :meth:`JobHandle.result`, after the outcomes before the bad item.
@@ -233,27 +233,27 @@ class LoopRun:
         if self._error is not None:
             raise self._error
         outcomes: list[ItemOutcomes] = []
-        news = self._driver.news
+        updates = self._driver.updates
         with suppress(Empty):
-            latest = self._await_news(timeout_s)
+            latest = self._await_update(timeout_s)
             while not isinstance(latest, BaseException):
                 if latest is not None:
                     outcomes += latest.outcomes
                     self.latest = latest._replace(outcomes=())
-                latest = news.get_nowait()
+                latest = updates.get_nowait()
             self._error = latest
         self._outcomes_received += len(outcomes)
         return outcomes
 
-    def _await_news(self, timeout_s: float | None) -> RunNews | BaseException | None:
+    def _await_update(self, timeout_s: float | None) -> RunUpdate | BaseException | None:
         """Without worker processes, make the next call meanwhile, unless an outcome waits. The
         scheduler orders one attempt at a time, so no call is made before its result is wanted."""
-        news = self._driver.news
+        updates = self._driver.updates
         if (pool := self._session.inline) is None:
-            return news.get(timeout=timeout_s)
+            return updates.get(timeout=timeout_s)
         with pool.hearing(self.id, self.wake):
             pool.run_next(self.id, unless=lambda: self.has_outcomes)
-            return news.get(timeout=timeout_s)
+            return updates.get(timeout=timeout_s)
 
     def unpickle(self, outcomes: ItemOutcomes) -> list[Any]:
         """Return the results. Raises UserCodeError if they do not unpickle here."""
@@ -297,10 +297,10 @@ class LoopRun:
 
 
 def _create_scheduler(
-    terms: LoopTerms, limits: CallLimits | None, has_answers: bool
+    settings: LoopSettings, limits: CallLimits | None, has_answers: bool
 ) -> LoopScheduler:
     if limits is None:
-        return BatchScheduler(terms, time.monotonic)
+        return BatchScheduler(settings, time.monotonic)
     from map_reduce.loops.lanes import LaneScheduler
 
-    return LaneScheduler(terms, limits, time.monotonic, has_answers=has_answers)
+    return LaneScheduler(settings, limits, time.monotonic, has_answers=has_answers)

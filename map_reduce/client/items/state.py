@@ -46,9 +46,9 @@ def describe_loop(
     failure: Failure | None,
 ) -> ShowLoop:
     """Return the state of a loop that ``hosts`` nodes have shown. A failure overrides ``phase``."""
-    ledger, timeline, now_s = scheduler.ledger, scheduler.figures.timeline, time.monotonic()
+    ledger, timeline, now_s = scheduler.ledger, scheduler.metrics.timeline, time.monotonic()
     progress = _describe_progress(identity, scheduler, "failed" if failure else phase, now_s)
-    figures = scheduler.figures.summarise(len(scheduler.nodes), scheduler.slots)
+    figures = scheduler.metrics.summarise(len(scheduler.nodes), scheduler.slots)
     if scheduler.has_cache:
         needed, reused = ledger.items_done - ledger.items_copied, ledger.items_reused
         figures = replace(figures, calls_needed=needed, calls_reused=reused)
@@ -74,8 +74,17 @@ def describe_loop(
     running = [attempt for attempt in scheduler.attempts.values() if not attempt.waits]
     oldest = heapq.nsmallest(SLOW_TASKS_MAX, running, key=attrgetter("since_s"))
     slow = tuple(_describe_slow(attempt, now_s) for attempt in oldest)
-    bars = round(1000 * progress.elapsed_s), timeline.snapshot(running, now_s)
-    tasks = JobTasks(identity.job_id, job.epoch, *bars, slow, 0, "", (), 1)
+    tasks = JobTasks(
+        job_id=identity.job_id,
+        epoch=job.epoch,
+        now_ms=round(1000 * progress.elapsed_s),
+        timeline=timeline.snapshot(running, now_s),
+        slow=slow,
+        waiting=0,
+        waits_for="",
+        partitions=(),
+        per_bar=1,
+    )
     return ShowLoop(job, tasks)
 
 
@@ -97,14 +106,15 @@ def _list_steps(
 def _describe_progress(
     identity: LoopIdentity, scheduler: LoopScheduler, phase: str, now_s: float
 ) -> Progress:
-    ledger, figures = scheduler.ledger, scheduler.figures
-    tasks = ledger.tasks_done, ledger.tasks_done + len(ledger) + ledger.is_failing
-    elapsed_s, is_done = now_s - figures.timeline.began_s, phase == "done"
+    ledger, metrics = scheduler.ledger, scheduler.metrics
+    tasks_total = ledger.tasks_done + len(ledger) + ledger.is_failing
+    elapsed_s, is_done = now_s - metrics.timeline.began_s, phase == "done"
     stage = StageProgress(
         identity.name,
         phase,
         1.0 if is_done else ledger.items_done / identity.length if identity.length else 0.0,
-        *tasks,
+        tasks_done=ledger.tasks_done,
+        tasks_total=tasks_total,
         records=ledger.items_done,
         items=ledger.results if is_done else 0,
         elapsed_s=elapsed_s,
@@ -113,17 +123,27 @@ def _describe_progress(
     )
     return Progress(
         phase,
-        *tasks,
+        map_tasks_done=ledger.tasks_done,
+        map_tasks_total=tasks_total,
         records=ledger.items_done,
-        attempts_failed=figures.failed,
+        attempts_failed=metrics.failed,
         elapsed_s=elapsed_s,
         stages=(stage,),
         calls=None if phase in ENDED else scheduler.calls,
-        left=None if phase in ENDED else figures.time_left.estimate(),
+        left=None if phase in ENDED else metrics.time_left.estimate(),
     )
 
 
 def _describe_slow(attempt: Attempt, now_s: float) -> SlowTask:
     id_, node = attempt.id, attempt.node.member.address
     why = f"attempt {id_.number + 1}" if id_.number else ""
-    return SlowTask(id_.phase, id_.task, id_.first, node, now_s - attempt.since_s, None, None, why)
+    return SlowTask(
+        id_.phase,
+        id_.task,
+        id_.first,
+        node,
+        for_s=now_s - attempt.since_s,
+        expected_s=None,
+        done=None,
+        why=why,
+    )

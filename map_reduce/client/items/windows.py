@@ -134,7 +134,7 @@ class WindowLoop:
         self._input_error: Exception | None = None
         self._has_more = True
         self._items_read = self._skipped = 0
-        self._told: set[str] = set()  # the subjects of the run's warnings
+        self._warned: set[str] = set()  # the subjects of the run's warnings
 
     def results(
         self,
@@ -202,7 +202,7 @@ class WindowLoop:
             options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
         handle = self._start(data, options)
-        handle._share_warnings(self._told)
+        handle._share_warnings(self._warned)
         try:
             yield from handle._stream(handle._stream_parts(None, ordered, bar))
             self._skipped += handle.skipped_total

@@ -2,18 +2,18 @@
 
 import pytest
 
-from map_reduce.loops.figures import LoopFigures
 from map_reduce.loops.ledger import LoopLedger
+from map_reduce.loops.metrics import LoopMetrics
 
 
 def estimate(length, reused_per_s=0):
     """Return the estimate after ten seconds with one call in each."""
-    figures, ledger = LoopFigures(0.0, length), LoopLedger()
+    metrics, ledger = LoopMetrics(0.0, length), LoopLedger()
     for now_s in range(1, 11):
         ledger.items_done += 1
         ledger.note_reused(reused_per_s if now_s < 4 else 0, {})
-        figures.mark(now_s, ledger, 1, 1)
-    return figures.time_left.estimate()
+        metrics.mark(now_s, ledger, 1, 1)
+    return metrics.time_left.estimate()
 
 
 def test_the_time_left_follows_the_pace_of_the_calls():

@@ -11,12 +11,12 @@ from map_reduce.messages.jobs import Figures, Spread
 from map_reduce.messages.work import Counts
 
 SPANS_MAX = 600
-"""The script sends its timeline to a node again and again."""
+"""The script sends its timeline to a node repeatedly, so it must stay small."""
 
 SAMPLED_TIMES_MAX = 1000
 
 
-class LoopFigures:
+class LoopMetrics:
     """The costs of one loop so far. ``length``: the number of its items, if it is known."""
 
     def __init__(self, began_s: float, length: int | None) -> None:
@@ -48,8 +48,13 @@ class LoopFigures:
             share = (ledger.items_done - ledger.items_reused) / needed
             self.time_left.note_mapped(min(1.0, share), now_s)
         if now_s >= self.timeline.next_mark_s:
-            done = ledger.items_done, int(self._sums["bytes_in"]), ledger.tasks_done
-            self.timeline.mark(now_s, *done, min(attempts, slots))
+            self.timeline.mark(
+                now_s,
+                records=ledger.items_done,
+                input_bytes=int(self._sums["bytes_in"]),
+                tasks=ledger.tasks_done,
+                busy=min(attempts, slots),
+            )
 
     def add(self, counts: Counts) -> None:
         """Add the work of an attempt that counts."""
@@ -73,7 +78,12 @@ class LoopFigures:
             slots=slots,
             attempts=self.attempts,
             repeated=self.attempts - self._counted,
-            map_s=Spread(self._counted, sums["wall_s"], times[len(times) // 2], self._longest_s),
+            map_s=Spread(
+                count=self._counted,
+                total=sums["wall_s"],
+                median=times[len(times) // 2],
+                largest=self._longest_s,
+            ),
             reading_s=sums["reading_s"],
             grouping_s=sums["grouping_s"],
             writing_s=sums["writing_s"],
