@@ -18,7 +18,7 @@ import os, sys, time
 vars(time).pop("tzset", None)
 for name in ("sched_getaffinity", "sched_setaffinity", "memfd_create", "posix_fadvise"):
     vars(os).pop(name, None)
-sys.modules.update(dict.fromkeys(["ssl", "_ssl", "_ctypes", "_sqlite3", "_bz2", "_lzma", "readline"]))
+sys.modules.update(dict.fromkeys("ssl _ssl _ctypes _sqlite3 _bz2 _lzma readline".split()))
 """
 
 NO_FORK_SERVER = "from map_reduce.system import processes; processes.HAS_FORK_SERVER = False\n"

@@ -58,7 +58,8 @@ class StepEstimate(NamedTuple):
         calls = ("at most " if self.is_limited and self.calls else "") + format_count(
             self.calls, "call"
         )
-        return f"{self.name}: {format_count(self.items, 'item')}{different}; {cached}, so {calls}{time}"
+        items = format_count(self.items, "item")
+        return f"{self.name}: {items}{different}; {cached}, so {calls}{time}"
 
 
 class Estimate(tuple[StepEstimate, ...]):
