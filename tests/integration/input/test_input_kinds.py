@@ -141,7 +141,7 @@ def test_flags_belong_to_formats() -> None:
     assert files_from_flags("csv", ["a"], None, given) == Csv(
         "a", header=["city", "amount"], skip_lines=2, escape="\\"
     )
-    with pytest.raises(ConfigError, match="--skip-lines cannot be used with .* jsonl"):
+    with pytest.raises(ConfigError, match=r"--skip-lines cannot be used with .* jsonl"):
         files_from_flags("jsonl", ["a"], "utf-8", {"skip_lines": 2, "begin": None})
 
 
