@@ -170,4 +170,4 @@ class CacheService:
             new.write_bytes(msgspec.json.encode(uses))
             new.replace(self._uses_file)
         except OSError as error:
-            log.info("cannot note when the cache was used: %s", error)
+            log.info("cannot record when the cache was used: %s", error)

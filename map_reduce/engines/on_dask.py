@@ -89,7 +89,7 @@ class DaskEngine:
             raise NoNodeError(f"no Dask scheduler answers at {where}: {error}") from error
         except (TypeError, RuntimeError) as error:
             raise ConfigError(
-                f"Dask cannot connect to {where}: {error}. For TLS, name the certificates in "
+                f"Dask cannot connect to {where}: {error}. For TLS, set the certificates in "
                 "Dask's setting distributed.comm.tls, or pass a distributed.Client that has them"
             ) from error
 

@@ -108,9 +108,11 @@ def load_functions(
         from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
 
         if is_from_manager(error.__cause__):
-            raise FunctionError(f"the variable {name!r} has {MANAGER_OBJECT}") from error.__cause__
+            raise FunctionError(
+                f"the variable {name!r} holds {MANAGER_OBJECT}"
+            ) from error.__cause__
         is_missing = isinstance(error.__cause__, ImportError | AttributeError)
-        advice = "" if is_missing else ": make it inside the function instead"
+        advice = "" if is_missing else ": create it inside the function instead"
         raise FunctionError(
             f"{error}. That is the value of the variable {name!r}{advice}"
         ) from error.__cause__

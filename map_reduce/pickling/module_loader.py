@@ -29,7 +29,7 @@ from map_reduce.pickling.process_state import PROCESS, ImportFailure
 
 ENDLESS_IMPORT = (
     "the module {} starts a job when it is imported (line {}). The workers of that job import the "
-    "module too, so each would start the job again, without end. Put that code under "
+    "module too, so each would start the job again, endlessly. Put that code under "
     '`if __name__ == "__main__":`, or move the functions of the job to another module'
 )
 

@@ -289,7 +289,7 @@ def _advise(figure: Figure, problem: str) -> str:
     """Return what to write if a reducer has refused a value."""
     if "of type str" in problem and "to a number first" in problem:
         column = f'"{figure.column}"' if figure.column else "…"
-        return f". Cells of CSV are text unless you give types: Csv(…, types={{{column}: float}})"
+        return f". CSV cells are text unless you give types: Csv(…, types={{{column}: float}})"
     if "of type dict" in problem and not figure.skips_none:
         return f'. It gets whole rows; name a column: {figure.name}=("column", {figure.reducer!r})'
     return ""

@@ -60,7 +60,8 @@ def take_down(
         fleet.connect()
         for name in {*names} & {*fleet.failures} - fleet.running:
             del fleet.failures[name]
-            fleet.say(name, f"was removed, but keeps its files; if it returns, run up {name}")
+            advice = f"if it returns, run map-reduce up {name}"
+            fleet.say(name, f"was removed, but keeps its files; {advice}")
         if len(hosts) < len(known):
             problems = _remove_hosts(deployment, fleet, stop, wait_s, show)
         else:

@@ -34,7 +34,7 @@ INSTALL_ADVICE = "run pip install '.[certs]' in the clone of map-reduce"
 try:
     from packaging.requirements import InvalidRequirement, Requirement
 except ImportError as error:
-    raise ConfigError(f"up needs the package packaging; {INSTALL_ADVICE}") from error
+    raise ConfigError(f"map-reduce up needs the package packaging; {INSTALL_ADVICE}") from error
 
 NODE_EXTRAS = ("parquet", "excel", "zstd", "lz4", "s3", "gs", "http", "hdfs", "metrics", "joblib")
 """The extras that nodes use. The others are for clients, other engines and development."""

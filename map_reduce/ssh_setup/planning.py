@@ -172,7 +172,9 @@ def _read_variable(assignment: str) -> tuple[str, str]:
             "NAME=VALUE to give another, or NAME= to remove the variable"
         )
     if name in OWN_VARIABLES:
-        raise ConfigError(f"--env {name}: up sets this variable; see --port and --folder")
+        raise ConfigError(
+            f"--env {name}: map-reduce up sets this variable; see --port and --folder"
+        )
     if not has_value and not (value := os.environ.get(name, "")):
         raise ConfigError(
             f"--env {name}: this variable is not set on this machine, or is empty; export it, or "

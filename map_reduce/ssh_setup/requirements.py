@@ -82,14 +82,14 @@ def read_requirements(path: Path, parents: tuple[Path, ...] = ()) -> str:
         text = path.read_text(encoding="utf-8-sig", errors="replace")
     except OSError as error:
         raise ConfigError(
-            f"the requirements file {path} cannot be read ({error.strerror}); name another with "
+            f"the requirements file {path} cannot be read ({error.strerror}); pass another with "
             "--requirements, or none with --requirements ''"
         ) from error
     for line in map(str.strip, text.splitlines()):
         if normalize_name(line) == OWN_NAME:
             raise ConfigError(
                 f"{path} has the line {line!r}; remove it, because up installs map-reduce itself. "
-                "For an extra, name its packages, such as s3fs or pyarrow"
+                "For an extra, list its packages, such as s3fs or pyarrow"
             )
         if (included := _INCLUDE.match(line)) and "://" not in included[1]:
             other = (path.parent / included[1]).resolve()

@@ -105,7 +105,7 @@ class Rollout:
             if name in fleet.failures:
                 continue
             if owner != name:
-                text = f"has the address of {owner}, {host.address}; name each host once"
+                text = f"has the address of {owner}, {host.address}; list each host once"
                 fleet.fail(name, HostError(f"{text}, or remove one with map-reduce down {owner}"))
             elif len(fleet.hosts) > 1 and Address(host.address, 0).is_loopback:
                 text = f"other hosts cannot reach it at {host.address}"

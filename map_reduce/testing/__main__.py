@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     instead.add_argument(
         "--bootstrap",
         action="store_true",
-        help="instead, start all nodes at once and kill the one that they join halfway through",
+        help="instead, start all nodes at once and, halfway through, kill the one they join",
     )
     instead.add_argument(
         "--records",

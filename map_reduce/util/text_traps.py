@@ -157,8 +157,8 @@ class GroupKeys:
         written = str(value) if str(value) in texts else texts[0]
         text = (
             f"{self._where}: some keys are text, such as {shown(written)}, and others are {kind}, "
-            f"such as {shown(value)}. These are never in the same group. Give them one type, "
-            f"with Csv(…, types={{{_name_column(self._key, at)}: str}}) or with assign()"
+            f"such as {shown(value)}. These are never in the same group. Give them all the same "
+            f"type, with Csv(…, types={{{_name_column(self._key, at)}: str}}) or with assign()"
         )
         return ((_MIXED, text),)
 

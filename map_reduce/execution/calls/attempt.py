@@ -280,7 +280,7 @@ class AttemptCalls:
                 raise
             if isinstance(error, MapReduceError | OSError):
                 raise FunctionError(f"the calls cannot continue: {error}") from None
-            raise FunctionError(f"Retry(on=…) has raised {format_error(error)}") from error
+            raise FunctionError(f"Retry(on=…) raised {format_error(error)}") from error
         write_printed(call.printed)
         self._last_error = call.error
         if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):

@@ -324,6 +324,6 @@ class _LaneCaller(CallRunner):
 
     def _fail(self, error: BaseException) -> None:
         if self._error is None:
-            self._error = FunctionError(f"Retry(on=…) has raised {format_error(error)}")
+            self._error = FunctionError(f"Retry(on=…) raised {format_error(error)}")
             self._error.__cause__ = error
         self.abort()

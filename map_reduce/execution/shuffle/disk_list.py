@@ -400,8 +400,8 @@ class DiskValues:
             self._set([[*self]])
         except MemoryError as error:
             raise MemoryError(
-                f"this key has {len(self):,} values. They do not fit in memory, so this many of "
-                "them cannot be changed in place: create new values in a loop instead, as in "
+                f"this key has {len(self):,} values. They do not fit in memory, so they cannot be "
+                "changed in place: create new values in a loop instead, as in "
                 "(change(value) for value in values)"
             ) from error
 

@@ -81,7 +81,7 @@ class DiskAttemptLog:
             with open(self._folder / attempt.job_id, "ab", buffering=0) as file:
                 file.write(b"\n" + msgspec.json.encode(attempt))  # the last line can be torn
         except OSError as error:  # only a metric of the report depends on it
-            log.info("%s could not be noted in %s: %s", attempt, self._folder, error)
+            log.info("%s could not be recorded in %s: %s", attempt, self._folder, error)
 
     def delete(self, job_id: str) -> None:
         try:

@@ -134,5 +134,5 @@ def send_end_job(member: Member, message: EndJob | DeleteStageData) -> Steps[Non
         except ClusterError as error:
             busy = isinstance(error, Unreachable) and error.connected
             if not busy or not tries_left:
-                log.info("%s did not take %s: %s", member, type(message).__name__, error)
+                log.info("%s did not accept %s: %s", member, type(message).__name__, error)
                 return

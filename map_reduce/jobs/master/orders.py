@@ -117,7 +117,7 @@ class Orders:
             reason = str(answer)
             if isinstance(answer, No):
                 reason = f"{node.address} refused it: {answer.reason}"
-            log.info("%s did not take %s: %s", node, attempt, reason)
+            log.info("%s did not accept %s: %s", node, attempt, reason)
             self._on_event(AttemptRefused(attempt, node, busy=False, reason=reason))
 
 

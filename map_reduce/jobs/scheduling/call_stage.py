@@ -116,7 +116,7 @@ class CallStage:
             return Failure(
                 ConfigError.__name__,
                 f"{self.limits.step}: calls_max does not work on Dask, Ray, Spark or an executor, "
-                "which can repeat a task by themselves; use ServerInterface() or a ring",
+                "which can rerun a task on their own; use ServerInterface() or a ring",
             )
         return self.breaker.verdict() or self.budget.verdict()
 

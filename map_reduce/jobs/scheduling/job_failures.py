@@ -85,7 +85,7 @@ def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
     """An attempt skipped too much; add what other tasks have skipped."""
     if last.kind != BadRecordsError.__name__ or not skipped:
         return last
-    message = f"{last.message}\nOther tasks had already skipped, among others:{_listed(skipped)}"
+    message = f"{last.message}\nOther tasks had already skipped some, including:{_listed(skipped)}"
     return Failure(last.kind, message, output=last.output)
 
 

@@ -158,7 +158,7 @@ class JobTally:
             return f"the job has more than {COUNTERS_MAX} counters, among them {examples}"
         for name, count in self.counters.items():
             if not -COUNT_MAX <= count <= COUNT_MAX:
-                return f"the counter {name!r} is too large: a counter has 62 bits"
+                return f"the counter {name!r} is too large: counters are limited to 62 bits"
         return ""
 
     def shown(self) -> Tally:

@@ -181,7 +181,7 @@ def describe_status(status: int) -> str:
     if status in _STATUSES:
         return _STATUSES[status]
     if status >> 28 == 0xC:
-        return f"crashed with the status 0x{status:X} of Windows"
+        return f"crashed with Windows status 0x{status:X}"
     return f"exited with status {status}, as os._exit({status}) does"
 
 
