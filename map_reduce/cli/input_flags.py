@@ -79,7 +79,7 @@ def _parse_types(text: str) -> dict[str, type | str]:
         name, _, kind = (word.strip() for word in part.rpartition("="))
         if not name or kind.lower() not in known:
             raise ConfigError(
-                f"--types has {part!r}; write infer, or columns with their types, as in "
+                f"--types has the invalid entry {part!r}; write infer, or NAME=TYPE pairs, as in "
                 f"amount=float,day=date. The types are {', '.join(known)}"
             )
         types[name] = known[kind.lower()]

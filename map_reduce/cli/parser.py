@@ -250,7 +250,7 @@ def _add_node(commands: Any) -> None:
     add(
         "--metrics-address",
         metavar="HOST:PORT",
-        help="serve /metrics and /health at this address, or loopback port (MR_METRICS_ADDRESS)",
+        help="serve /metrics and /health here; a port alone means loopback (MR_METRICS_ADDRESS)",
     )
     add_certs_flag(node, "node")
     add("--ready-fd", type=int, help=argparse.SUPPRESS)

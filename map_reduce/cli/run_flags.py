@@ -140,7 +140,7 @@ def _add_input(add: Any) -> None:
         help="encoding of the files (default utf-8; for CSV also cp1252)",
     )
     add("--decimal", action=StoreOnce, metavar="SIGN", help="the decimal mark of numbers: . or ,")
-    add("--sheet", action=StoreOnce, metavar="NAME", help="the sheet of Excel files to read")
+    add("--sheet", action=StoreOnce, metavar="NAME", help="the sheet to read in Excel files")
     add("--array", action=StoreOnce, metavar="KEY", help="the array to read in a JSON object")
     add(
         "--members",
@@ -152,7 +152,7 @@ def _add_input(add: Any) -> None:
         "--begin",
         action=StoreOnce,
         metavar="PATTERN",
-        help="prefix of the first line of a record, such as '>'",
+        help="regular expression for the start of a record's first line, such as '>'",
     )
     add(
         "--header",
@@ -176,7 +176,7 @@ def _add_input(add: Any) -> None:
         "--empty-rows",
         action=StoreOnce,
         choices=("skip", "keep"),
-        help="with --types: whether lines of bare separators are rows of missing values",
+        help="with --types: whether lines with only separators are rows of missing values",
     )
     add(
         "--skip-lines",
@@ -235,7 +235,7 @@ def _add_shell_commands(add: Any) -> None:
 def _add_calls(add: Any) -> None:
     add("--concurrency", type=int, metavar="N", help="maximum number of concurrent map calls")
     add("--rate", metavar="N/TIME", help="maximum rate of map calls, such as 600/min")
-    add("--calls-max", type=int, metavar="N", help="maximum total of map calls, including retries")
+    add("--calls-max", type=int, metavar="N", help="maximum number of map calls, with retries")
     add("--retry", type=int, metavar="N", help="maximum calls per record, including the first")
     add(
         "--retry-on",

@@ -67,7 +67,7 @@ def _poll_until_accepted(
             gone = session.with_retries(partial(find_lost_members, session, birth))
             if not may_become_quorum(gone, (birth.members,)):
                 log.warning(
-                    "job %s: lost nodes %s before it started",
+                    "job %s lost the nodes %s before it started",
                     birth.name,
                     _format_addresses(gone),
                 )

@@ -134,6 +134,6 @@ def warn_of_unfinished(jobs: Iterable[StartedJob]) -> None:
     """Warn of jobs that have not ended, because their node is about to close."""
     for job in find_unfinished(jobs):
         print_notice(
-            f"job {short_id(job.id)} ({printable(job.name)}) has not finished, and is stopped "
+            f"job {short_id(job.id)} ({printable(job.name)}) has not finished and will stop "
             "because this script is exiting: wait for it with result(), save() or wait()"
         )

@@ -196,7 +196,9 @@ def _diagnose_silence(silent: Sequence[SilentMember]) -> Iterator[Finding]:
         first, *others = unreachable
         text = f"{first.member} does not answer{': ' if first.why else ''}{_reason(first)}"
         if others:
-            text += f"; {len(others)} more {'is' if len(others) == 1 else 'are'} silent too"
+            text += (
+                f"; {len(others)} more {'is' if len(others) == 1 else 'are'} not answering either"
+            )
         yield Finding("ring", "", text, silent=tuple(str(node.member) for node in unreachable))
 
 

@@ -55,9 +55,8 @@ class StepEstimate(NamedTuple):
         different = "" if self.different is None else f", {self.different:,} different"
         cached = f"{self.cached:,} {'is' if self.cached == 1 else 'are'} in the cache"
         time = f"; about {_round_time(self.duration_s)} at this rate" if self.duration_s else ""
-        calls = ("at most " if self.is_limited and self.calls else "") + format_count(
-            self.calls, "call"
-        )
+        bound = "at most " if self.is_limited and self.calls else ""
+        calls = bound + format_count(self.calls, "call")
         items = format_count(self.items, "item")
         return f"{self.name}: {items}{different}; {cached}, so {calls}{time}"
 

@@ -89,8 +89,8 @@ class ResultReader:
         saved_as = saved_format(status)
         if by_key:
             raise ConfigError(
-                f"job {self._job_id} uses save_as, so its tasks already wrote its files, and "
-                "not as one file per key. To use by=, start the job without save_as"
+                f"job {self._job_id} uses save_as, so its tasks already wrote its files, which "
+                "are not split by key. To use by=, start the job without save_as"
             )
         if format not in ("", saved_as):
             raise ConfigError(

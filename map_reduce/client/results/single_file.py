@@ -68,7 +68,7 @@ class StoreFile(StoreDestination):
         if overwrites and not self._is_s3:
             raise OutputError(
                 f"{self} cannot be overwritten as a single file, because only local disks and S3 "
-                "keep the mark of an earlier save; remove single_file=True or mode='overwrite'"
+                "keep the mark of an earlier save; omit either single_file=True or mode='overwrite'"
             )
 
     def check(self) -> None:

@@ -386,7 +386,7 @@ class CsvReader:
             return None
         if width and (any(row[width:]) or len(row) == 1 < width):
             reason = (
-                f"has a different number of columns than the {width} in the header "
+                f"has a different number of columns than the {width} expected "
                 f"({shortened(', '.join(self._columns))}). {self._advice(row, number)}"
             )
             return bad_record(self._lines, number, text, reason)

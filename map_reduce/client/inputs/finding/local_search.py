@@ -94,7 +94,7 @@ def refuse_half_saved(folder: str) -> None:
     manifest = Path(folder, ".saving")
     if manifest.is_file() and manifest.read_bytes().splitlines()[-1:] not in ([], [b"[]"]):
         raise InputUnreadableError(
-            f"a save is renaming its files in {folder!r}, or was killed while doing so, so rows "
+            f"a save is renaming its files in {folder!r}, or was killed partway through, so rows "
             "could be missing or repeated. The next save into this folder repairs it"
         )
 

@@ -69,7 +69,7 @@ def warn_of_partitions(files: FileInput, work: object) -> None:
     types = {name: kind for name, kind in types.items() if not find_name(name, own)}
     listed = ", ".join(f"{name!r}: {kind}" for name, kind in (named | types).items())
     reader = "Parquet" if is_table else _READERS[rows.kind]
-    problem = "so it is read as text" if is_table else "so the rows lack it"
+    problem = "so it is read as text" if is_table else "so it is missing from the rows"
     warn(
         f"the column {used[0]!r} of {files.name_of(files.paths[0])!r} appears only in folder "
         f"names, {problem}. To get it with its type, pass {reader}(…, partitions={{{listed}}}). "
