@@ -19,8 +19,10 @@
 #SBATCH --no-kill
 set -euo pipefail
 
-# With these variables, srun would give a node the processors of one task, and not all of its host.
-TASK_VARIABLES=(SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK)
+# With these variables, srun would give a node the processors of one task, and not all of its host. It would
+# also look for all GPUs of the job on some of its hosts.
+TASK_VARIABLES=(SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_GPUS)
+SURVEYS_MAX=32 # how many hosts are asked at a time
 PATIENCE_S=20 # how long the other hosts wait for a slow one
 PROLOG_S_MAX=600 # the same if most hosts are slow, as when Slurm runs its prolog before their first step
 
@@ -82,6 +84,7 @@ describe_hosts() {
         ((++count < hosts_min)) || patience_s=$PATIENCE_S
     done < <(
         for number in "${!hosts[@]}"; do
+            [ "$(jobs -rp | wc -l)" -lt $SURVEYS_MAX ] || wait -n || true
             become_srun "${hosts[number]}" describe_host "$number" "$1" </dev/null &
         done
     )
@@ -131,11 +134,12 @@ survey_hosts() {
 }
 
 # On each host: run a node until it is told to stop. Standard input is the authority for its certificate.
-# Arguments: the addresses of these hosts, in Slurm's order.
+# Arguments: NAME=ADDRESS for each host that is used.
 run_node() {
-    local address own=${*:SLURM_NODEID+1:1} flags=()
-    for address; do
-        flags+=(--join "$address:$MR_PORT")
+    local host own flags=()
+    for host; do
+        [[ $# -gt 1 && ${host%=*} != "$SLURMD_NODENAME" ]] || own=${host#*=}
+        flags+=(--join "${host#*=}:$MR_PORT")
     done
     folder=$(mktemp -d)
     trap 'rm -rf "$folder"' EXIT
@@ -204,12 +208,13 @@ export MR_HANDOVER_S_MAX=${MR_HANDOVER_S_MAX:-0} # all nodes end together
 unset MR_CERTS_FOLDER MAP_REDUCE_ADDRESS
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 hosts_min=$((${#hosts[@]} / 2 + 1))
-addresses=() seeds=() used= nodes=
+addresses=() named=() seeds=() used= nodes=
 survey_hosts
 [ ${#addresses[@]} -ge $hosts_min ] ||
     fail "only ${#addresses[@]} of ${#hosts[@]} hosts can be used; the reasons are above"
 for number in "${!addresses[@]}"; do
     used+=${used:+,}${hosts[number]}
+    named+=("${hosts[number]}=${addresses[number]}")
     seeds+=("${addresses[number]}:$MR_PORT")
 done
 
@@ -220,7 +225,7 @@ tar -c -C "$folder/certs" . >"$folder/authority"
 map-reduce certs issue --client client --folder "$folder/certs" >/dev/null
 map-reduce certs issue node --host localhost --folder "$folder/certs" >/dev/null # stops the ring
 
-become_srun "$used" run_node "${addresses[@]}" <"$folder/authority" &
+become_srun "$used" run_node "${named[@]}" <"$folder/authority" &
 nodes=$!
 export MAP_REDUCE_CLUSTER_FILE=$folder/cluster.json
 (SECONDS=0 && await_ring) >&2 &

@@ -52,11 +52,7 @@ SRUN = """
 names=${1#--nodelist=}
 while [ "$1" != bash ]; do shift; done
 cat >"$0.$$"
-number=0
-for _ in ${names//,/ }; do
-    SLURM_NODEID=$number "$@" <"$0.$$" &
-    number=$((number + 1))
-done
+for name in ${names//,/ }; do SLURMD_NODENAME=$name "$@" <"$0.$$" & done
 wait
 """
 
@@ -151,7 +147,7 @@ while [ "$1" != bash ]; do shift; done
 """
 
 
-def choose_addresses(commands: Path, hosts: int, **environ: str) -> list[str]:
+def choose_addresses(commands: Path, hosts: int, patience_s: int = 20, **environ: str) -> list[str]:
     """Return the address of each node that the script would start. No node is started."""
     names = " ".join(f"127.0.0.{number + 2}" for number in range(hosts))
     command(commands, "scontrol", f'[ "$1" != show ] || printf "%s\\n" {names}')
@@ -161,11 +157,9 @@ def choose_addresses(commands: Path, hosts: int, **environ: str) -> list[str]:
     command(commands, "map-reduce", '[ "$2" != init ] || mkdir "$4"')
     job = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "here", "MR_SHARED_CACHE_FOLDER": ""}
     script = (ROOT / "map_reduce/cli/slurm.sh").read_text(encoding="utf-8")
-    (commands / "slurm.sh").write_text(script.replace("PATIENCE_S=20", "PATIENCE_S=1"))
+    (commands / "slurm.sh").write_text(script.replace("PATIENCE_S=20", f"PATIENCE_S={patience_s}"))
     result = run(commands, "bash", commands / "slurm.sh", "true", **job, **environ)
-    return re.findall(
-        r" (\d+(?:\.\d+){3})", result.stderr.partition("nodes: ")[2].partition("\n")[0]
-    )
+    return re.findall(r" [\d.]+=([\d.]+)", result.stderr.partition("nodes: ")[2])
 
 
 @pytest.mark.parametrize(
@@ -179,9 +173,13 @@ def test_a_single_host_uses_mr_host_only_if_it_has_that_address(
 
 
 def test_slow_hosts_are_awaited_until_a_majority_is_ready(commands: Path) -> None:
-    assert len(choose_addresses(commands, 3, SLOW_HOSTS="127.0.0.[34]")) >= 2
+    assert len(choose_addresses(commands, 3, 1, SLOW_HOSTS="127.0.0.[34]")) >= 2
 
 
 @pytest.mark.parametrize("fault", ["DEAD_HOST", "STUCK_HOST"])
 def test_a_host_that_does_not_answer_is_left_out(commands: Path, fault: str) -> None:
-    assert choose_addresses(commands, 3, **{fault: "127.0.0.3"}) == ["127.0.0.2", "127.0.0.4"]
+    assert choose_addresses(commands, 3, 1, **{fault: "127.0.0.3"}) == ["127.0.0.2", "127.0.0.4"]
+
+
+def test_more_hosts_are_used_than_are_asked_at_a_time(commands: Path) -> None:
+    assert len(choose_addresses(commands, 40)) == 40
