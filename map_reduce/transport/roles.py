@@ -71,10 +71,6 @@ class Caller(NamedTuple):
         return self.hosts is None or normalize_host(host) in self.hosts
 
 
-THIS_PROCESS = Caller(Role.NODE, "in this process")
-"""The caller of requests that do not leave the process."""
-
-
 def normalize_host(host: str) -> str:
     """A host in the form in which hosts are compared."""
     try:

@@ -20,7 +20,6 @@ import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
 
 from map_reduce.system import machine
 from map_reduce.system.files import (
@@ -47,14 +46,6 @@ def temporary_folder() -> str:
     import tempfile
 
     return tempfile.gettempdir()
-
-
-def unnamed_file(folder: Path) -> BinaryIO:
-    """Open a new file without a name in a folder of this process."""
-    path = folder / os.urandom(8).hex()
-    descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
-    discard_file(path)
-    return open(descriptor, "w+b")
 
 
 def copy_file(file: Path, to: Path) -> None:

@@ -4,12 +4,13 @@ import re
 
 import msgspec
 import pytest
+from transport_in_memory import THIS_PROCESS
 
 from map_reduce.client import titles
 from map_reduce.client.titles import make_title
 from map_reduce.jobs.history.entries import SkimmedPastJob
 from map_reduce.messages import CancelJob, Done, InlineItems, PastJob, Progress, Request
-from map_reduce.transport.roles import THIS_PROCESS, Caller, Role
+from map_reduce.transport.roles import Caller, Role
 from map_reduce.transport.wire import answer, encode_request
 
 

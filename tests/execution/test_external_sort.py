@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from execution_runs import attempt, folder, items_split, reduce_work, results_of
+from gauges import UnboundedGauge
 from hypothesis import given
 from hypothesis import strategies as st
 from test_spilling import Tight
@@ -16,7 +17,7 @@ from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.reduce import external_sort
 from map_reduce.execution.reduce.external_sort import SortedRuns, group_merged_blocks
 from map_reduce.execution.shuffle.disk_list import DiskListValues
-from map_reduce.execution.shuffle.memory import SpillGauge, UnboundedGauge
+from map_reduce.execution.shuffle.memory import SpillGauge
 from map_reduce.execution.shuffle.segments import encode_segment
 from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.messages import Failed, MapWork, Outcome, ReduceOutput

@@ -11,6 +11,7 @@ from fractions import Fraction
 import pytest
 from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
 from execution_runs import run_job as run_parts
+from gauges import UnboundedGauge
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -19,7 +20,6 @@ from map_reduce.execution.functions import LoadedFunctions, adds_up
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.reduce.reducer import ReducePhase
-from map_reduce.execution.shuffle.memory import UnboundedGauge
 from map_reduce.execution.shuffle.runs import decode_own_segment
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums, read_header
 from map_reduce.messages import Counts, MapWork, ReduceOutput, Tally

@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 from assembled import assemble
 from execution_runs import attempt, folder, items_split, patch_everywhere, reduce_work, results_of
+from gauges import UnboundedGauge
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -25,7 +26,6 @@ from map_reduce.execution.reduce.totals import PartitionTotals
 from map_reduce.execution.shuffle import pairs as shuffle_pairs
 from map_reduce.execution.shuffle import partitions as partitioned
 from map_reduce.execution.shuffle.groups import Groups
-from map_reduce.execution.shuffle.memory import UnboundedGauge
 from map_reduce.execution.shuffle.pairs import (
     Pairs,
     UnorderedKeys,

@@ -16,7 +16,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[1]))  # for what the tests share
+sys.path.append(str(Path(__file__).parents[1] / "support"))  # for what the tests share
 INPUT_BYTES_MAX = 4096
 
 

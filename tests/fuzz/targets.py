@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+from transport_in_memory import THIS_PROCESS
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ConfigError, ProtocolError
@@ -31,7 +32,7 @@ from map_reduce.transport.compression import FrameCompressor
 from map_reduce.transport.credentials import identify_caller
 from map_reduce.transport.frame_body import read_call, read_greeting, read_result
 from map_reduce.transport.handshake import BulkPlane, CallerRejected, _check_hello
-from map_reduce.transport.roles import THIS_PROCESS, Caller, Role, explain_denial
+from map_reduce.transport.roles import Caller, Role, explain_denial
 from map_reduce.transport.wire import answer
 from map_reduce.workers.frames import node_frame_reader
 

@@ -18,9 +18,12 @@ from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreach
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.transport import Handler, ToHold, wire
-from map_reduce.transport.roles import THIS_PROCESS
+from map_reduce.transport.roles import Caller, Role
 from map_reduce.transport.threads import DaemonThreadPool
 from map_reduce.transport.wire import answer, request_hold
+
+THIS_PROCESS = Caller(Role.NODE, "in this process")
+"""The caller of requests that do not leave the process."""
 
 EMBEDDED = Address("embedded", 0)
 """An address to listen on, at the next free port."""

@@ -148,30 +148,6 @@ class MemoryGauge:
         return (self._baseline_bytes - before) * self._share
 
 
-class UnboundedGauge:
-    """A gauge that never asks for a write to disk."""
-
-    bound_bytes = sys.maxsize
-
-    def limit_growth(self, growth_bytes_max: int) -> None:
-        pass
-
-    def is_over(self) -> bool:
-        return False
-
-    def is_over_after(self, pickled_bytes: int) -> bool:
-        return False
-
-    def has_room_again(self) -> bool:
-        return True
-
-    def note_spilled(self) -> None:
-        pass
-
-    def growth(self) -> float:
-        return 0.0
-
-
 class BatchSizer:
     """Chooses how much to do between two checks of memory: more if it hardly grows.
 

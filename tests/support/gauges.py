@@ -1,0 +1,27 @@
+"""A stand-in for the gauge that tells a task when to spill."""
+
+import sys
+
+
+class UnboundedGauge:
+    """A gauge that never asks for a write to disk."""
+
+    bound_bytes = sys.maxsize
+
+    def limit_growth(self, growth_bytes_max: int) -> None:
+        pass
+
+    def is_over(self) -> bool:
+        return False
+
+    def is_over_after(self, pickled_bytes: int) -> bool:
+        return False
+
+    def has_room_again(self) -> bool:
+        return True
+
+    def note_spilled(self) -> None:
+        pass
+
+    def growth(self) -> float:
+        return 0.0
