@@ -44,15 +44,15 @@ from map_reduce.messages.loops import (
     DropData,
     EndLoop,
     GetLoopData,
-    GetLoopNews,
+    GetLoopEvents,
     LaneStatus,
     LinkCleared,
+    LoopCapacity,
     LoopData,
     LoopEvent,
     LoopEvents,
     LoopOrder,
     LoopOver,
-    LoopRoom,
     OrderLoop,
     PutData,
     ShowLoop,
@@ -145,7 +145,7 @@ class Lender:
         """Return the handler of each request of a loop's script."""
         return {
             OrderLoop: self._order,
-            GetLoopNews: self._get_events,
+            GetLoopEvents: self._get_events,
             GetLoopData: self._get_data,
             AttendLoop: lambda message: Done(),
             AwaitLoopAnswers: self._await_answers,
@@ -165,12 +165,12 @@ class Lender:
             log.warning("the last answers of a loop were not stored, so calls may be repeated")
 
     def _await_answers(self, message: AwaitLoopAnswers) -> Message:
-        self.end(message.job_id, LEFT, tells_others=True)
+        self.end(message.job_id, LEFT, notifies_others=True)
         with self._lock:
             journals = [each for each in self._journals if each.job_id == message.job_id]
         return Done() if _await_stored(journals, STORE_HOLD_S) else Busy()
 
-    def has_news(self, message: GetLoopNews | AttendLoop) -> bool:
+    def has_events(self, message: GetLoopEvents | AttendLoop) -> bool:
         """Whether the answer is ready."""
         if isinstance(message, AttendLoop):
             return message.job_id in self._over
@@ -180,11 +180,11 @@ class Lender:
         with self._lock:
             return loop.received + len(loop.events) > message.received
 
-    def end(self, job_id: str, reason: str = CANCELLED, *, tells_others: bool = False) -> None:
+    def end(self, job_id: str, reason: str = CANCELLED, *, notifies_others: bool = False) -> None:
         """Stop a loop and forget it, if the node has one with this id.
 
         Args:
-            tells_others: whether the other nodes are to end it too, if this one shows it.
+            notifies_others: whether the other nodes are to end it too, if this one shows it.
         """
         with self._lock:
             loop = self._loops.pop(job_id, None)
@@ -195,7 +195,7 @@ class Lender:
                 self._over.popitem(last=False)
         self._clear(loop)
         if (job := self.board.end(loop.job_id, reason)) is not None:
-            self._hooks.loop_ended(job, tells_others)
+            self._hooks.loop_ended(job, notifies_others)
 
     def clear_absent(self, is_held: Callable[[str], bool]) -> None:
         """Free all that loops have here whose scripts are absent. Call this every few seconds.
@@ -314,7 +314,7 @@ class Lender:
                 self._clear(loop)
         if loop.refusal is not None:
             return self._over.get(loop.job_id) or loop.refusal
-        return LoopRoom(self._pool.slots, self._gpus)
+        return LoopCapacity(self._pool.slots, self._gpus)
 
     def _execute_all(self, loop: LentLoop, orders: Sequence[LoopOrder]) -> None:
         if loop.cleared is not None:  # the script learns that after the last event
@@ -350,7 +350,7 @@ class Lender:
             case ShowLoop():
                 self.board.show(loop.job_id, order)
             case EndLoop():
-                self.end(loop.job_id, LEFT, tells_others=True)
+                self.end(loop.job_id, LEFT, notifies_others=True)
 
     def _put(self, loop: LentLoop, order: PutData) -> None:
         try:
@@ -482,7 +482,7 @@ class Lender:
                 loop.events.append((event, [*kept]))
         self._hooks.on_events(loop.job_id)
 
-    def _get_events(self, message: GetLoopNews) -> Message:
+    def _get_events(self, message: GetLoopEvents) -> Message:
         loop = self._find(message.job_id, message.link, message.ordered)
         if isinstance(loop, Message):
             return loop

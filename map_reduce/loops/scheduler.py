@@ -21,7 +21,7 @@ from map_reduce.loops.metrics import LoopMetrics
 from map_reduce.loops.pending_errors import PendingErrors
 from map_reduce.messages.calls import CallProgress
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.loops import LoopEvent, LoopOrder, LoopRoom
+from map_reduce.messages.loops import LoopCapacity, LoopEvent, LoopOrder
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.tally import Skipping
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
@@ -80,7 +80,7 @@ class LoopScheduler:
         self._errors = PendingErrors(self.ledger, skips=settings.rules.skips)
         self._now_s = now_s
         self._orders: list[tuple[Member, LoopOrder]] = []
-        self._capacities: dict[Member, LoopRoom] = {}
+        self._capacities: dict[Member, LoopCapacity] = {}
         self._refusal: tuple[Member, str] | None = None
         self._stalled_s = 0.0  # for how long tasks have waited that no node can run
         self._listed_s = math.inf  # when the members were last noted during that time
@@ -121,7 +121,7 @@ class LoopScheduler:
         for batch in batches:
             self.ledger.add(batch)
 
-    def note_capacity(self, member: Member, capacity: LoopRoom) -> None:
+    def note_capacity(self, member: Member, capacity: LoopCapacity) -> None:
         """Record a node's capacity, which also shows that it accepts orders."""
         rules, self._capacities[member] = self._settings.rules, capacity
         slots = min(capacity.slots, rules.workers_per_node or capacity.slots)

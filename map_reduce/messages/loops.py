@@ -53,7 +53,7 @@ LoopOrder = (
 
 class OrderLoop(ClientRequest, frozen=True):
     """Execute these orders. ``number`` counts the messages of the link, from 0.
-    -> LoopRoom, LoopOver, NoJob (the node does not have the earlier ones)"""
+    -> LoopCapacity, LoopOver, NoJob (the node does not have the earlier ones)"""
 
     job_id: str
     link: Count
@@ -61,7 +61,7 @@ class OrderLoop(ClientRequest, frozen=True):
     orders: tuple[LoopOrder, ...]
 
 
-class LoopRoom(Response, frozen=True):
+class LoopCapacity(Response, frozen=True):
     """The node's capacity, which all its jobs and loops share."""
 
     slots: Count
@@ -131,7 +131,7 @@ def name_attendance(job_id: str, link: int) -> str:
     return f"{job_id}/{link}"
 
 
-class GetLoopNews(ClientRequest, frozen=True):
+class GetLoopEvents(ClientRequest, frozen=True):
     """Ask for the events after the first ``received``, and wait up to ``hold_s`` for some.
     -> LoopEvents, LinkCleared, LoopOver, NoJob
 

@@ -44,7 +44,7 @@ BULK: tuple[type[Message], ...] = (
 )
 """Requests on the bulk plane, where they cannot delay others."""
 
-HELD = (GetJob, GetCheck, GetLoopNews, AttendLoop)
+HELD = (GetJob, GetCheck, GetLoopEvents, AttendLoop)
 """Requests whose answer can be held back for up to ``hold_s``, until there is news."""
 
 HOLD_S_MAX = 60.0

@@ -58,10 +58,10 @@ def open_lending(
     history = _open_history(config, workers.scratch, alone=ring is None)
     printed, done = PrintedLines(), WorkCounter()
 
-    def note_end(job: PastJob, tells_others: bool) -> None:
+    def note_end(job: PastJob, notifies_others: bool) -> None:
         line = history.note(job)
         done.job_ended(job.progress.phase)
-        if ring is not None and tells_others:
+        if ring is not None and notifies_others:
             ring.announce(job.job_id, line)
 
     def open_writer(job_id: str, calls: CallWork) -> AnswerWriter:

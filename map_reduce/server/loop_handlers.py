@@ -22,7 +22,7 @@ def with_loops(jobs: RequestTable, lender: Lender, me: Member) -> RequestTable:
         reason = RELEASED
         if isinstance(message, CancelJob):
             reason = f"{CANCELLED} by {message.by or user_name()}"
-        lender.end(message.job_id, reason, tells_others=True)
+        lender.end(message.job_id, reason, notifies_others=True)
         return Done()
 
     return {

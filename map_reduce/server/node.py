@@ -193,7 +193,7 @@ class Node:
             self.changes,
             self._parts.masters.has_news,
             self._parts.executor.attempts.has_verdict,
-            self._lender.has_news,
+            self._lender.has_events,
             holds_max=holds_max(),
         )
         services = self._parts.repair.services

@@ -27,7 +27,16 @@ from map_reduce.errors import (
     NotTrusted,
     Unreachable,
 )
-from map_reduce.messages import Cluster, Done, GetNode, LoopRoom, Message, NodeStatus, Ping, Pong
+from map_reduce.messages import (
+    Cluster,
+    Done,
+    GetNode,
+    LoopCapacity,
+    Message,
+    NodeStatus,
+    Ping,
+    Pong,
+)
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
@@ -152,7 +161,7 @@ class Session:
             self.blocks, self.records = self._open_client_stores()
         self.loops: set[OpenLoop] = set()
         """The loops of this script whose ends the nodes do not know yet."""
-        self.rooms: dict[Member, LoopRoom] = {}
+        self.loop_capacities: dict[Member, LoopCapacity] = {}
         """What the nodes have last said of their slots."""
         self._lock = threading.Lock()
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
@@ -437,7 +446,7 @@ class Session:
                 if isinstance(node, NotListening | NotTrusted):
                     dead[member] = node
                 continue
-            self.rooms[member] = LoopRoom(node.slots, node.gpus)
+            self.loop_capacities[member] = LoopCapacity(node.slots, node.gpus)
             if node.problems:
                 ill[member] = node
             slots += node.slots

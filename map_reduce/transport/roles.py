@@ -25,7 +25,7 @@ from map_reduce.messages import (
     ClientRequest,
     GetJob,
     GetLoopData,
-    GetLoopNews,
+    GetLoopEvents,
     GetTasks,
     OrderLoop,
     PutPiece,
@@ -41,7 +41,7 @@ WARN_DAYS = 14
 
 _ABOUT_A_JOB = (
     *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob),
-    *(OrderLoop, GetLoopNews, GetLoopData, AttendLoop, AwaitLoopAnswers),
+    *(OrderLoop, GetLoopEvents, GetLoopData, AttendLoop, AwaitLoopAnswers),
 )
 
 

@@ -11,7 +11,7 @@ from map_reduce.loops.lender import Lender, LenderHooks
 from map_reduce.loops.scheduler import NO_MASTER
 from map_reduce.messages.base import Message
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.messages.loops import GetLoopNews
+from map_reduce.messages.loops import GetLoopEvents
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.work import (
     AttemptId,
@@ -139,11 +139,11 @@ class LendingNode:
         hooks = LenderHooks(self._on_events, str, _ignore, _ignore, _ignore, _no_cache, _no_cache)
         self.lender = Lender(cast(WorkerPool, pool), 0, folder, hooks)
         self._handlers = self.lender.answers()
-        self._held: dict[GetLoopNews, Callable[[Message], None]] = {}
+        self._held: dict[GetLoopEvents, Callable[[Message], None]] = {}
         self._clear_absent()
 
     def ask(self, message: Message, reply: Callable[[Message], None]) -> None:
-        if isinstance(message, GetLoopNews) and not self.lender.has_news(message):
+        if isinstance(message, GetLoopEvents) and not self.lender.has_events(message):
             self._held[message] = reply
             self.pool.time.after(HOLD_S, self._release, message, reply)
         else:
@@ -165,13 +165,13 @@ class LendingNode:
 
     def _release_ready(self, job_id: str) -> None:
         for message, reply in [*self._held.items()]:
-            if message.job_id == job_id and self.lender.has_news(message):
+            if message.job_id == job_id and self.lender.has_events(message):
                 self._release(message, reply)
 
-    def _release(self, message: GetLoopNews, reply: Callable[[Message], None]) -> None:
+    def _release(self, message: GetLoopEvents, reply: Callable[[Message], None]) -> None:
         if self._held.get(message) is reply:
             del self._held[message]
-            reply(self._handlers[GetLoopNews](message))
+            reply(self._handlers[GetLoopEvents](message))
 
     def _clear_absent(self) -> None:
         if self.is_alive:

@@ -16,12 +16,12 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.lanes import FeedLane
 from map_reduce.messages.loops import (
     EndLoop,
-    GetLoopNews,
+    GetLoopEvents,
     LinkCleared,
+    LoopCapacity,
     LoopEvents,
     LoopOrder,
     LoopOver,
-    LoopRoom,
     OrderLoop,
     PutData,
     name_attendance,
@@ -208,7 +208,7 @@ class _SimulatedLink:
         return self._is_open and self._loop.script.is_connected and self._node.is_reachable
 
     def _fetch(self) -> None:
-        self._send(GetLoopNews(self._job_id, self._number, self._received, self._ordered))
+        self._send(GetLoopEvents(self._job_id, self._number, self._received, self._ordered))
 
     def _send(self, request: Message) -> None:
         self._world.time.at(self._world.draw_delay_us(), None, self._arrive, request)
@@ -241,9 +241,9 @@ class _SimulatedLink:
         if not self._is_open:
             self.flush()
             return
-        if not isinstance(reply, LoopRoom):
+        if not isinstance(reply, LoopCapacity):
             self._world.tell(self._job_id, "from", member, reply)
-        if isinstance(reply, LoopRoom):
+        if isinstance(reply, LoopCapacity):
             scheduler.note_capacity(member, reply)
         elif isinstance(reply, LoopEvents):
             self._received += len(reply.events)

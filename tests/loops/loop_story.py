@@ -7,7 +7,7 @@ from map_reduce.loops.lanes import LaneScheduler
 from map_reduce.loops.ledger import LoopBatch
 from map_reduce.loops.scheduler import LoopSettings
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.loops import LoopRoom
+from map_reduce.messages.loops import LoopCapacity
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import Failed, Failure, Functions, TaskRules
@@ -38,7 +38,7 @@ class LoopStory:
             self.scheduler = LaneScheduler(settings, limits, lambda: self.now_s)
         self.ledger = self.scheduler.ledger
         for member, count in slots.items():
-            self.scheduler.note_capacity(member, LoopRoom(count))
+            self.scheduler.note_capacity(member, LoopCapacity(count))
 
     def act(self):
         """Return the new orders."""

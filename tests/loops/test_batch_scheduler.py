@@ -6,7 +6,7 @@ from loop_story import A, B, C, LoopStory, failed_at
 from map_reduce.loops.batches import PART_BYTES
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LOSSES_MAX
-from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopRoom
+from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopCapacity
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.tally import COUNTERS_MAX, Tally
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
@@ -70,8 +70,8 @@ def test_nodes_get_batches_by_their_slots_and_the_rest_waits():
 def test_a_limit_for_workers_holds_for_all_nodes_and_keeps_the_same_workers():
     story = LoopStory({B: 2}, workers_max=3)
     assert [node for node, _ in started(story.add(1, 1))] == [B, B]
-    story.scheduler.note_capacity(A, LoopRoom(2))
-    story.scheduler.note_capacity(C, LoopRoom(2))
+    story.scheduler.note_capacity(A, LoopCapacity(2))
+    story.scheduler.note_capacity(C, LoopCapacity(2))
     assert started(story.add(*[1] * 6)) == [(A, range(2, 3))]
     assert started(end(story, 0)) == [(B, range(3, 4))]
     assert [node for node, _ in started(story.lose(B))] == [C, A]
@@ -88,7 +88,7 @@ def test_later_batches_are_withdrawn_for_an_earlier_one():
 def test_a_waiting_batch_moves_to_a_node_that_joins():
     story = LoopStory({A: 1})
     story.add(1, 1, 1)
-    story.scheduler.note_capacity(B, LoopRoom(1))
+    story.scheduler.note_capacity(B, LoopCapacity(1))
     assert stopped(story.act()) == [(2, True)]
     assert story.act() == []
     assert started(withdraw(story, 2)) == [(B, range(2, 3))]
@@ -97,7 +97,7 @@ def test_a_waiting_batch_moves_to_a_node_that_joins():
 def test_a_batch_that_is_withdrawn_too_late_counts_once():
     story = LoopStory({A: 1})
     story.add(1, 1)
-    story.scheduler.note_capacity(B, LoopRoom(1))
+    story.scheduler.note_capacity(B, LoopCapacity(1))
     assert stopped(story.act()) == [(1, True)]
     assert end(story, 0) + end(story, 1) == []
     assert story.answered == [0, 1]
@@ -179,7 +179,7 @@ def test_a_batch_that_is_lost_again_and_again_fails_the_loop():
     story.add(1)
     for _ in range(LOSSES_MAX + 1):
         assert story.ledger.failure is None
-        story.scheduler.note_capacity(A, LoopRoom(1))
+        story.scheduler.note_capacity(A, LoopCapacity(1))
         assert started(story.act()) == [(A, range(1))]
         story.lose(A)
     assert "it is silent" in story.ledger.failure.message
@@ -198,7 +198,7 @@ def test_too_many_counters_stop_the_batches_that_still_run():
 def test_the_options_limit_the_slots_of_a_node():
     story = LoopStory({A: 8, B: 8}, workers_per_node=3, gpus_per_worker=2, avoided_nodes=(C,))
     for member, gpus in ((A, 5), (B, 16), (C, 16)):
-        story.scheduler.note_capacity(member, LoopRoom(8, gpus))
+        story.scheduler.note_capacity(member, LoopCapacity(8, gpus))
     assert {member: node.slots for member, node in story.scheduler.nodes.items()} == {A: 2, B: 3}
 
 
@@ -207,7 +207,7 @@ def test_a_loop_fails_for_gpus_only_when_all_nodes_have_answered():
     story.add(1)
     story.scheduler.note_members([A, B])
     assert story.ledger.failure is None
-    story.scheduler.note_capacity(B, LoopRoom(2))
+    story.scheduler.note_capacity(B, LoopCapacity(2))
     story.scheduler.note_members([A, B])
     assert "GPU" in story.ledger.failure.message
 

@@ -6,7 +6,7 @@ from loop_story import A, B, LoopStory, failed_at
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
-from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopRoom
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopCapacity
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
@@ -306,7 +306,7 @@ def test_a_node_that_has_cleared_its_lanes_gives_their_unused_calls_back(started
     story, *lanes = begin({A: 2}, 9, 2, calls_max=8)
     story.scheduler.settle_calls(A, dict(zip((lane.id for lane in lanes), started, strict=False)))
     story.lose(A)
-    story.scheduler.note_capacity(A, LoopRoom(1))
+    story.scheduler.note_capacity(A, LoopCapacity(1))
     story.tick(10)
     assert [lane.allowance.total for lane in lanes_of(story)[2:]] == [left]
 

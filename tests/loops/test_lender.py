@@ -30,10 +30,10 @@ from map_reduce.messages.loops import (
     DropData,
     EndLoop,
     GetLoopData,
-    GetLoopNews,
+    GetLoopEvents,
     LinkCleared,
+    LoopCapacity,
     LoopOver,
-    LoopRoom,
     OrderLoop,
     PutData,
     name_attendance,
@@ -62,7 +62,7 @@ ITEMS = InlineItems(b"", 1, 0, False)
 BATCH, LANE = MapWork(ITEMS, 1), LaneWork(CallWork(CallLimits(2), Allowance()))
 DONE = MapOutput("", (), Counts())
 LARGE = replace(DONE, kept=KeptOutput(OutputPart(1, b"", BlockRef("", 7, b""))))
-CAPACITY = LoopRoom(2, 1)
+CAPACITY = LoopCapacity(2, 1)
 WAIT_S = 30
 
 
@@ -112,7 +112,7 @@ class FakeNode:
             refusal=lambda: self.refusal(),
             wrote=lambda job_id, lines: None,
             attempt_ended=lambda phase, outcome: None,
-            loop_ended=lambda job, tells_others: self.history.append(job),
+            loop_ended=lambda job, notifies_others: self.history.append(job),
             open_writer=lambda job_id, calls: self.writer,
             open_reader=lambda key: pytest.fail("these loops have no stored answers"),
         )
@@ -125,7 +125,7 @@ class FakeNode:
         return self.ask(OrderLoop(JOB, link, number, orders))
 
     def events(self, received=0, link=1):
-        return self.ask(GetLoopNews(JOB, link, received, 1))
+        return self.ask(GetLoopEvents(JOB, link, received, 1))
 
     def write_results(self):
         (path := self.folder / "output").write_bytes(b"results")
@@ -174,10 +174,10 @@ def test_a_node_that_lacks_earlier_messages_says_so(node):
 
 def test_events_and_their_results_are_kept_until_they_were_received(node):
     node.order(0, PUT_CODE, start(0), start(1))
-    assert not node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
+    assert not node.lender.has_events(GetLoopEvents(JOB, 1, 0, 1))
     node.pool.tasks[0].ended(LARGE, node.write_results())
     node.pool.tasks[1].ended(DONE, None)
-    assert node.lender.has_news(GetLoopNews(JOB, 1, 1, 1))
+    assert node.lender.has_events(GetLoopEvents(JOB, 1, 1, 1))
     assert node.events() == node.events()
     large, small = node.events().events
     assert node.ask(GetLoopData(JOB, large.outcome.kept.part.ref.name, 2, 99)).data == b"sults"
@@ -258,7 +258,7 @@ def test_the_end_leaves_only_an_entry_in_the_history(node, shown, noted):
 def test_the_script_learns_why_its_loop_was_cancelled(node):
     node.order(0, PUT_CODE, start(0), show("map"))
     node.lender.end(JOB, "cancelled by Ann")
-    assert node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
+    assert node.lender.has_events(GetLoopEvents(JOB, 1, 0, 1))
     replies = node.events(), node.order(1, start(1)), node.ask(GetLoopData(JOB, CODE.name, 0, 9))
     assert {*replies} == {LoopOver("cancelled by Ann")}
     assert "cancelled by Ann" in node.lender.board.status(JOB, None).failure.message
@@ -299,7 +299,7 @@ def test_the_loop_of_an_absent_script_has_a_provisional_end_and_can_go_on(node, 
     leave()
     assert node.order(1, PUT_CODE, start(1)) == CAPACITY
     assert (node.tasks, node.files, node.events()) == ([], [], LinkCleared())
-    assert node.lender.has_news(GetLoopNews(JOB, 1, 0, 1))
+    assert node.lender.has_events(GetLoopEvents(JOB, 1, 0, 1))
     assert node.order(0, PUT_CODE, start(1), show("map"), link=2) == CAPACITY
     assert (node.tasks, node.lender.board.status(JOB, None).progress.phase) == ([1], "map")
     node.order(1, show("done"), EndLoop(), link=2)
@@ -320,7 +320,7 @@ def test_the_loop_of_an_absent_script_can_be_cancelled(node, leave):
     node.lender.end(JOB, "cancelled by Ann")
     assert node.events() == node.order(0, link=2) == LoopOver("cancelled by Ann")
     assert node.history[-1].failure.message == "cancelled by Ann"
-    assert node.lender.has_news(AttendLoop(JOB, 1))
+    assert node.lender.has_events(AttendLoop(JOB, 1))
 
 
 def test_the_answers_and_the_calls_of_lanes_await_an_absent_script(node, leave):

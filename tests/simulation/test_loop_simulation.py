@@ -41,7 +41,7 @@ MUTANTS = {
     "waiting results are bounded": (LoopLedger, "_is_held_back", do_nothing, "L7", 3),
     "lanes queue few large items": (lanes, "AHEAD_BYTES_MAX", math.inf, "L7", 9),
     "absent scripts are cleared": (lender, "SCRIPT_ABSENT_S", 1800, "L8", 0),
-    "events wake their request": (lender.Lender, "has_news", do_nothing, "L9", 2),
+    "events wake their request": (lender.Lender, "has_events", do_nothing, "L9", 2),
     "batches make room": (BatchScheduler, "_find_blocker", do_nothing, "L10", 15),
     "lanes make room": (LaneScheduler, "_preempt_if_urgent", do_nothing, "L10", 17),
     "idle lanes end": (FairQueue, "keeps_others_waiting", do_nothing, "L11", 28),

@@ -32,7 +32,7 @@ from map_reduce.loops.ledger import ItemOutcomes
 from map_reduce.loops.scheduler import LoopScheduler
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member, distance, identifier_of
-from map_reduce.messages.loops import LoopEvent, LoopRoom
+from map_reduce.messages.loops import LoopCapacity, LoopEvent
 from map_reduce.messages.work import Failure
 from map_reduce.session.cluster import Session
 
@@ -132,7 +132,7 @@ class LoopDriver:
             storing_s = SETTLE_S_MAX + STORE_S_MAX if self._scheduler.has_cache else 0
             self._thread.join(END_S_MAX + storing_s + 1)
 
-    def note_capacity(self, link: NodeLink, capacity: LoopRoom) -> None:
+    def note_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
         self.call_soon(partial(self._on_capacity, link, capacity))
 
     def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
@@ -246,7 +246,8 @@ class LoopDriver:
                 link = kind(session, self._identity.job_id, member, number, self._data, self)
                 link.open()
                 self._links[member] = link
-                if (capacity := session.rooms.get(member)) is not None:  # that saves a round trip
+                # A known capacity saves a round trip.
+                if (capacity := session.loop_capacities.get(member)) is not None:
                     self._scheduler.note_capacity(member, capacity)
 
     def _on_members(self, members: Sequence[Member]) -> None:
@@ -259,10 +260,10 @@ class LoopDriver:
         self._set_members(members)
         self._scheduler.note_members(members)
 
-    def _on_capacity(self, link: NodeLink, capacity: LoopRoom) -> None:
+    def _on_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
         self.reached_s = max(self.reached_s, link.reached_s)
         if self._links.get(link.member) is link:
-            self._session.rooms[link.member] = capacity
+            self._session.loop_capacities[link.member] = capacity
             self._scheduler.note_capacity(link.member, capacity)
             times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
             self._scheduler.round_trip_s = times[len(times) // 2] if times else 0.0
@@ -296,7 +297,7 @@ class LoopDriver:
         link.close(ends_loop=False)
         del self._links[member], self._silent_rounds[member]
         self._lost.add(member)
-        self._session.rooms.pop(member, None)
+        self._session.loop_capacities.pop(member, None)
         self._scheduler.lose(member, reason)
         self._shown_s = -math.inf
 

@@ -29,14 +29,14 @@ from map_reduce.messages.loops import (
     DropData,
     EndLoop,
     GetLoopData,
-    GetLoopNews,
+    GetLoopEvents,
     LinkCleared,
+    LoopCapacity,
     LoopData,
     LoopEvent,
     LoopEvents,
     LoopOrder,
     LoopOver,
-    LoopRoom,
     OrderLoop,
     PutData,
     ShowLoop,
@@ -81,7 +81,7 @@ class LinkIsCleared(Refused):
 class LinkListener(Protocol):
     """Receives the replies from links. Any thread can call it, and it never waits."""
 
-    def note_capacity(self, link: NodeLink, capacity: LoopRoom) -> None: ...
+    def note_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None: ...
 
     def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None: ...
 
@@ -205,7 +205,7 @@ class NodeLink:
     def _order(self, orders: list[LoopOrder]) -> None:
         message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
         asked_s = time.monotonic()
-        capacity = self._ask(message, LoopRoom)
+        capacity = self._ask(message, LoopCapacity)
         taken_s = time.monotonic() - asked_s
         self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
         self.reached_s = asked_s
@@ -214,7 +214,7 @@ class NodeLink:
 
     def _fetch_events(self, hold_s: float) -> list[LoopEvent]:
         """Return the next events, with all results inline."""
-        message = GetLoopNews(self._job_id, self._number, self._received, self._ordered, hold_s)
+        message = GetLoopEvents(self._job_id, self._number, self._received, self._ordered, hold_s)
         events = [*self._ask(message, LoopEvents).events]
         for place, event in enumerate(events):
             if isinstance(event, BatchEnded):

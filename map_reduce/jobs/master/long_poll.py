@@ -23,7 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, GetLoopNews, Request
+from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, GetLoopEvents, Request
 from map_reduce.messages.loops import AttendLoop, name_attendance
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.system.files import open_files_max
@@ -47,7 +47,7 @@ class LongPolls:
 
     Args:
         changes: reports the starts and ends of jobs here, and verdicts, after they are stored.
-        job_has_news, has_verdict, loop_has_news: whether the answer to such a request is ready.
+        job_has_news, has_verdict, loop_has_events: whether the answer to such a request is ready.
     """
 
     def __init__(
@@ -55,14 +55,14 @@ class LongPolls:
         changes: ChangeListeners,
         job_has_news: Callable[[GetJob], bool],
         has_verdict: Callable[[str], bool],
-        loop_has_news: Callable[[GetLoopNews | AttendLoop], bool] = lambda message: True,
+        loop_has_events: Callable[[GetLoopEvents | AttendLoop], bool] = lambda message: True,
         *,
         holds_max: int,
     ) -> None:
         self._changes = changes
         self._job_has_news = job_has_news
         self._has_verdict = has_verdict
-        self._loop_has_news = loop_has_news
+        self._loop_has_events = loop_has_events
         self._holds_max = holds_max
         self._lock = threading.Lock()
         self._open: set[LongPoll] = set()
@@ -73,13 +73,15 @@ class LongPolls:
         body = request.body
         if isinstance(body, GetJob):
             return self._hold(body.job_id, body.hold_s, partial(self._job_has_news, body))
-        if isinstance(body, GetLoopNews):
-            return self._hold(body.job_id, body.hold_s, partial(self._loop_has_news, body))
+        if isinstance(body, GetLoopEvents):
+            return self._hold(body.job_id, body.hold_s, partial(self._loop_has_events, body))
         if isinstance(body, GetCheck):
             return self._hold(body.check_id, body.hold_s, partial(self._has_verdict, body.check_id))
         if isinstance(body, AttendLoop):
             name = name_attendance(body.job_id, body.link)
-            return self._hold(name, body.hold_s, partial(self._loop_has_news, body), CUT_OFF_S_MAX)
+            return self._hold(
+                name, body.hold_s, partial(self._loop_has_events, body), CUT_OFF_S_MAX
+            )
         return None
 
     def is_held(self, name: str) -> bool:
