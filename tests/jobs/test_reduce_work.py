@@ -41,7 +41,7 @@ def test_the_sources_are_those_that_were_given(sources):
 
 def test_a_row_of_a_node_that_is_not_named_is_no_message():
     for place in (-1, 1):
-        with pytest.raises(ValueError, match="missing in the list"):
+        with pytest.raises(ValueError, match="missing from the list"):
             ReduceWork(0, 1, 1, "", (Address("a", 1),), ((place, "x", 0, 1),))
 
 

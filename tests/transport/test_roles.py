@@ -31,7 +31,7 @@ CLIENTS_ASK = {
     *("GetPlace", "GetArcs", "CompareArc", "GetReplica", "GetRecord", "ListRecords"),
     *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
     *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob"),
-    *("OrderLoop", "GetLoopNews", "GetLoopData", "AttendLoop", "AwaitLoopAnswers"),
+    *("OrderLoop", "GetLoopEvents", "GetLoopData", "AttendLoop", "AwaitLoopAnswers"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
     *("ReadCached", "DeleteCached", "GetCacheState"),

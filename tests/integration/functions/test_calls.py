@@ -145,7 +145,7 @@ def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server
 def test_a_job_whose_service_is_dead_says_so_and_ends(server, service):
     service.answer = lambda number, count: 503
     calls = server.read(range(100_000), options=SKIP)
-    with pytest.raises(BadRecordsError, match=r"records in a row have failed.*503"):
+    with pytest.raises(BadRecordsError, match=r"records in a row failed.*503"):
         calls.map(client_of(service), concurrency=10, retry=Retry(2, backoff_s=0.01)).collect()
     assert len(service.calls) < 2000
 
@@ -153,7 +153,7 @@ def test_a_job_whose_service_is_dead_says_so_and_ends(server, service):
 def test_failures_in_a_row_are_counted_over_all_tasks(server, service):
     service.answer = lambda number, count: 401
     calls = server.read(range(150), options=SKIP).map(client_of(service), concurrency=4)
-    with pytest.raises(BadRecordsError, match=r"records in a row have failed.*401"):
+    with pytest.raises(BadRecordsError, match=r"records in a row failed.*401"):
         calls.collect()
 
 
