@@ -153,8 +153,8 @@ def test_bad_records_of_a_preview_are_saved(shell):
         ("t.csv --reduce count", "--where '$city == \"Oslo\"'", 1, "write (.*)", "2\n"),
         ("doubt.csv --where 'row[\"n\"] > 7' -g k", "", 1, "with (--decimal ,)", "a\nb\n"),
         ("a.log --total", "", 2, "such as (.*)", "4\n"),
-        ("a.log --map 'int(f[3])' --head 9", "", 1, "out: (.*)", "981\n7\n8982\n"),
-        ("a.log --map 'int(f[3])' --reduce max", "", 1, "out: (.*)", "8982\n"),
+        ("a.log --map 'int(f[3])' --head 9", "", 1, "keys: (.*)", "981\n7\n8982\n"),
+        ("a.log --map 'int(f[3])' --reduce max", "", 1, "keys: (.*)", "8982\n"),
         ("a.log --reduce count --sort-values --top 1", "-g 1", 2, "or (--map '.*?')", None),
     ],
 )

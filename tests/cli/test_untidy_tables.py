@@ -90,7 +90,7 @@ def test_a_job_that_sorts_numerals_as_text_gives_a_warning(shell):
 
 def test_csv_says_how_many_cells_it_has_changed(shell):
     assert shell("formulas.csv --csv") == '"\'=k","n"\n\'=1+1,-4\n"a;=2",\'-inf\n'
-    assert "has changed 3 of the cells" in shell.messages
+    assert "changed 3 of the cells" in shell.messages
     assert "such as '=1+1'" in shell.messages
     shell("months.csv --csv")
     assert "csv-raw" not in shell.messages
