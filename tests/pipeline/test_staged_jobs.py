@@ -173,7 +173,7 @@ def test_an_estimate_makes_few_calls(server, calls):
     text = str(server.explain(["a"] * 6000, map, total, options=Options(rate="100/s")))
     assert calls.count("map") == 8
     assert "map was called for 8 of them" in text
-    assert "about 6,000; at its rate they take at least" in text
+    assert "(about 6,000); at its rate they take at least" in text
 
 
 @pytest.mark.long
