@@ -135,6 +135,7 @@ def test_only_the_batch_that_fails_is_searched():
 
 def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
     monkeypatch.setattr(holding, "HELD_ITEMS_MAX", 100)
+    monkeypatch.setattr(fusion, "LIST_S_MAX", 1000)  # lists are as long as on the fastest machine
     alive, most = weakref.WeakSet(), 0
 
     class Frame:
@@ -152,7 +153,7 @@ def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
 
     results, tally = run(Steps((frames, 0), (lambda batch: [len(batch)], 8)), [30_000, 30_001, 2])
     assert (sum(results[None]), tally.records_skipped) == (30_002, 1)
-    assert most < 15_000
+    assert most < 5 * fusion.ITEMS_AT_A_TIME < 30_000
 
 
 def test_a_second_try_gets_the_record_as_it_was_read():
