@@ -1,6 +1,7 @@
 """Time a filter, a join and a sum over wide Parquet files, with each option and without.
 
     python benchmarks/run.py speed/options [--scale 0.3] [--rounds 3] [--options cache ...]
+    python benchmarks/run.py speed/options --side list      join with a list, sum and sort
 
 The files are tables of TPC-H. Each run is a whole process, and begins with an empty cache. The exit
 status is 1 if a run fails, or if the answers differ.
@@ -33,6 +34,7 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=0.3)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--options", nargs="+", choices=OPTIONS, default=OPTIONS)
+    parser.add_argument("--side", choices=("file", "list"), default="file")
     parser.add_argument("--tables", type=Path, help="a folder that keeps the tables for later runs")
     parser.add_argument("--processor", action="store_true", help="compare processor times")
     flags = parser.parse_args()
@@ -42,8 +44,9 @@ def main() -> None:
         tables = Path(flags.tables or env["TMPDIR"], f"{flags.scale:g}")
         if not tables.exists():
             data.make_tables(tables, flags.scale)
+        arguments = str(tables), flags.side
         contenders = [
-            measure.Contender(option, (sys.executable, PROGRAM, option, str(tables)), empty_cache)
+            measure.Contender(option, (sys.executable, PROGRAM, option, *arguments), empty_cache)
             for option in ("none", *flags.options)
         ]
         records = measure.compete(contenders, flags.rounds, env)
