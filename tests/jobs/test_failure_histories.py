@@ -42,7 +42,7 @@ def test_a_failure_before_the_takeover_counts_after_it(splits):
     cluster.take_over()
     fail(cluster, failed_at("map", 7))
     assert cluster.ending.failure
-    assert "The same has happened in attempt 1 on" in cluster.ending.failure.message
+    assert "The same happened in attempt 1 on" in cluster.ending.failure.message
 
 
 def test_a_new_master_confirms_an_unrecorded_failure_again():

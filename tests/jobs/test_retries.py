@@ -82,7 +82,7 @@ def test_the_same_exception_at_the_same_record_fails_the_job():
     assert failure.kind == "MapError"
     assert failure.message.splitlines() == [
         "at record 7: ValueError",
-        f"The same has happened in attempt 1 on {first.node}, so it was not tried again.",
+        f"The same happened in attempt 1 on {first.node}, so it was not tried again.",
     ]
 
 
@@ -112,7 +112,7 @@ def test_out_of_time_is_tried_once_more():
     fail(cluster, timeout())
     assert cluster.ending is None
     fail(cluster, timeout())
-    assert "The same has happened in attempt 1" in failure_of(cluster).message
+    assert "The same happened in attempt 1" in failure_of(cluster).message
 
 
 def test_a_failure_that_is_certain_to_recur_ends_the_job_at_once():
@@ -196,7 +196,7 @@ def test_failures_at_no_record_are_bounded_as_ever():
     cluster = cluster_of(rules=ANY)
     fail(cluster, failed_at("combine", -1))
     fail(cluster, failed_at("combine", -1))
-    assert "The same has happened" in failure_of(cluster).message
+    assert "The same happened" in failure_of(cluster).message
     cluster = cluster_of(rules=ANY)
     fail(cluster, timeout())
     fail(cluster, timeout())

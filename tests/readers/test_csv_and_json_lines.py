@@ -26,9 +26,6 @@ from map_reduce.readers.csv import rows as csv_rows
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.text.lines import Undecodable
 
-pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
-
-
 LETTERS = st.sampled_from(["a", "ü", "\n", '"', ",", ";", " ", "\r\n", "some words"])
 CELLS = st.lists(LETTERS, max_size=4).map("".join)
 TABLES = st.lists(st.tuples(CELLS, CELLS, CELLS), max_size=6)

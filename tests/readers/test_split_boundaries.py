@@ -23,8 +23,6 @@ from map_reduce.readers.text import line_endings
 from map_reduce.readers.text.cp1252 import PLACE_BYTES, PLACES
 from map_reduce.readers.text.lines import Undecodable
 
-pytestmark = pytest.mark.filterwarnings("ignore:quotes make one row")
-
 
 def read_splits(splits: Any, **how: Any) -> list[tuple[int, Any]]:
     """Bad records have only their text, since the advice depends on the rows before them."""

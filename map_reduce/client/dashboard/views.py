@@ -41,7 +41,7 @@ _FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function
 _IN_USER_CODE = re.compile(r"  (?:in \w+, )?(?:at|near|after about) |  in .+ at .+:\d")
 
 
-_TRIES = re.compile(r"The same has happened in |This was the last of ")
+_TRIES = re.compile(r"The same (has )?happened in |This was the last of ")
 
 
 _ON = re.compile(r"  on node ")

@@ -53,7 +53,7 @@ def repeated(task: Task, last: Failure) -> Failure:
     )
     return Failure(
         last.kind,
-        f"{last.message}\nThe same has happened in {tries}, so it was not tried again.",
+        f"{last.message}\nThe same happened in {tries}, so it was not tried again.",
         last.exception,
         last.output,
         last.call,

@@ -223,7 +223,7 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
 
     with pytest.raises(KeyError) as caught:
         server.startup(["a"], broken, sum_of).result(WAIT_S)
-    assert "The same has happened in attempt 1" in str(caught.value)
+    assert "The same happened in attempt 1" in str(caught.value)
     assert len(set(attempts.read_text().split())) == 2
 
 
