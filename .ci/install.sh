@@ -29,6 +29,24 @@ install_basics() {
     command -v cc >/dev/null || apt_install gcc libc6-dev python3-dev || say 'No C compiler'
 }
 
+# Debian and Ubuntu build their Python with profile-guided optimization. The default build of pyenv
+# lacks it, and needs far longer for the tests.
+prefer_system_python() {
+    local python=/usr/bin/python3 name
+    command -v apt-get >/dev/null || return 0
+    case $(describe_python $python) in
+        "ok "*) [ -x $python-config ] || apt_install python3-dev || return 0 ;;
+        "bare "*) apt_install python3-venv python3-dev || return 0 ;;
+        *) return 0 ;;
+    esac
+    mkdir "$WORK/bin" # so that no other program of /usr/bin moves to the front
+    for name in python3 "$(basename "$(readlink -f $python)")"; do
+        printf '#!/bin/sh\nexec %s "$@"\n' $python >"$WORK/bin/$name"
+        chmod +x "$WORK/bin/$name"
+    done
+    PATH=$WORK/bin:$PATH
+}
+
 # For the chosen steps. If an installation fails, its step says that it is skipped.
 install_programs() (
     set +e

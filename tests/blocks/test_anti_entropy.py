@@ -112,6 +112,7 @@ EVERYTHING = Arc(Identifier(0), Identifier(0))
 MANY = [block(f"job/{number}") for number in range(5000)]
 
 
+@pytest.mark.long
 @given(
     gone_here=st.sets(st.integers(0, 4999), max_size=5),
     gone_there=st.sets(st.integers(0, 4999), max_size=5),
@@ -192,6 +193,7 @@ def test_a_member_cannot_lack_what_it_was_not_asked_for(reply):
         perform(query_missing(PEER, MANY[:3]), lambda ask: reply)
 
 
+@pytest.mark.long
 def test_a_quiet_ring_costs_one_question_for_each_copy_and_few_for_strays():
     world = World(members(10), 5)
     world.held[world.ring[0]].update(MANY[:500])

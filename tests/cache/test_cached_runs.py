@@ -202,6 +202,7 @@ TestEditsAndRuns.settings = settings(
 )
 
 
+@pytest.mark.slow
 def test_each_kind_of_edit_once():
     edits = EditsAndRuns()
     try:

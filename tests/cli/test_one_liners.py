@@ -79,6 +79,7 @@ def test_the_first_example_is_what_a_terminal_shows(shell, monkeypatch):
     assert shell(arguments) == table
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed")
 def test_all_other_commands_run_as_they_are_pasted(tmp_path):
     """In a folder like a fresh clone, in which they write only below ``out``."""

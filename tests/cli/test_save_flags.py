@@ -15,6 +15,7 @@ def _files(working_folder):
     Path("t.csv").write_text("city,n\nRome,1\nOslo,2\n")
 
 
+@pytest.mark.long
 def test_a_single_file_is_replaced_only_if_the_mode_says_so(shell):
     shell("t.csv --key city --reduce count --sort --output o.csv --single-file")
     assert Path("o.csv").read_text() == "city,count\nOslo,1\nRome,1\n"
@@ -39,6 +40,7 @@ def test_files_are_limited(shell):
     assert len([*Path("o.csv.gz").glob("part-*")]) == 2
 
 
+@pytest.mark.long
 def test_files_without_rows_have_their_columns(shell):
     shell("t.csv --where False --key city --reduce count --output o.csv --single-file")
     assert Path("o.csv").read_text() == "city,count\n"

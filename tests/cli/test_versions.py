@@ -28,6 +28,7 @@ def test_the_command_prints_the_version_and_the_digest(capsys: pytest.CaptureFix
     assert capsys.readouterr().out == f"map-reduce {VERSION} (code {digest_code()})\n"
 
 
+@pytest.mark.long
 def test_what_up_installs_has_the_digest_of_the_clone(tmp_path: Path) -> None:
     with zipfile.ZipFile(
         release._write_wheel(tmp_path / "a.whl", release._list_library())

@@ -57,6 +57,7 @@ def test_a_job_without_a_master_shows_no_time(monkeypatch):
     assert "took       91 s" in str(records.find_cluster_record(access, "job"))
 
 
+@pytest.mark.long
 def test_jobs_are_listed_and_attached_to():
     with ServerInterface(quiet=True, slots=1) as server:
         assert server.jobs() == []
@@ -66,6 +67,7 @@ def test_jobs_are_listed_and_attached_to():
         assert server.attach(info.id).result(30) == {"a": 1, "b": 1}
 
 
+@pytest.mark.long
 @pytest.mark.real_time("results expire after a second")
 def test_results_that_nobody_fetches_are_deleted_when_the_jobs_time_is_over():
     with ServerInterface(quiet=True, slots=1) as server:

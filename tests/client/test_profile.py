@@ -37,6 +37,7 @@ def test_own_time_and_total_time_of_functions() -> None:
     assert function_times(stacks) == (FunctionTime("a", 5.0, 7.0), FunctionTime("b", 2.0, 6.0))
 
 
+@pytest.mark.long
 def test_a_profiled_job_reports_the_time_of_its_functions() -> None:
     with ServerInterface(slots=2, quiet=True) as server:
         options = Options(profile=True)

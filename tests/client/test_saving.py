@@ -117,6 +117,7 @@ def test_results_without_an_order_have_no_largest():
 PAIRS = st.lists(st.tuples(st.text(), st.none() | st.integers() | st.text() | st.lists(st.text())))
 
 
+@pytest.mark.long
 @settings(max_examples=50, deadline=None)
 @given(st.lists(st.lists(PAIRS, max_size=3), max_size=3))
 def test_json_lines_come_back_as_they_were(tmp_path_factory, parts):

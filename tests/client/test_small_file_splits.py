@@ -147,6 +147,7 @@ def test_packed_files_share_splits_with_others(tmp_path):
     assert [text.path for split in splits for text in split.texts()] == [*map(str, paths)]
 
 
+@pytest.mark.long
 def test_a_split_has_no_more_files_than_an_order_can_name(tmp_path):
     paths = write_all(tmp_path, [1] * 20) * 110
     assert max(counts(make_plan(paths, 1))) <= FILES_PER_SPLIT_MAX

@@ -390,7 +390,7 @@ def test_only_strong_validators_are_versions(info, is_strong):
     assert bool(strong_version(info)) == is_strong
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_remote_files_are_known_by_their_versions(tmp_path, monkeypatch):
     pytest.importorskip("moto", reason="of the extra test")
     from loopback_only import loopback_only

@@ -91,6 +91,7 @@ def addresses(containers: list[str]) -> list[str]:
     return docker("inspect", "--format", where, *containers).split()
 
 
+@pytest.mark.slow
 def test_renewed_certificates_reach_nodes_that_run(compose: Compose) -> None:
     compose("up", "--detach", "--no-build", "--scale", f"node={NODES}")
     client(compose, AWAIT_RING)
@@ -103,6 +104,7 @@ def test_renewed_certificates_reach_nodes_that_run(compose: Compose) -> None:
     assert docker("inspect", "--format", restarts, *nodes).splitlines() == ["0 true"] * NODES
 
 
+@pytest.mark.slow
 def test_after_a_reboot_with_other_addresses_all_is_there(compose: Compose) -> None:
     compose("up", "--detach", "--no-build", "--scale", f"node={NODES}")
     job = client(compose, SUBMIT)

@@ -7,6 +7,8 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from containers.docker_cluster import ROOT, Cluster, docker, wait_until
 from lib import words
 from map_reduce.client.server_interface import ServerInterface
@@ -59,6 +61,7 @@ def test_from_one_command_to_words_counted_from_the_host_and_from_a_container(
     assert "no container of the cluster" in cluster.script("batch_kill", "test")
 
 
+@pytest.mark.slow
 def test_containers_of_an_interrupted_run_are_removed(cluster: Cluster) -> None:
     run = subprocess.Popen(
         [str(ROOT / "scripts/batch_run"), "test", "4", "--no-build"],
@@ -79,6 +82,7 @@ def test_containers_of_an_interrupted_run_are_removed(cluster: Cluster) -> None:
     assert "Removing containers that an earlier run has left" in output
 
 
+@pytest.mark.slow
 def test_following_goes_on_when_nodes_are_restarted_and_ends_with_the_script(
     cluster: Cluster,
 ) -> None:
@@ -114,6 +118,7 @@ def test_following_goes_on_when_nodes_are_restarted_and_ends_with_the_script(
     assert cluster.containers() == []
 
 
+@pytest.mark.slow
 def test_two_clusters_are_started_at_once(cluster: Cluster) -> None:
     names = ("test", "test-b")
     runs = [
@@ -134,6 +139,7 @@ def test_two_clusters_are_started_at_once(cluster: Cluster) -> None:
         cluster.script("batch_kill", "test-b", "--now")
 
 
+@pytest.mark.slow
 def test_the_subnet_is_one_that_nobody_has_unless_one_is_asked_for(cluster: Cluster) -> None:
     docker("network", "create", "--subnet", "172.18.0.0/16", cluster.network, check=False)
     cluster.environ["MR_NETWORK"] = "map-reduce-test-second"
@@ -149,6 +155,7 @@ def test_the_subnet_is_one_that_nobody_has_unless_one_is_asked_for(cluster: Clus
     assert cluster.containers() == []
 
 
+@pytest.mark.slow
 def test_the_whole_cluster_restarts_with_what_it_kept(cluster: Cluster) -> None:
     """Stopped in order, and killed: its records, and the results of jobs that had ended."""
     cluster.start(3, "--no-remove", "--keep-data")
@@ -170,6 +177,7 @@ def test_the_whole_cluster_restarts_with_what_it_kept(cluster: Cluster) -> None:
             assert server.attach(job.id).result(60) == {"a": 1, "b": 2}
 
 
+@pytest.mark.slow
 def test_renewed_certificates_reach_nodes_that_run(cluster: Cluster) -> None:
     cluster.start(2)
     began = "{{.State.StartedAt}}"
@@ -194,6 +202,7 @@ def test_renewed_certificates_reach_nodes_that_run(cluster: Cluster) -> None:
     assert docker("inspect", "--format", began, *cluster.containers()) == before
 
 
+@pytest.mark.slow
 def test_a_cluster_grows_and_shrinks(cluster: Cluster) -> None:
     cluster.start(1, "--cpus", "1")
     assert "the ring of 3" in cluster.script("batch_scale", "test", "3")

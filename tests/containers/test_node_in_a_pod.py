@@ -111,6 +111,7 @@ cat /sys/fs/cgroup/memory/memory.oom_control /sys/fs/cgroup/memory.events 2>/dev
 """
 
 
+@pytest.mark.slow
 def test_workers_that_all_fill_the_container_never_use_up_its_memory(image: str) -> None:
     limits = ("--memory", "512m", "--memory-swap", "512m")
     command = ("--network=none", *limits, "--entrypoint", "sh", image, "-euc", FILL)

@@ -40,6 +40,7 @@ def store(request, tmp_path):
     assert not (tmp_path / "blocks").exists()
 
 
+@pytest.mark.long
 @given(data=st.data(), content=st.binary(max_size=300))
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=50)
 def test_pieces_in_any_order_and_repeated_make_the_block(store, data, content):

@@ -41,6 +41,7 @@ def always(reply: Message) -> Handler:
     return lambda request: reply
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_every_message_arrives_as_request_and_as_reply(world: World, kind: type[Message]) -> None:
     seen: list[Request] = []

@@ -85,6 +85,7 @@ def test_it_is_answered_when_its_time_is_over(world: World) -> None:
     assert node.open == 0
 
 
+@pytest.mark.long
 def test_held_requests_do_not_delay_other_requests(
     world: World, threads: ThreadPoolExecutor
 ) -> None:

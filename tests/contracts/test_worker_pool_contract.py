@@ -158,6 +158,7 @@ def test_an_exception_of_user_code_is_an_outcome(pool: WorkerPool) -> None:
     assert NODE in failed.failure.message
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit])
 def test_an_exception_that_ends_programs_ends_the_task_alone(
     pool: WorkerPool, kind: type[BaseException]
@@ -236,6 +237,7 @@ def test_a_task_stopped_while_it_runs_is_not_reported(
     assert stopped.is_empty
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "left"),
     [

@@ -112,7 +112,7 @@ def test_every_thread_of_an_executor_is_used(tmp_path):
         assert meet(server, tmp_path, threads).result(WAIT_S) == {0: 200}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_slots_that_come_later_are_used(tmp_path):
     engine = Threads()
     engine.slots, engine.slots_per_process, engine.threads = 0, 6, ThreadPoolExecutor(6)

@@ -136,6 +136,7 @@ def test_a_crash_is_reported_with_its_record(engine):
         engine.startup(range(64), crash, add).result(WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_record_has_so_much_time_and_memory(engine):
     def takes_for_ever(number, item):
         if item == 50:

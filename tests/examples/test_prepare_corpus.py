@@ -95,6 +95,7 @@ def run_and_compare(folder):
     return {doc["id"] for doc in corpus}, done.stderr
 
 
+@pytest.mark.slow
 def test_a_new_shard_is_signed_alone_and_joins_two_clusters(tmp_path):
     shutil.copytree(SAMPLE, tmp_path / "shards")
     (tmp_path / "shards/shard-2.jsonl").unlink()

@@ -75,6 +75,7 @@ def ask_anthropic(anthropic, url):
         client.models.list()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ask", [ask_urllib, ask_requests, ask_httpx, ask_aiohttp, ask_openai, ask_anthropic]
 )

@@ -243,6 +243,7 @@ def test_tables_give_the_same_on_columns_as_on_rows(data, function, reduce, sett
         compare(function, reduce, split_of(here / "table", Rows("table", columns=used)), settings)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "reduce", [reducers.sum, reducers.mean, SUMMARY], ids=["sum", "mean", "all"]
 )

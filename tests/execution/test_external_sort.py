@@ -105,6 +105,7 @@ ORDERS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("times", [1, 3])
 @pytest.mark.parametrize("order", ORDERS)
 def test_in_whatever_order_keys_come_they_are_written_about_once(order: str, times: int) -> None:
@@ -165,6 +166,7 @@ class Name(str):
     pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("odd", [Name("k0500"), None], ids=["subclass", "None"])
 def test_an_odd_key_among_keys_in_order_does_not_multiply_the_spills(tmp_path, odd):
     def spilled_bytes(middle):

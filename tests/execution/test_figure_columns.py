@@ -80,6 +80,7 @@ def compare(run_once, rows_per_key):
         assert on_columns == run_once()
 
 
+@pytest.mark.long
 @given(st.data(), KEYS, FIGURES, st.sampled_from([1, 1, 99]))
 def test_tables_give_the_same(data, key, figures, rows_per_key):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
@@ -94,6 +95,7 @@ def test_tables_give_the_same(data, key, figures, rows_per_key):
         compare(lambda: run(key, figures, split, []), rows_per_key)
 
 
+@pytest.mark.long
 @given(st.data(), KEYS, FIGURES, st.sampled_from(["", ".", ",", "either"]), st.booleans())
 def test_typed_csv_gives_the_same(data, key, figures, mark, is_inferred):
     choices = [kind for kind in TEXTS if not is_inferred or kind not in ("", "Decimal")]

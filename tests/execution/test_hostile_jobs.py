@@ -392,6 +392,7 @@ def count_calls(monkeypatch, forms):
     return calls
 
 
+@pytest.mark.slow
 def test_random_jobs_give_the_results_of_a_plain_loop(is_compiled, monkeypatch):
     forms = FORMS + COMPILED_FORMS * is_compiled
     calls = count_calls(monkeypatch, forms)

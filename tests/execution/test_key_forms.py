@@ -179,6 +179,7 @@ def test_identity_hashes_are_refused(key: Any) -> None:
         canonical_form(key)
 
 
+@pytest.mark.long
 def test_partitions_are_even() -> None:
     choices = random.Random(1)
     families = {
@@ -235,6 +236,7 @@ def _through_processes(
     return ended
 
 
+@pytest.mark.long
 def test_keys_of_the_users_own_classes_meet_across_processes(tmp_path: Path) -> None:
     # Made here, so they are pickled by value, as the classes of a script are.
     class Kind(enum.Enum):
@@ -270,6 +272,7 @@ def test_keys_of_the_users_own_classes_meet_across_processes(tmp_path: Path) -> 
     assert sorted(values for _, values in results) == sorted(expected)
 
 
+@pytest.mark.long
 def test_a_hash_that_differs_between_processes_is_found(tmp_path: Path) -> None:
     class Shifty:
         def __init__(self, name: str) -> None:
@@ -299,6 +302,7 @@ def test_a_hash_that_differs_between_processes_is_found(tmp_path: Path) -> None:
         assert not failed.retry
 
 
+@pytest.mark.long
 def test_workers_with_different_seeds_are_found(tmp_path: Path) -> None:
     ended = _through_processes(
         lambda index, item: [(item, 1)], list("abcdefgh"), tmp_path, hash_seeds=(1, 1, 2)

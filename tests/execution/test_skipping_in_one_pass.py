@@ -133,6 +133,7 @@ def test_only_the_batch_that_fails_is_searched():
     assert [(bad.where, bad.record) for bad in tally.skipped] == [("item 13, in step 1", "[]")]
 
 
+@pytest.mark.long
 def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
     monkeypatch.setattr(holding, "HELD_ITEMS_MAX", 100)
     monkeypatch.setattr(fusion, "LIST_S_MAX", 1000)  # lists are as long as on the fastest machine

@@ -377,6 +377,7 @@ def test_a_process_that_begins_past_its_bound_gets_a_step():
     assert gauge.is_over()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("combine", "sorts"), [(None, False), (total, False), (None, True)])
 def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
     """Measured by the interpreter's count of objects, which is the same in every run. What is put

@@ -128,6 +128,7 @@ KINDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @given(items=st.lists(st.integers(0, 9), min_size=1, max_size=12), at=st.sets(st.integers(1, 6)))
 @settings(max_examples=15, deadline=None)
@@ -255,6 +256,7 @@ def test_reducing_gives_nothing_back(tmp_path: Path) -> None:
     assert set(given_back) == {None}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["lists", "generator", "combined", "sorted", "added up"])
 def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
     """One maps, the other takes back the rest at any moment."""
@@ -315,6 +317,7 @@ def test_light_records_are_kept() -> None:
     assert set(given_back) == {None}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
     """Also where the quickest way turns out not to be possible."""

@@ -132,6 +132,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CHANGES)
 def test_an_edit_that_can_change_the_output_is_noticed_and_named(run, case):
     script, modules, named = CHANGES[case]
@@ -167,6 +168,7 @@ NO_CHANGES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", NO_CHANGES)
 def test_an_edit_that_cannot_change_the_output_is_ignored(run, case):
     first, _, edited = variants(run, *NO_CHANGES[case])

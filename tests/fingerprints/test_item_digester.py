@@ -74,7 +74,7 @@ def test_plain_items_have_the_digests_of_their_fingerprints(values):
     assert digester.digest(values) == fingerprint_items(values).digest
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(st.lists(ANY, max_size=4), st.booleans())
 def test_earlier_items_do_not_affect_a_digest(values, with_code):
     digester, tokens = ItemDigester(with_code=with_code), set()
@@ -85,6 +85,7 @@ def test_earlier_items_do_not_affect_a_digest(values, with_code):
     assert digester.tokens == tokens
 
 
+@pytest.mark.long
 def test_items_that_share_objects_with_their_class():
     digester = ItemDigester(with_code=True)
     for x in [

@@ -94,6 +94,7 @@ def test_a_marker_keeps_its_identity(server: ServerInterface, way: Way) -> None:
     assert way(server, lambda item: item is MISSING, [MISSING, Marker()]) == [True, False]
 
 
+@pytest.mark.long
 @each_way
 @pytest.mark.parametrize("kind", [ValueError, OSError])
 def test_a_failure_is_not_tried_again(server: ServerInterface, way: Way, kind: type) -> None:
@@ -104,6 +105,7 @@ def test_a_failure_is_not_tried_again(server: ServerInterface, way: Way, kind: t
     assert called == [*range(31)]
 
 
+@pytest.mark.long
 @each_way
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
 def test_the_end_of_the_program_passes(server: ServerInterface, way: Way, kind: type) -> None:
@@ -115,6 +117,7 @@ def test_the_end_of_the_program_passes(server: ServerInterface, way: Way, kind: 
     assert way(server, abs, [-1]) == [1]
 
 
+@pytest.mark.long
 @each_way
 def test_a_function_can_start_a_run(server: ServerInterface, way: Way) -> None:
     assert way(server, lambda n: way(server, abs, [n, -n]), [1, 2]) == [[1, 1], [2, 2]]
@@ -206,6 +209,7 @@ def test_an_initializer_that_fails_breaks_the_executor(server: ServerInterface) 
             executor.submit(abs, 1)
 
 
+@pytest.mark.long
 def test_the_calls_of_joblib_do_not_nest(server: ServerInterface) -> None:
     joblib = pytest.importorskip("joblib")
     parallel = joblib.Parallel(backend=server.joblib_backend(), batch_size=1)

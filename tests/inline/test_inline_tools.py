@@ -95,6 +95,7 @@ def test_a_post_mortem_begins_in_the_frame_that_raised(server: ServerInterface, 
     assert "(Pdb) 'item 0'" in shown.getvalue()
 
 
+@pytest.mark.long
 @each_way
 def test_cprofile_counts_the_calls(server: ServerInterface, way: Way) -> None:
     with cProfile.Profile() as profile:
@@ -102,6 +103,7 @@ def test_cprofile_counts_the_calls(server: ServerInterface, way: Way) -> None:
     assert pstats.Stats(profile).get_stats_profile().func_profiles["invert"].ncalls == "3"
 
 
+@pytest.mark.long
 @each_way
 def test_coverage_sees_the_lines(server: ServerInterface, way: Way) -> None:
     coverage = pytest.importorskip("coverage").Coverage(None, config_file=False, include=__file__)
@@ -117,6 +119,7 @@ def test_caplog_has_the_records(server: ServerInterface, way: Way, caplog: Any) 
     assert caplog.messages == ["order 1", "order 2"]
 
 
+@pytest.mark.long
 @each_way
 def test_freezegun_sets_the_time_of_the_calls(server: ServerInterface, way: Way) -> None:
     with pytest.importorskip("freezegun").freeze_time("2001-02-03") as clock:
@@ -189,7 +192,7 @@ sys.exit(DiscoverRunner().run_tests(["__main__"]))
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_django_test_keeps_its_transaction(tmp_path: Path) -> None:
     pytest.importorskip("django")
     pytest.importorskip("joblib")

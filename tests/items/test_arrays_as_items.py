@@ -24,6 +24,7 @@ def test_arrays_arrive_unchanged_and_writable(server):
         assert got.flags.writeable
 
 
+@pytest.mark.long
 def test_a_frame_is_one_item_and_iterates_as_its_names(server):
     frame = pd.DataFrame({"a": [1], "b": [2], "c": [3]})
     assert list(server.map(str.upper, frame)) == ["A", "B", "C"]
@@ -36,6 +37,7 @@ def test_a_batch_step_can_return_a_frame(server):
     assert rows.collect() == [{"a": 1, "b": 2}]
 
 
+@pytest.mark.long
 def test_a_matrix_is_saved_in_a_cell_of_parquet(server, tmp_path):
     server.read([2]).map(lambda n: {"matrix": np.eye(2) * n}).save(tmp_path / "out", "parquet")
     assert parquet.read_table(tmp_path / "out")["matrix"].to_pylist() == [[[2, 0], [0, 2]]]

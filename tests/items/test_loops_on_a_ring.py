@@ -23,6 +23,7 @@ def cluster():
         yield ring
 
 
+@pytest.mark.slow
 def test_a_small_job_gets_slots_beside_an_endless_loop(cluster, gate):
     path, got = gate.path, []
     items = itertools.takewhile(lambda _: not path.exists(), itertools.count())

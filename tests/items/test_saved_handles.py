@@ -10,6 +10,7 @@ def text_of(paths):
     return "".join(path.read_text() for path in paths)
 
 
+@pytest.mark.long
 def test_the_items_of_a_pipeline_stay(server, tmp_path):
     handle = server.read(range(10)).map(lambda n: n * n).start()
     squares = server.read(handle)
@@ -20,6 +21,7 @@ def test_the_items_of_a_pipeline_stay(server, tmp_path):
     assert handle.result() == [n * n for n in range(10)]
 
 
+@pytest.mark.long
 def test_the_results_of_a_job_stay(server, tmp_path):
     job = server.startup(["a", "a"], lambda _, word: [(word, 1)], reducers.sum)
     assert text_of(job.save(tmp_path / "first")) == text_of(job.save(tmp_path / "second"))

@@ -56,6 +56,7 @@ def test_results_come_in_the_order_of_the_items(server, way):
     assert list(server.map(lambda n: n * n, range(3000), **way)) == [n * n for n in range(3000)]
 
 
+@pytest.mark.long
 @each_way
 def test_several_iterables_end_with_the_shortest(server, way):
     assert list(server.map(pow, itertools.count(), [2, 3, 4], **way)) == [0, 1, 16]
@@ -66,6 +67,7 @@ def test_no_items_give_no_results(server, way):
     assert list(server.map(str, [], **way)) == []
 
 
+@pytest.mark.long
 @each_way
 @pytest.mark.parametrize("items", [[Path("a.txt")], "a.txt", {"key": 1}, b"ab"], ids=repr)
 def test_items_are_never_files_or_pairs(server, items, way):
@@ -168,6 +170,7 @@ def test_an_error_of_the_input_comes_after_the_results_before_it(server, way):
     assert results_before(ZeroDivisionError, server.map(str, items, **way))[0] == ["2", "5"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("limit", "kind", "limits", "end"),
     [
@@ -196,6 +199,7 @@ def test_bad_items_can_be_left_out(server):
     assert results == [1, 3]
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_numbers_of_a_pipeline(server):
     def draw(_):
         return random.random()
@@ -205,6 +209,7 @@ def test_a_seed_gives_the_numbers_of_a_pipeline(server):
     assert list(server.map(draw, iter(range(200)), options=options)) == expected
 
 
+@pytest.mark.long
 def test_calls_have_no_time_limit_unless_the_options_set_one(monkeypatch):
     monkeypatch.setenv("MR_MAX_TASK_TIMEOUT", "0.1")
     with ServerInterface(slots=1, quiet=True) as server:
@@ -241,6 +246,7 @@ def test_arguments_are_checked_before_the_loop(server, arguments, keywords, erro
         server.map(*arguments, **keywords)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["batches", "limits", "cached calls", "dedupe"])
 def test_an_item_that_cannot_be_sent_fails_in_its_place(server, way):
     items = [*range(700), threading.Lock(), *range(50)]
@@ -249,6 +255,7 @@ def test_an_item_that_cannot_be_sent_fails_in_its_place(server, way):
     assert "item 700 " in str(error)
 
 
+@pytest.mark.long
 @each_way
 def test_stop_iteration_in_the_function_is_an_error_that_names_the_item(server, way):
     got, error = results_before(MapError, server.map(lambda row: next(iter(row)), ["a", ""], **way))
@@ -257,6 +264,7 @@ def test_stop_iteration_in_the_function_is_an_error_that_names_the_item(server, 
     assert type(error.__cause__) is StopIteration
 
 
+@pytest.mark.long
 @each_way
 def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(server, way):
     numpy = pytest.importorskip("numpy")
@@ -308,6 +316,7 @@ def test_results_with_a_length_pass_for_a_generator(server):
         pickle.dumps(results)
 
 
+@pytest.mark.long
 def test_results_that_were_read_do_not_keep_their_input(server):
     items = {-1}
     results, watched = server.map(abs, items), weakref.ref(items)

@@ -70,6 +70,7 @@ def test_the_objects_of_a_manager(server, manager):
     assert (total.value, names.state, done.is_set()) == (6, "begun", True)
 
 
+@pytest.mark.long
 def test_a_manager_with_another_key_in_all_ways(server, other_manager):
     found = other_manager.list()
     list(server.map(lambda to, n: to.append(n), repeat(found), [1, 2]))
@@ -127,6 +128,7 @@ def test_a_queue_of_threads_as_an_item(server):
         list(server.map(repr, [queue.Queue()]))
 
 
+@pytest.mark.long
 def test_a_connection_fails_only_if_it_is_used(server):
     here, there = multiprocessing.Pipe()
     with here, there:

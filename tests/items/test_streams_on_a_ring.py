@@ -21,6 +21,7 @@ def kill(node):
     node.process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True], ids=["pipeline", "map"])
 def test_each_item_comes_once_although_the_master_is_killed(gate, is_open):
     wait = gate.waiter()
@@ -44,6 +45,7 @@ def test_each_item_comes_once_although_the_master_is_killed(gate, is_open):
         assert [number for number, _, _ in (*got, *results)] == [*range(ITEMS)]
 
 
+@pytest.mark.slow
 def test_the_items_before_a_failure_outlive_the_master(gate):
     wait = gate.waiter()
 

@@ -122,6 +122,7 @@ def test_failure_histories_delay_no_task():
     assert [trouble.task for _, shard in batch.shards for trouble in shard.troubles] == [0]
 
 
+@pytest.mark.long
 def test_a_shard_stays_small_whatever_fails():
     cluster = cluster_of(200, rules=ANY, slots=100, attempts_max=10)
     long = failed_at("map", 7, "ValueError")

@@ -268,7 +268,7 @@ def test_an_order_has_the_rules_and_the_label_of_its_stage(label: int, shown: st
     assert str(order.shown_attempt) == f"{shown} task 0, attempt 1"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_master_that_cannot_write_forgets_a_released_job() -> None:
     run = run_of(1000)
     after(run, 1)

@@ -80,6 +80,7 @@ def test_a_heartbeat_costs_the_same_however_many_nodes_are_idle():
     assert steps_of_a_heartbeat(1000) <= steps_of_a_heartbeat(10) * 1.2
 
 
+@pytest.mark.slow
 def test_twenty_thousand_tasks():
     scheduler = scheduler_of(job(*map(items, range(20_000))))
     nodes = tuple(NodeSlots(member(port), 4) for port in range(10))

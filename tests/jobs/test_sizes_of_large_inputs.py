@@ -67,6 +67,7 @@ def check_sizes(splits, partitions, size_bytes):
     assert len(tasks) >= 3 * SLOTS  # so each has at most 0.43 GiB for each TiB
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("size_bytes", "files", "is_local"),
     [(TIB, 1, True), (TIB, 300, False), (10 * TIB, 1, True), (10 * TIB, 9000, False)],
@@ -99,6 +100,7 @@ STAGES = Stage("read", (StageInput(),)), Stage("sort", (StageInput(1),), is_map_
 PLAN = StagePlan(STAGES, (0,), SLOTS, splits_max=partitioning.splits_max_for(SLOTS))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size_bytes", [TIB, 10 * TIB])
 @pytest.mark.parametrize("count", [5000, 16_384])
 def test_stored_parts_are_joined(size_bytes, count):

@@ -81,6 +81,7 @@ def outcome_of(data, format, piece_bytes, keep_bad):
     return repr(rows), [str(warning.message) for warning in caught]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_rows_numbers_warnings_and_errors_are_those_of_the_python_code(monkeypatch, seed):
     draw = random.Random(seed)

@@ -384,6 +384,7 @@ class Meddler:
         return False
 
 
+@pytest.mark.long
 @only_compiled
 @pytest.mark.parametrize("function", ["append_pairs", "add_pairs"])
 def test_comparing_keys_may_do_anything(function):

@@ -240,6 +240,7 @@ def test_results_are_taken_into_a_dict(pairs, most):
             loops.take_results({}, odd, outside)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys", [str, int, lambda number: (number,)])
 def test_a_large_dict_is_filled_in_order(keys):
     expected = {keys(number): -number for number in range(150_000)}
@@ -249,6 +250,7 @@ def test_a_large_dict_is_filled_in_order(keys):
     assert [*results.items()] == [*expected.items()]
 
 
+@pytest.mark.long
 def test_a_key_of_the_dict_can_raise_fill_other_dicts_and_trace_memory():
     """The allocator is wrapped meanwhile."""
     script = """if True:

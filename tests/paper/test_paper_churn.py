@@ -10,6 +10,7 @@ from simulation.figures.upkeep import upkeep
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.slow
 def test_lookups_hold_while_members_come_and_go() -> None:
     quiet = Setup(60, 8, interval_s=10, rate=0.0, seconds=120, lookups_per_s=3)
     busy = Setup(60, 8, interval_s=10, rate=0.05, seconds=300, lookups_per_s=3)

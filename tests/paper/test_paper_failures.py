@@ -47,6 +47,7 @@ def test_the_share_of_lost_keys_is_that_of_groups_which_died_whole() -> None:
         assert float(lost) == pytest.approx(float(expected), abs=sure)
 
 
+@pytest.mark.slow
 def test_the_deviation_is_that_of_rings_drawn_anew() -> None:
     lost = [float(lost_keys(200, 1000, [2], [0.5], seed).column("lost")[0]) for seed in range(30)]
     mean = sum(lost) / len(lost)

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.long
 TOLERANCE = 0.25
 
 
+@pytest.mark.slow
 def test_a_path_is_half_of_the_logarithm_and_a_list_of_sixteen_saves_two_members() -> None:
     table = paths([256], [1, 16], 800, seed=1)
     alone, listed = map(float, table.column("mean"))

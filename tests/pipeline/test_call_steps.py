@@ -141,7 +141,7 @@ def test_wrong_limits_are_refused_where_they_are_written(read):
             write()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.workers
 def test_an_exit_in_a_task_of_the_function_does_not_end_the_event_loop(read):
     async def leave():

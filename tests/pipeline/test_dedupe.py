@@ -194,7 +194,7 @@ EDITS = st.fixed_dictionaries(
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=max(3, settings().max_examples // 16), deadline=None)
 @given(first=EDITS, edits=st.lists(st.tuples(EDITS, st.integers(0, 3)), min_size=2, max_size=3))
 def test_estimate_equals_the_calls_of_the_next_run(server, tmp_path_factory, first, edits):

@@ -30,6 +30,7 @@ def unseeded_script():
     np.random.set_bit_generator(bits)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [random.Random, np.random.default_rng, np.random.RandomState])
 def test_a_copied_generator_is_told_only_if_it_is_used(read, make):
     copied = make()
@@ -87,6 +88,7 @@ def test_correct_programs_get_no_warning(read):
     assert read(range(3)).map(trial).count() == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("draws", [0, 1, 5000])
 @pytest.mark.parametrize("seed", [None, 0, 42, 1 << 100, "a text"])
 def test_a_chosen_seed_is_recognised_after_draws(seed, draws):

@@ -76,6 +76,7 @@ def run(request, server, version):
     return run
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "bind",
     [

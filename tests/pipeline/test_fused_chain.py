@@ -71,6 +71,7 @@ def test_the_next_step_sees_what_a_generator_changes_later():
     assert [*fusion.expand(sessions, LABEL, chain).one(1000)] == [*range(1000)]
 
 
+@pytest.mark.long
 def test_a_worker_keeps_no_item_of_a_finished_task(read):
     def count_old(_):
         return sum(type(one) is dict and "an old item" in one for one in find_objects())

@@ -121,6 +121,7 @@ def test_files_keep_the_order_and_are_copies_of_what_tasks_wrote(save, format, t
     assert not paths[0].samefile(tmp_path / "task-0")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("format", TABLE_FORMATS)
 @pytest.mark.parametrize("count", [2, 2500])
 def test_columns_grow_within_and_between_tasks(save, format, count):
@@ -133,6 +134,7 @@ def test_columns_grow_within_and_between_tasks(save, format, count):
     assert cells(format, read(format, paths)) == cells(format, rows)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("format", ["csv", "parquet"])
 @pytest.mark.parametrize("batch", [1, 10])
 @pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])
@@ -156,6 +158,7 @@ HOSTILE = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("text", HOSTILE)
 @pytest.mark.parametrize("format", ["csv-raw", "jsonl"])

@@ -93,6 +93,7 @@ def test_a_folder_that_is_in_use_is_refused_before_anything_runs(read, tmp_path,
     assert not calls.count("map")
 
 
+@pytest.mark.long
 @pytest.mark.workers
 def test_ctrl_c_frees_the_workers(read):
     script = os.getpid()

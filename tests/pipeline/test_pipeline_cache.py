@@ -368,7 +368,7 @@ def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, t
     assert script("1", text=f"# a comment\n{SCRIPT}") == set()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_ring_serves_the_next_client_even_just_after_a_death(calls, logs):
     def action(function):
         with ring.server() as server:

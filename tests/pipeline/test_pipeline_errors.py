@@ -209,7 +209,7 @@ def six_copies(item):
     return [item] * 6
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize(
     ("build", "count"),
@@ -239,7 +239,7 @@ def hang_after_some(_):
     hang()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize(
     ("build", "place"),

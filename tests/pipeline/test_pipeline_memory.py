@@ -15,7 +15,7 @@ def large_items(_):
 
 
 @pytest.mark.parametrize("step", ["join", "sort"])
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_large_shuffle_spills_with_the_default_options(step):
     with ServerInterface(slots=1, quiet=True) as server:
         items = server.read([0]).flat_map(large_items)

@@ -39,6 +39,7 @@ def test_a_generator_can_be_an_item(read):
     assert generators.collect() == [[0, 1]]
 
 
+@pytest.mark.long
 def test_classes_of_the_script_are_items_and_keys():
     script = """
 import dataclasses, enum
@@ -127,6 +128,7 @@ def test_batches_are_full_after_a_filter(read):
     assert sizes.total() - sizes[50] <= handle.explain().map_tasks.count
 
 
+@pytest.mark.long
 def test_slow_batches_stay_whole(read):
     slow = read(range(200)).map_batches(lambda batch: [spin(batch) or len(batch)], size=20)
     assert slow.collect() == [20] * 10
@@ -152,7 +154,7 @@ def test_a_profile_names_the_function_of_a_step(read):
     assert "spin (" in str(handle.explain())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.workers
 def test_a_group_can_be_larger_than_memory(read):
     texts = read(range(20_000), options=Options(memory_mb_max=128)).map(lambda n: f"{n:10000}")

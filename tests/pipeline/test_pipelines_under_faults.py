@@ -121,6 +121,7 @@ def check_outcome(cluster, job_id):
         return handle.report
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("empty")
 def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
     gate = Gate(tmp_path)
@@ -136,6 +137,7 @@ def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
     eventually(lambda: stored(cluster, "blocks") == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("empty")
 def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, tmp_path):
     needed, obsolete = Gate(tmp_path, "needed"), Gate(tmp_path, "obsolete")
@@ -241,6 +243,7 @@ def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, serve
     assert check_outcome(cluster, handle.id).masters > 1
 
 
+@pytest.mark.slow
 def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()
@@ -265,6 +268,7 @@ def test_a_worker_node_dies_during_a_broadcast_join(cluster, server, tmp_path):
     check_outcome(cluster, handle.id)
 
 
+@pytest.mark.slow
 def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     first_stage_again = tmp_path / "restarted"
@@ -286,6 +290,7 @@ def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server
         assert second.attach(handle.id).result(WAIT_S) == [*reversed(NUMBERS)]
 
 
+@pytest.mark.slow
 def test_later_stages_need_none_of_the_nodes_on_which_the_job_began(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "read").start()

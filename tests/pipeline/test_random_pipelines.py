@@ -26,8 +26,8 @@ SIMULATED = ("seed",)
 
 
 def seeds(everyday, others):
-    """A few seeds for each run of the suite. A third of the others are long, the rest slow."""
-    middle, end = everyday + others // 3, everyday + others
+    """A few seeds for each run of the suite. A fifth of the others are long, the rest slow."""
+    middle, end = everyday + others // 5, everyday + others
     few = pytest.param(range(everyday), id="few")
     long = pytest.mark.long, pytest.mark.timeout(360)  # many seeds, perhaps on a busy machine
     more = pytest.param(range(everyday, middle), marks=long, id="more")
@@ -60,6 +60,7 @@ def test_inline(server, broadcasts, seeds):
         check(draw_case(server, seed), seed)
 
 
+@pytest.mark.long
 @seeds(2, 27)
 def test_embedded(worker_server, broadcasts, seeds):
     for seed in seeds:
@@ -112,6 +113,7 @@ def test_with_tiny_thresholds(server, seeds, monkeypatch):
         check(draw_case(server, 4000 + seed), 4000 + seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", JOINS)
 @pytest.mark.workers
 def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
@@ -143,7 +145,7 @@ def test_with_spilling(server):
     assert spilled_bytes
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.workers
 def test_a_join_and_a_sort_of_more_than_the_memory_of_workers(server):
     def pad(number):
@@ -162,6 +164,7 @@ def simulate_seed(server, seed):
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
 
+@pytest.mark.long
 @seeds(8, 26)
 @pytest.mark.workers
 def test_in_the_simulator_with_faults(server, seeds):
@@ -194,6 +197,7 @@ def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server,
     assert work.ending is None, "it has a result"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", STAGE_MUTANTS)
 @pytest.mark.workers
 def test_the_judge_catches_mutants(server, name):

@@ -10,6 +10,7 @@ from map_reduce.client.pipeline import showing
 from map_reduce.errors import FunctionError, InputError, JobError, MapReduceWarning
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [Options(), Options(seed=1), Options(cache=True)])
 def test_reduce_keeps_the_order_and_uses_initial_once(read, options):
     initial = ["first"]

@@ -39,6 +39,7 @@ def server(s3: S3Server) -> Iterator[ServerInterface]:
         yield server
 
 
+@pytest.mark.slow
 def test_partitions_are_appended_and_overwritten(s3, server, monkeypatch):
     address = "s3://books/out.parquet"
     table = Parquet(address, storage_options=s3.options)
@@ -138,6 +139,7 @@ def test_a_failed_run_leaves_no_files_and_no_credentials(s3, server, monkeypatch
     assert [s3.options["secret"].encode() in copy for copy in copies] == [False]
 
 
+@pytest.mark.slow
 def test_files_are_limited_in_size(s3, server):
     lines = [f"{number:999}" for number in range(2500)]  # enough for a task to upload its files
     made = server.read([0]).flat_map(lambda _: lines)

@@ -160,6 +160,7 @@ def test_a_sample_is_the_same_for_every_action(read):
     assert test.top(3) == chosen[:-4:-1]
 
 
+@pytest.mark.slow
 def test_results_of_a_job_are_known_by_their_keys(servers):
     def run(server):
         counts = server.startup(range(3000), lambda _, n: [(f"k{n % 99}", 1)], reducers.sum)
@@ -171,6 +172,7 @@ def test_results_of_a_job_are_known_by_their_keys(servers):
     assert run(servers[0]) == run(servers[2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache", [True, Cache(version=1)], ids=["code", "version"])
 def test_another_seed_is_not_taken_from_the_cache(servers, cache):
     def run(seed):

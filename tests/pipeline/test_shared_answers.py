@@ -51,6 +51,7 @@ def test_samples_after_a_limit_warn_also_if_their_stage_is_reused(read, cached):
     assert len(set(questions.map(ask, dedupe=True, calls_max=0).collect())) == 1
 
 
+@pytest.mark.slow
 def test_more_votes_warn_also_in_the_rounds_of_take(read, cached):
     def vote(times):
         return read(["a", "b"], options=cached).flat_map(lambda q: [q] * times).map(ask, retry=2)

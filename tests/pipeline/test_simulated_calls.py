@@ -95,7 +95,7 @@ def simulate(server, runs, plan, limits):
     return verdict, verdict.violation or find_excess(runs, limits, plan.nodes * plan.slots)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 20), marks=pytest.mark.slow)])
 def test_limits_hold_and_each_record_has_one_outcome(server, runs, seeds):
     takeovers = repeats = 0

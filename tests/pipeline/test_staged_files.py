@@ -94,7 +94,7 @@ def test_staged_files_equal_those_of_the_script(
     assert staged.stat().st_mode == fetched.stat().st_mode
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("format", ["csv", "parquet"])
 def test_staged_files_are_appended_and_overwrite_their_input(server, tmp_path, changed, format):
     if format == "parquet":

@@ -36,6 +36,7 @@ def bytes_written():
     return int(Path("/proc/self/io").read_text().split()[3])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="only Linux counts the bytes")
 def test_the_script_writes_next_to_nothing_of_a_sort(server, tmp_path):
     lines = [os.urandom(500).hex() + "\n" for _ in range(8000)]

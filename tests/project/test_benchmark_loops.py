@@ -13,7 +13,7 @@ from lib.relay import HOST, running_relay
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [

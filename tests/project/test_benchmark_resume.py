@@ -11,6 +11,7 @@ RUN = Path(__file__).parents[2] / "benchmarks/run.py"
 pytestmark = [pytest.mark.long, pytest.mark.linux]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "rows"),
     [

@@ -25,7 +25,7 @@ def benchmark(folder, *flags):
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names",
     [
@@ -42,6 +42,7 @@ def test_the_answers_by_hand_and_of_map_reduce_are_equal(tmp_path, names):
     assert "–" not in done.stdout
 
 
+@pytest.mark.long
 def test_a_wrong_answer_fails_the_run_and_gets_no_time(tmp_path):
     peer = tmp_path / "peer"
     peer.write_text(  # It does another job than the one that it is asked for.

@@ -20,6 +20,7 @@ PYTHON = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 LAST_CELL = re.compile(r"^\|.* \| `([^`]+)` \|$", re.MULTILINE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["from-pool-and-joblib", "from-dask-and-pyspark"])
 def test_our_lines_run(name, tmp_path, monkeypatch):
     """With the variables of the page's examples, in a folder that is like a fresh clone."""

@@ -92,6 +92,7 @@ def test_the_cluster_of_the_readme_shows_itself_and_runs_the_guide_to_clusters(c
     assert "192.0.2.4" in run_command(fetch.replace("JOB", job), folder)
 
 
+@pytest.mark.slow
 def test_a_failed_run_is_replayed_after_its_script_has_ended(folder):
     run_python_blocks(read(DEBUGGING), folder)
     jobs, replay = commands_of(DEBUGGING)
@@ -99,6 +100,7 @@ def test_a_failed_run_is_replayed_after_its_script_has_ended(folder):
     assert "(Pdb) 42" in run_command(replay.replace("JOB", job), folder, "p 6 * 7\nq\n")
 
 
+@pytest.mark.slow
 def test_the_cache_is_listed_and_cleared(folder):
     listing, clear = commands_of(CACHE)
     empty = run_command(listing, folder)

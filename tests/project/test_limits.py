@@ -176,6 +176,7 @@ def test_a_row_of_csv_without_an_end(tmp_path: Path, line: str, size: int) -> No
         read(Csv(path))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(20)
 def test_a_row_of_csv_without_an_end_is_not_sent(tmp_path: Path) -> None:
     path = long(tmp_path / "a.csv", 'a,b\n1,2\n3,"', "a line\n", ROW_BYTES_MAX + (9 << 20))
@@ -184,6 +185,7 @@ def test_a_row_of_csv_without_an_end_is_not_sent(tmp_path: Path) -> None:
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(20)
 def test_an_item_of_an_array_without_an_end(tmp_path: Path) -> None:
     path = long(tmp_path / "a.json", '[1, "', "a", ITEM_CHARACTERS_MAX + (2 << 20))

@@ -103,6 +103,7 @@ def test_tests_run_in_a_source_archive(source: Path) -> None:
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.slow
 def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
     files = [path.relative_to(wheel) for path in wheel.rglob("*") if path.is_file()]
     (info,) = wheel.glob("*.dist-info")

@@ -297,6 +297,7 @@ def test_pins_name_no_index_and_tell_how_to_remake_them(name: str) -> None:
     assert not re.search(r"^-", text, re.MULTILINE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["processes", "counter"])
 def test_yardstick_counts_right(tmp_path: Path, how: str) -> None:
     """The contender that all others are compared with agrees with a sequential count."""

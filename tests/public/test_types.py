@@ -43,6 +43,7 @@ def pyright(folder):
             yield report["file"], report["range"]["start"]["line"] + 1, report["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [mypy, pyright])
 def test_a_checker_reports_the_wrong_lines_and_no_others(check, tmp_path):
     programs = {path.name: path.read_text(encoding="utf-8") for path in SAMPLES}

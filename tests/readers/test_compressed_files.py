@@ -318,6 +318,7 @@ def test_one_that_cannot_be_cut_at_line_ends_is_one_split(
     assert values_of(path) == [list(enumerate(LINES))]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("processes", [1, 4])
 @pytest.mark.parametrize("damage", ["cut", "noise", "checksum"])
 def test_damage_is_found_where_pythons_own_module_finds_it(

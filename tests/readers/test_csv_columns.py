@@ -109,6 +109,7 @@ def test_every_column_has_a_name_of_its_own(
     assert rows_of(tmp_path, text, **how) == [expected]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "message"),
     [
@@ -129,6 +130,7 @@ def test_an_inch_mark_does_not_hide_escaped_quotes(tmp_path: Path) -> None:
     assert found == [{"a": '5"', "b": "x\\\\y"}, {"a": "6", "b": 'c:\\ "d"'}]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("separator", ["\t", ",", ";"])
 @pytest.mark.parametrize("header", [True, False])
 @pytest.mark.parametrize(

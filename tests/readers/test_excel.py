@@ -295,6 +295,7 @@ TOO_LARGE = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", TOO_LARGE)
 def test_workbooks_beyond_a_limit_are_refused(path, low_limits, shape):
     arguments, message = TOO_LARGE[shape]

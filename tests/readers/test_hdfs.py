@@ -94,6 +94,7 @@ def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
             describe_input(hdfs.address(path))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "how",
     [
@@ -220,6 +221,7 @@ def test_addresses_by_hadoops_own_library(
     connections.disconnect()
 
 
+@pytest.mark.long
 def test_staged_files_are_renamed_and_only_saved_files_are_overwritten(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

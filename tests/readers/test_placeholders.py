@@ -91,6 +91,7 @@ def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
             build_table(["k"], [cell])
 
 
+@pytest.mark.long
 def test_such_a_time_is_a_bad_record_only_for_jobs_that_use_it(tmp_path: Path) -> None:
     table = pa.table({"k": ["a"] * 3, "x": TIMES})
     pq.write_table(table, tmp_path / "rows")

@@ -82,6 +82,7 @@ def test_rows_are_those_of_the_csv_module(tmp_path: Path, seed: int) -> None:
     check_cuts(draw, path, data, Csv(path, encoding=encoding), expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(70))
 def test_bad_rows_are_the_same_wherever_the_cuts_are(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
@@ -96,6 +97,7 @@ def test_bad_rows_are_the_same_wherever_the_cuts_are(tmp_path: Path, seed: int) 
     check_cuts(draw, path, data, files, expected, keep_bad=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_other_records(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)

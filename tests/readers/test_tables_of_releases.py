@@ -244,6 +244,7 @@ def has_two_readings(table: Table) -> bool:
     return any(re.search(pattern, table.description) for pattern in TWO_READINGS)
 
 
+@pytest.mark.slow
 def test_every_release_reads_plain_tables(readings):
     table, outcomes = readings[0]
     assert [outcome.answer for outcome in outcomes.values()] == [table.answer] * 5

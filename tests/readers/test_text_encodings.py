@@ -52,6 +52,7 @@ def numbered(text: str) -> list[tuple[int, str]]:
 LETTERS = st.lists(st.sampled_from(["\n", "\r\n", "\r", "a", "some words", "ü"])).map("".join)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", [*CUT, *NOT_CUT])
 @given(text=LETTERS, split_bytes=st.integers(1, 40), read_bytes=st.integers(1, 40))
 @example("ਊ\nĀ\n਀\n" * 3, 5, 3)
@@ -72,6 +73,7 @@ def test_lines_are_those_of_the_text(
             assert line_records(path, encoding="cp1252") == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", CUT)
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_a_large_file_is_cut(small: None, tmp_path: Path, encoding: str, end: str) -> None:

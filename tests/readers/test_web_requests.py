@@ -229,6 +229,7 @@ def test_a_mirror_with_other_bytes_is_not_mixed_in(web):
     assert read(submit(web.address("a"))) == LINES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("names", "date"), [("c", DATE), ("cd", DATE), (range(999), DATE.replace("08:", "09:"))]
 )

@@ -43,6 +43,7 @@ def on_disk(values, folder):
     return builder.view()
 
 
+@pytest.mark.long
 def test_a_function_that_changes_its_list_disturbs_no_other(tmp_path):
     values = random.Random(1).sample(range(10**6), 70_000)
     for given in (list(values), on_disk(values, tmp_path)):
@@ -77,7 +78,7 @@ def test_a_bad_value_fails_in_reduce_and_not_in_the_combiner():
 
 
 @pytest.mark.parametrize("kind", [float, Decimal])
-@pytest.mark.long
+@pytest.mark.slow
 def test_values_on_disk_are_not_copied_to_memory(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(disk_list, "VALUES_MAX", 256)
     monkeypatch.setattr(disk_list, "PIECE_BYTES_MAX", 1 << 14)
@@ -120,6 +121,7 @@ def test_the_command_line_loads_a_dict_from_a_file(tmp_path):
     assert load_function(f"{path}:summary", "reduce")("k", [5, 5]) == {"n": 2}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("parts", [COMBINING, EVERYTHING], ids=["combined", "not combined"])
 def test_jobs_take_a_dict(parts):
     data = [number * 37 % 101 / 7 for number in range(300)]
@@ -133,7 +135,7 @@ def test_jobs_take_a_dict(parts):
         assert server.explain(data, by_remainder, parts)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_key_that_is_larger_than_the_memory_of_a_worker():
     def numbers(index, start):
         return (("k", float(number)) for number in range(start, 4_000_000, 40))

@@ -91,7 +91,7 @@ def test_in_a_ring_larger_than_the_view_fingers_keep_lookups_short() -> None:
     assert any(member.fingers.members() for member in ring.up.values())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_lookups_go_round_the_dead(data: st.DataObject) -> None:

@@ -60,6 +60,7 @@ def test_a_ring_of_another_python_is_skipped_with_a_notice_unless_it_was_named(
         ServerInterface()
 
 
+@pytest.mark.slow
 def test_a_ring_of_another_python_can_be_inspected(
     address: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -205,6 +205,7 @@ UNPICKLABLE = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", UNPICKLABLE)
 @pytest.mark.parametrize("role", ["map", "reduce", "combine"])
 def test_an_object_that_does_not_pickle_is_named(case, role):
@@ -413,6 +414,7 @@ def test_items_that_do_not_pickle_are_named():
         pickle_items([1, deep])
 
 
+@pytest.mark.long
 def test_a_long_linked_list_is_named_once():
     class Node:
         def __init__(self, following):
@@ -429,6 +431,7 @@ def test_a_long_linked_list_is_named_once():
         first = first.following
 
 
+@pytest.mark.long
 def test_the_search_is_bounded():
     wide = [[n] for n in range(100_000)]
     wide.append(threading.Lock())

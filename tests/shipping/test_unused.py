@@ -52,6 +52,7 @@ def test_unused_attributes_that_do_not_pickle_are_not_sent():
     assert vars(app).keys() == {"poller", "database", "extra"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["rows", "by_name"])
 def test_an_unpicklable_attribute_that_a_method_uses_is_named(method):
     with pytest.raises(FunctionError, match=r"has the attribute 'database' \(sqlite3.Connection\)"):

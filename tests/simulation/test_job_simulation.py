@@ -92,6 +92,7 @@ def test_a_seed_decides_everything():
     assert draw_plan(7) != draw_plan(8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - RARE))
 def test_the_judge_catches_mutants(name):
     plan = draw_plan(FOUND_BY[name], cancels="cancel" in name)

@@ -48,6 +48,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("owner", "name", "mutant", "rule", "seed"), MUTANTS.values(), ids=MUTANTS)
 def test_the_judge_notices_a_missing_rule(monkeypatch, owner, name, mutant, rule, seed):
     monkeypatch.setattr(owner, name, mutant)

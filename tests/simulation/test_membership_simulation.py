@@ -88,6 +88,7 @@ def test_fewer_false_deaths_than_plain_swim() -> None:
     assert ours == 0 < plain
 
 
+@pytest.mark.slow
 def test_most_lookups_take_one_hop_while_members_come_and_go() -> None:
     (share,) = one_hop(40, [0.5], 10, 1).column("share")
     assert float(share) > 0.95

@@ -60,6 +60,7 @@ def test_other_seeds_are_other_runs():
     assert run_plan(draw_plan(2)).digest != DIGEST
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - HARMLESS_ALONE))
 def test_a_protocol_without_one_of_its_rules_is_found_out(name):
     for seed in range(SEEDS_MAX):

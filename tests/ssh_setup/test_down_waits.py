@@ -14,6 +14,7 @@ pytestmark = pytest.mark.long
 WAIT_S = 60
 
 
+@pytest.mark.slow
 def test_a_job_goes_on_while_three_nodes_become_one(tmp_path, monkeypatch):
     def sum_when_open(key, values):
         (tmp_path / "held").touch()

@@ -75,6 +75,7 @@ def test_a_node_that_was_told_to_stop_is_awaited_and_not_taken_for_running(conne
             node.kill()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("changed", ["packages", "python"])
 def test_a_release_with_other_packages_or_another_python_does_not_count(connect, changed):
     release = Path(connect().facts["a"].folder) / "releases" / "one"

@@ -57,6 +57,7 @@ def fetched(built):
     return {path.name.partition("-py3")[0] for path in wheels}
 
 
+@pytest.mark.slow
 def test_one_other_version_leaves_the_rest_as_on_this_machine(build, tmp_path):
     for name in ("left", "right"):
         write_wheel(tmp_path, name, 1)
@@ -74,6 +75,7 @@ def test_a_package_can_depend_on_this_library_and_never_gets_a_strangers(build, 
     assert fetched(build("mine")) == {"mine-1", "lz4-99"}
 
 
+@pytest.mark.slow
 def test_a_change_in_a_local_package_makes_a_new_release(build, tmp_path):
     names = []
     for code in ("first", "second"):
@@ -97,6 +99,7 @@ def test_conditions_in_requirements_are_judged_for_the_hosts(build, tmp_path):
     assert wheels.keys() == {"model", "driver", "tool"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tag", ["any", "macosx_11_0_arm64"])
 def test_a_project_is_built_for_another_platform_unless_it_is_compiled(build, tmp_path, tag):
     (project := tmp_path / "project").mkdir()
@@ -192,6 +195,7 @@ def test_a_package_gives_way_to_requirements_that_break_it(laptop, tmp_path, sco
     assert "not sent" not in notes
 
 
+@pytest.mark.slow
 def test_what_cannot_be_sent_is_named_and_the_rest_is_sent(laptop, tmp_path, monkeypatch):
     monkeypatch.setattr(package_choice, "is_like_this_machine", lambda _: False)
     monkeypatch.setattr(release, "can_copy", lambda *_: True)
@@ -213,6 +217,7 @@ def test_what_cannot_be_sent_is_named_and_the_rest_is_sent(laptop, tmp_path, mon
     assert laptop.send("extras") == ({"pyarrow"}, "the nodes get the extras parquet")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", ["add_extras", "add_all"])
 def test_a_need_of_the_hosts_platform_alone_is_fetched_or_named(laptop, tmp_path, scope):
     def choose():

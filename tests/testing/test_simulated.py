@@ -29,6 +29,7 @@ def total(word, counts):
     return sum(counts)
 
 
+@pytest.mark.long
 def test_result_and_counters_equal_those_of_the_sequential_run():
     simulated = simulate(LINES, words, total, seeds=range(12))
     assert simulated.result == sequential(LINES, words, total)
@@ -46,6 +47,7 @@ def added(key, values):
     return sum(values)
 
 
+@pytest.mark.long
 def test_maps_that_run_once_more_for_the_digits_of_a_sum_are_no_fault():
     simulated = simulate([1e16, *[1] * 39], by_one_key, added, seeds=range(0, 30, 3))
     assert simulated.result == {"a": 1e16}
@@ -60,6 +62,7 @@ def test_every_kind_of_item_input_can_be_simulated(data):
     assert simulated.result == sequential(copy, words, total)
 
 
+@pytest.mark.long
 def test_a_job_that_sorts_does_so_whoever_dies():
     def spread(number, line):
         return [(f"{number * 7919 % 1009:04}{word}", number) for word in line.split()]

@@ -88,6 +88,7 @@ def test_only_long_frames_that_shrink_are_deflated(
     assert (packed and zlib.decompress(packed)) == (b"head" + body if is_deflated else None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size_bytes", [MIB // 4, MIB])
 def test_tiny_deflated_frames_do_not_hide_that_the_network_recovers(
     monkeypatch: pytest.MonkeyPatch, size_bytes: int

@@ -59,6 +59,7 @@ def instead_of_a_reply(answer: bytes) -> Callable[[socket.socket], None]:
 PICKLED = pickle.dumps(ValueError("hello"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "answer",
     [

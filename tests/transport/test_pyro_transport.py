@@ -380,6 +380,7 @@ def test_settings_for_other_users_of_pyro4_neither_matter_nor_change() -> None:
     )
 
 
+@pytest.mark.long
 def test_after_a_fork_both_processes_go_on() -> None:
     printed = run_python(
         "import os, sys, warnings\n"

@@ -56,6 +56,7 @@ def ref_of(name: str, digest: bytes = bytes(DIGEST_BYTES)) -> BlockRef:
     return BlockRef(name, 1, digest)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_a_client_may_send_only_client_requests(kind: type[Message]) -> None:
     reason = explain_denial(CLIENT, Request("", None, blank(kind)))
@@ -66,12 +67,14 @@ def test_a_client_may_send_only_client_requests(kind: type[Message]) -> None:
         assert "client bob" in reason
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_a_client_is_never_a_member_of_the_ring(kind: type[Message]) -> None:
     sender = Member(Address("10.0.0.5", 1), 1)
     assert "not a member" in str(explain_denial(CLIENT, Request("", sender, blank(kind))))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_a_node_speaks_for_its_own_hosts_alone(kind: type[Message]) -> None:
     for host in ("10.0.0.5", "N1.example"):

@@ -202,6 +202,7 @@ def parts_of_messages() -> list[type[msgspec.Struct]]:
     return sorted(found - {msgspec.Struct, Message, Ask}, key=lambda kind: kind.__name__)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", parts_of_messages(), ids=lambda kind: kind.__name__)
 def test_each_part_of_a_message_can_grow(kind: type[msgspec.Struct]) -> None:
     """Nodes can be upgraded one by one only while this holds."""

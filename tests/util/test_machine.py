@@ -154,6 +154,7 @@ done = True
 """
 
 
+@pytest.mark.long
 def test_a_look_at_a_frame_does_not_stop_all_threads():
     """On Python 3.11 a collection in sys._current_frames would."""
     subprocess.run([sys.executable, "-c", LOOKS_AMONG_THREADS], check=True, timeout=60)

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -74,6 +75,7 @@ def test_slots_are_shared_by_priority():
     assert 1.8 < counts["two"] / counts["one"] < 2.2
 
 
+@pytest.mark.long
 def test_on_one_slot_jobs_share_the_time_and_not_the_number_of_tasks():
     slots = Slots(1)
     slots.add("quick", 5000)

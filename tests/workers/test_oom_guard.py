@@ -109,6 +109,7 @@ def _use(worker: Worker) -> int:
     return int(worker.used_bytes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("workers", "limit_mb", "gib_per_s", "late_s"),
     [

@@ -185,6 +185,7 @@ def forms_with_marks(number: int, forms: list[str]) -> list[tuple[str, Any]]:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("column", "expected", "form"),
     [
@@ -438,6 +439,7 @@ def written(values: list[Any], form: str, folder: Path) -> list[Any]:
     return pq.read_table(folder / "out")["value"].to_pylist()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("values", "expected", "form"),
     [

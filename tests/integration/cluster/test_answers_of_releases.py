@@ -38,8 +38,8 @@ print(len(open("calls.log").readlines()), *(warning.message for warning in said)
 @pytest.mark.parametrize(
     ("release", "ways"),
     [
-        (THIRD, ["calls", "plain"]),
-        (FOURTH, ["step", "calls", "plain"]),
+        pytest.param(THIRD, ["calls", "plain"], marks=pytest.mark.slow),
+        pytest.param(FOURTH, ["step", "calls", "plain"], marks=pytest.mark.slow),
         (FIFTH, ["step", "calls", "plain"]),
     ],
 )

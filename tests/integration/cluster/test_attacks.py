@@ -87,6 +87,7 @@ def memory_mb(cluster: LocalCluster) -> list[float]:
     return [psutil.Process(n.process.pid).memory_info().rss / (1 << 20) for n in cluster.nodes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("proof", ["token", "certificates"])
 def test_a_job_is_right_whatever_strangers_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, proof: str

@@ -159,6 +159,7 @@ def read_all(ring, refs):
     return all(len(ring.access.blocks.get(ref)) == ref.size_bytes for ref in refs)
 
 
+@pytest.mark.slow
 @pytest.mark.real_time("a copy whose transfer meets its time limit is sent again")
 def test_four_of_five_copies_may_die_one_after_another(ring_with):
     ring = ring_with(9)
@@ -185,6 +186,7 @@ def test_two_of_five_copies_may_die_at_the_same_instant(ring_with):
     ring.await_health(refs)
 
 
+@pytest.mark.slow
 def test_joiners_get_what_they_own_and_reads_go_on_meanwhile(ring_with):
     ring = ring_with(6)
     refs = ring.put(40)

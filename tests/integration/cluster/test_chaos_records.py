@@ -18,6 +18,7 @@ def node_of(cluster, replica):
     return cluster.node_at(replica.address)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(4, marks=pytest.mark.slow)])
 def test_a_record_moves_off_a_killed_member_and_the_next_one_may_be_killed_too(kills):
     with ChaosCluster(4, seed=1, settings=SETTINGS) as cluster:

@@ -124,6 +124,7 @@ def contents_of(node):
     return None
 
 
+@pytest.mark.slow
 def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them():
     with ChaosCluster(3, seed=3, keep_data=True, settings=QUICK) as cluster:
         blocks = put(cluster, 30)

@@ -139,6 +139,7 @@ def test_a_worker_that_runs_out_of_memory_does_not_take_its_node_along(group: Gr
         count_again(server)
 
 
+@pytest.mark.slow
 @pytest.mark.real_time("the node has to look at its workers before they have filled the memory")
 def test_many_workers_without_a_bound_leave_memory_for_their_node(group: Group) -> None:
     with node_in(group, 8) as address, ServerInterface(address, quiet=True) as server:

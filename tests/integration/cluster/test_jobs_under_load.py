@@ -50,6 +50,7 @@ def embedded(monkeypatch: pytest.MonkeyPatch) -> Iterator[ServerInterface]:
         yield server
 
 
+@pytest.mark.slow
 def test_the_script_may_hold_the_interpreter_for_longer_than_a_request_may_take(
     embedded: ServerInterface,
 ) -> None:
@@ -71,6 +72,7 @@ def test_the_script_may_hold_the_interpreter_for_longer_than_a_request_may_take(
     assert max(holds) > TIMEOUT_S
 
 
+@pytest.mark.slow
 def test_many_threads_submit_at_once(embedded: ServerInterface) -> None:
     def one(number: int) -> dict[Any, Any]:
         items = LONG_ITEMS if number % 10 == 0 else ITEMS
@@ -81,6 +83,7 @@ def test_many_threads_submit_at_once(embedded: ServerInterface) -> None:
     assert results == [expected(5000 if number % 10 == 0 else 100) for number in range(40)]
 
 
+@pytest.mark.slow
 def test_many_clients_of_a_ring_with_little_time_to_answer() -> None:
     ring = MemoryRing(3)
     try:

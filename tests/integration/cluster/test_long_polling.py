@@ -119,6 +119,7 @@ def access(
         yield server._session
 
 
+@pytest.mark.slow
 def test_the_end_of_a_job_takes_as_many_requests_however_long_it_runs(
     access: Session, asked: Callable[[Session], Asked]
 ) -> None:

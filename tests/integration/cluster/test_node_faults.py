@@ -104,6 +104,7 @@ def check_jobs_reach_the_equipped_node(server):
     assert [bad.where for bad in job.skipped] == ["item 9"]
 
 
+@pytest.mark.slow
 def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
     with ChaosCluster(3) as cluster:
         with monkeypatch.context() as patch:
@@ -158,6 +159,7 @@ class InTurn:
             executor.shutdown()
 
 
+@pytest.mark.slow
 def test_one_of_three_workers_of_an_engine_has_them(tmp_path, monkeypatch):
     def worker():
         executor = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))

@@ -44,6 +44,7 @@ def check_that_a_small_job_passes(server, folder, options=None, **limits):
     assert long_job.result() == slow.calls() == [*numbers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 4}], ids=["plain", "with a concurrency"])
 def test_a_node_without_extra_slots_makes_room(tmp_path, monkeypatch, limits):
     monkeypatch.setenv("MR_EXTRA_SLOTS", "0")
@@ -51,6 +52,7 @@ def test_a_node_without_extra_slots_makes_room(tmp_path, monkeypatch, limits):
         check_that_a_small_job_passes(server, tmp_path, **limits)
 
 
+@pytest.mark.slow
 def test_calls_go_on_behind_a_slow_one_when_the_other_job_has_ended(tmp_path):
     slow = SlowFunction(tmp_path)
     (others := tmp_path / "others").mkdir()
@@ -69,6 +71,7 @@ def test_calls_go_on_behind_a_slow_one_when_the_other_job_has_ended(tmp_path):
         assert long_job.result() == slow.calls() == [*range(2000)]
 
 
+@pytest.mark.slow
 def test_on_a_ring_a_gpu_goes_to_the_new_job(tmp_path):
     with ChaosCluster(1, settings={"MR_GPUS": "7"}) as cluster, cluster.server() as server:
         check_that_a_small_job_passes(server, tmp_path, Options(gpus_per_worker=1))

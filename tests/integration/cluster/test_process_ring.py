@@ -51,6 +51,7 @@ TEXT = [f"common word{number % 50} x{number}" for number in range(3000)]
 COUNTS = {"common": 3000} | {f"word{n}": 60 for n in range(50)} | {f"x{n}": 1 for n in range(3000)}
 
 
+@pytest.mark.slow
 def test_many_splits_run_on_all_nodes(ring, local_cluster, tmp_path):
     def whereabouts(number, line):
         (tmp_path / str(os.getppid())).touch()

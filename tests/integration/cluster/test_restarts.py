@@ -44,6 +44,7 @@ def map_outputs(node):
     return sorted(node.data_folder.glob("-*map*"))
 
 
+@pytest.mark.slow
 def test_after_a_power_cut_only_damaged_outputs_are_made_again(tmp_path):
     with (
         ChaosCluster(1, slots=2, keep_data=True, settings=SETTINGS) as ring,

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from releases import FIFTH, FOURTH, THIRD, Versions
 
-RELEASES = [pytest.param(THIRD, marks=pytest.mark.slow), FOURTH, FIFTH]
+RELEASES = [*(pytest.param(old, marks=pytest.mark.slow) for old in (THIRD, FOURTH)), FIFTH]
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -107,6 +107,7 @@ def test_the_death_of_the_master_costs_a_job_nothing_but_time(cluster, gate):
     assert len(repeated) < len(survived) / 2, "what other nodes had finished is kept"
 
 
+@pytest.mark.slow
 def test_new_jobs_find_the_ring_while_the_first_listed_node_is_frozen_or_dead(cluster, monkeypatch):
     addresses = ",".join(str(node.address) for node in cluster.nodes)
     monkeypatch.setenv("MAP_REDUCE_ADDRESS", addresses)
@@ -123,6 +124,7 @@ def test_new_jobs_find_the_ring_while_the_first_listed_node_is_frozen_or_dead(cl
         first.process.kill()
 
 
+@pytest.mark.slow
 def test_a_job_that_sorts_does_so_when_its_master_dies(cluster, gate):
     def spread(number, item):
         work_on(item, gate)
@@ -185,6 +187,7 @@ def max_of(key, values):
     return max(values)
 
 
+@pytest.mark.slow
 def test_a_master_that_comes_back_finds_that_another_has_taken_over(cluster, gate):
     with client_of(cluster) as server:
         job = slow_job(server, gate)
@@ -200,6 +203,7 @@ def test_a_master_that_comes_back_finds_that_another_has_taken_over(cluster, gat
                 victim.process.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_two_of_five_nodes_at_once(gate):
     with LocalCluster(5, slots=1) as five, client_of(five) as server:
         eventually(lambda: have_full_groups(five, server))
@@ -247,6 +251,7 @@ def waiting_for(job):
         return ()
 
 
+@pytest.mark.slow
 def test_a_job_can_be_cancelled_while_it_has_no_master(cluster, gate):
     with client_of(cluster) as server:
         job = slow_job(server, gate)

@@ -218,6 +218,7 @@ def total(key: int, values: list[int]) -> int:
     return sum(values)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_nodes_are_upgraded_one_after_another_while_jobs_run(
     later: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

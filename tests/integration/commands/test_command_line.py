@@ -188,6 +188,7 @@ def test_a_cluster_file_of_a_dead_cluster_is_no_obstacle(folder):
         os.unlink(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_cluster_in_the_foreground_ends_with_all_its_nodes(number):
     with subprocess.Popen(
@@ -206,6 +207,7 @@ def test_a_cluster_in_the_foreground_ends_with_all_its_nodes(number):
         assert cluster.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_foreground_cluster_that_is_killed_takes_its_nodes_along():
     with subprocess.Popen(
         [*COMMAND, "cluster", "--nodes", "2"], stdout=subprocess.PIPE, text=True

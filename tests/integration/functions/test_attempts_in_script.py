@@ -72,6 +72,7 @@ def test_calls_with_limits_are_made_in_order_by_the_waiting_thread(script, way, 
     assert seen == [(n, n, threading.current_thread(), "mine") for n in (0, 1, 1, 2)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 1}], ids=["plain", "limits"])
 def test_a_seed_gives_the_numbers_of_workers_and_spares_the_script(script, server, limits):
     numpy = pytest.importorskip("numpy")

@@ -44,6 +44,7 @@ def async_client_of(service):
     return ask
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client", [client_of, async_client_of])
 def test_calls_in_flight_reach_the_limit_and_never_exceed_it(server, service, client):
     def answer(number, count):
@@ -56,6 +57,7 @@ def test_calls_in_flight_reach_the_limit_and_never_exceed_it(server, service, cl
     assert set(service.calls.values()) == {1}
 
 
+@pytest.mark.slow
 def test_one_slow_record_does_not_stop_the_others(server, service):
     def answer(number, count):
         if number == 0:
@@ -122,6 +124,7 @@ def test_origins_counters_and_prints_belong_to_their_records(server, service):
     assert texts[1::2] == [text.replace("before", "after") for text in texts[::2]]
 
 
+@pytest.mark.slow
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize("client", [client_of, async_client_of])
 def test_the_time_limit_is_for_each_call(server, service, client):
@@ -142,6 +145,7 @@ def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server
     assert times[-1] - times[0] >= 0.8 * 39 / 20
 
 
+@pytest.mark.slow
 def test_a_job_whose_service_is_dead_says_so_and_ends(server, service):
     service.answer = lambda number, count: 503
     calls = server.read(range(100_000), options=SKIP)

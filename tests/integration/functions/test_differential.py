@@ -78,6 +78,7 @@ def test_items(ring_of, items, map, reduce, size, slots):
     assert comparable(got) == comparable(run_sequentially(enumerate(items), map, reduce))
 
 
+@pytest.mark.slow
 @given(items=pairs, size=ring_sizes, slots=slots)
 @quick
 def test_with_a_combiner(ring_of, items, size, slots):
@@ -95,6 +96,7 @@ keys_in_order = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(
     items=keys_in_order.flatmap(lambda keys: st.lists(st.tuples(keys, st.integers()), max_size=60)),
     size=ring_sizes,
@@ -107,6 +109,7 @@ def test_sorted(ring_of, items, size, slots):
     assert repr(list(got.items())) == repr([(key, expected[key]) for key in in_order(expected)])
 
 
+@pytest.mark.slow
 @given(
     data=st.dictionaries(st.one_of(st.text(max_size=3), st.integers()), st.integers()),
     size=ring_sizes,
@@ -126,6 +129,7 @@ lines = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(
     files=st.lists(st.tuples(lines, st.booleans()), min_size=1, max_size=12),
     ending=st.sampled_from(["\n", "\r\n"]),

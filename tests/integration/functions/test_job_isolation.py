@@ -90,6 +90,7 @@ def test_each_job_equals_its_run_in_a_fresh_process(server, tmp_path, rounds):
     check(server, rounds, tmp_path / "gate")
 
 
+@pytest.mark.slow
 @given(rounds=rounds)
 @examples(4)
 def test_each_job_on_a_ring_equals_its_run_in_a_fresh_process(local_cluster, tmp_path, rounds):
@@ -97,6 +98,7 @@ def test_each_job_on_a_ring_equals_its_run_in_a_fresh_process(local_cluster, tmp
         check(server, rounds, tmp_path / "gate")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [30, pytest.param(100, marks=pytest.mark.slow)])
 def test_each_of_many_small_jobs_needs_one_process_for_each_slot(count):
     with ServerInterface("embedded", slots=2, quiet=True) as server:

@@ -59,6 +59,7 @@ def assert_refused(done: subprocess.CompletedProcess[str], folder: Path) -> None
 LATER = "\nopen('later', 'w').close()"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "job",
     [

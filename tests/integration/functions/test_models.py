@@ -265,6 +265,7 @@ def test_mistakes_are_named():
         NodeConfig(gpus="all")
 
 
+@pytest.mark.slow
 def test_jobs_never_share_a_gpu(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
 
@@ -293,6 +294,7 @@ def test_a_job_fails_if_no_node_has_enough_gpus(monkeypatch):
         distinct(server, int, gpus_per_worker=2)
 
 
+@pytest.mark.slow
 def test_on_a_ring_a_missing_package_moves_the_task(tmp_path):
     @per_worker
     def model():

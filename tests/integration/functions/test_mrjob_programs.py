@@ -65,6 +65,7 @@ def test_programs_give_their_output(run, texts, program, arguments, output):
     assert run(program, *arguments, *texts) == output
 
 
+@pytest.mark.slow
 def test_steps_options_files_and_protocols(run, texts, working_folder, monkeypatch):
     monkeypatch.setattr(
         programs.MostUsedWord, "files", lambda self: [str(working_folder / "stop_words.txt")]

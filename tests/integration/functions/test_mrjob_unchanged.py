@@ -193,6 +193,7 @@ def test_overrides_of_whole_tasks_are_called(run):
     assert run(Overrides, {"a": b"a\nb\nA\n"}) == [("A", -2), ("B", -1)]
 
 
+@pytest.mark.slow
 @pytest.mark.real_time("a pause between two counts would meet the time limit")
 def test_counters_start_the_time_limit_again(run):
     class Slow(MRJob):

@@ -83,6 +83,7 @@ def test_workers_see_the_option_of_an_installed_command(command, tmp_path):
     assert "Warning" not in done.stderr
 
 
+@pytest.mark.slow
 def test_only_options_that_the_function_reaches_count_for_the_cache(tmp_path):
     write(tmp_path, SHOP)
     assert run(tmp_path, "bin/shop", "1", "0", "0").stdout == "(2, 1, 3)\n"

@@ -68,6 +68,7 @@ def test_arrays_of_all_layouts_are_shared(server):
     assert seen[1][0].flags.f_contiguous
 
 
+@pytest.mark.slow
 def test_the_numeric_columns_of_frames_are_shared(server):
     pandas, polars, pyarrow = map(pytest.importorskip, ("pandas", "polars", "pyarrow"))
     columns = {"n": np.arange(20_000), "gaps": [None, 1.5] * 10_000, "text": ["a", "b"] * 10_000}
@@ -139,6 +140,7 @@ def test_a_large_array_that_no_function_names_stays_as_the_import_makes_it(serve
     assert in_worker(server, lambda: len(module.__dict__[name])) == 3 << 20
 
 
+@pytest.mark.slow
 def test_shared_arrays_count_for_no_limit(server):
     array = np.ones(36 << 20)  # more than twice the limit
 

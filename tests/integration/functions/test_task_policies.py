@@ -73,6 +73,7 @@ def test_counts_of_a_dead_worker_are_not_added_twice(server, tmp_path):
     assert (results, handle.counters) == expected(enumerate(LINES), deadly, total)
 
 
+@pytest.mark.slow
 def test_counters_of_a_job_that_failed_are_of_the_tasks_that_were_done(server):
     def refuse(word, counts):
         raise LookupError(word)
@@ -227,6 +228,7 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
     assert len(set(attempts.read_text().split())) == 2
 
 
+@pytest.mark.slow
 def test_a_task_has_the_time_that_its_job_gives_it(server):
     # For these functions a worker imports nothing large, which would count against the limit.
     handle = server.startup([1], lambda *_: hang(), reducers.sum, options=Options(timeout_s=2))

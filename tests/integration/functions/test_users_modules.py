@@ -171,6 +171,7 @@ with ServerInterface(*sys.argv[1:], quiet=True) as server:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["embedded", "ring"])
 def test_processes_that_map_starts_anew_need_no_files_of_the_script(where, tmp_path, local_cluster):
     write(tmp_path, {"job.py": WITHOUT_FILES, "shapes.py": "def area(x):\n    return x * x\n"})

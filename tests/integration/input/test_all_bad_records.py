@@ -75,6 +75,7 @@ def test_items_of_all_stages_are_the_next_input(server):
     assert again.result() == {"ValueError": 1, "ZeroDivisionError": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.workers
 def test_an_item_that_does_not_pickle_is_none(server):
     job = server.read([7], options=ANY).map(lambda n: threading.Lock()).map(int).start()

@@ -31,6 +31,7 @@ def owner(cluster: ChaosCluster) -> Iterator[ServerInterface]:
         yield server
 
 
+@pytest.mark.slow
 def test_jobs_and_pipelines_read_it_and_only_release_deletes_it(
     cluster: ChaosCluster, owner: ServerInterface
 ) -> None:

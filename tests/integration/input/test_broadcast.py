@@ -62,6 +62,7 @@ def test_functions_get_the_results(server, name):
     assert [*seen] == [*job.result()]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(compiled is None, reason="only compiled code looks results up in their bytes")
 @pytest.mark.parametrize("name", ["many", "floats"])
 def test_workers_make_no_dict_to_look_plain_results_up(server, name):

@@ -31,6 +31,7 @@ def test_a_table(server: ServerInterface, sales: Path, how: dict[str, Any]) -> N
     assert totals == {"Rome": 150_000, "Oslo": 200_000}
 
 
+@pytest.mark.slow
 @pytest.mark.workers
 def test_a_table_in_the_ring(server: ServerInterface, sales: Path) -> None:
     with server.dataset(Csv(sales)) as stored:

@@ -104,6 +104,7 @@ def test_an_error_of_a_worker_reveals_no_credentials(
     assert SECRET not in repr(job.skipped) + str(job.explain()) + str(job.report)
 
 
+@pytest.mark.slow
 def test_from_the_shell(
     s3: S3Server, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +144,7 @@ def test_credentials_of_the_environment(
     assert here.startup(address, first, reducers.sum).result() == {"odd": 1}
 
 
+@pytest.mark.slow
 def test_programs_of_mrjob_read_and_write_there(
     s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,6 +51,7 @@ def test_awaiting_gives_the_dict_of_result(server):
     assert run(job) is counts is job.result()
 
 
+@pytest.mark.slow
 def test_many_jobs_are_gathered_while_the_default_executor_is_busy(server):
     jobs = [server.startup([number], maps.lines, reducers.sum) for number in range(40)]
 

@@ -153,6 +153,7 @@ def test_before_a_job_runs_it_is_estimated_from_a_sample(server, text):
     assert all(info.phase != "running" for info in list_cluster_jobs(server._session))
 
 
+@pytest.mark.slow
 def test_steps_datasets_and_sorting_are_estimated_too(server, text):
     with server.dataset(LINES) as stored:
         first = server.startup(stored, words, count)

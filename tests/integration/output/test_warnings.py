@@ -88,6 +88,7 @@ def test_the_rounds_of_take_are_added_up(server):
     assert only_warning(lambda: items.take(1)).startswith("5,000 bad records were skipped")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cache", [False, True])
 def test_the_most_frequent_error_need_not_be_among_the_first(server, cache):
     options = Options(on_bad_record="skip", cache=cache)
@@ -96,6 +97,7 @@ def test_the_most_frequent_error_need_not_be_among_the_first(server, cache):
         assert "most frequent error is TypeError (300 times)" in only_warning(items.collect)
 
 
+@pytest.mark.long
 def test_if_everything_has_failed_that_is_said_first(server):
     def job(*functions, **limits):
         options = Options(on_bad_record="skip", **limits)
@@ -118,6 +120,7 @@ def test_if_everything_has_failed_that_is_said_first(server):
         assert only_warning(run).startswith("every record failed or produced no item")
 
 
+@pytest.mark.long
 def test_a_filter_makes_it_an_exception_and_the_bad_records_stay_available(server):
     job = server.read(PRICES, options=SKIP).map(int).start()
     with warnings.catch_warnings():
@@ -129,6 +132,7 @@ def test_a_filter_makes_it_an_exception_and_the_bad_records_stay_available(serve
     job.release()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cache", [False, True])
 def test_a_warning_of_many_tasks_is_raised_once(server, tmp_path, cache):
     for number in range(5):
