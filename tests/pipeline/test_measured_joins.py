@@ -71,6 +71,13 @@ def test_a_filter_does_not_make_a_join_store_objects_that_cannot_be_pickled(read
     assert add_view(lefts).filter(bool).join(rights, "n").count() == 100
 
 
+def test_a_side_that_is_larger_than_a_filtered_one_need_not_be_picklable(read):
+    """It has less input, so it would be stored if filters did not count."""
+    lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
+    viewed = rights.map(lambda row: {**row, "view": (n for n in row)})
+    assert lefts.filter(bool).join(viewed, "n").count() == 100
+
+
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
 def test_a_small_side_that_the_join_keeps_narrows_the_large_one(read, calls, how):
     lefts, rights = (MANY, FEW) if how == "right" else (FEW, MANY)
