@@ -6,6 +6,8 @@ import itertools
 import pytest
 
 from map_reduce import Options, Retry, ServerInterface, maps, origin
+from map_reduce.client.history.records import find_script_record
+from map_reduce.client.history.replay import load_stored_functions, replay_call
 from map_reduce.errors import ConfigError, FunctionError, MapError
 
 
@@ -117,6 +119,16 @@ def test_an_error_names_its_step_and_line_and_can_be_replayed(read, tmp_path):
 
     with pytest.raises(ValueError, match="'two'"):
         asyncio.run(as_in_a_notebook())
+
+
+def test_a_step_that_has_failed_inline_can_be_replayed_by_another_program():
+    with ServerInterface("inline", quiet=True) as server:
+        job = server.read(["1", "two"]).map(parse).start()
+        with pytest.raises(MapError):
+            job.result()
+    (call,) = find_script_record(job.id).failed_calls
+    with pytest.raises(ValueError, match="'two'"):
+        replay_call(call, *load_stored_functions(job.id), pdb=False)
 
 
 @pytest.mark.long

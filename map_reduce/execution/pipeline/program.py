@@ -47,6 +47,10 @@ class PipelineProgram(StagedFunctions):
         self.plan = pipeline
         self._stage: _StageProgram | None = None  # the last one that this process has worked for
 
+    def __getstate__(self) -> dict[str, Any]:
+        """An inline job is pickled for a replay after its tasks have run in this process."""
+        return {**vars(self), "_stage": None}
+
     @cached_property
     def _step_map(self) -> StepMap:
         return StepMap(self.plan)
