@@ -75,6 +75,8 @@ _ALERTS = {
     "ALERT_PROTOCOL_VERSION": "it does not speak TLS 1.3",
 }
 
+_WITHOUT_TLS = ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "HTTP_REQUEST")
+
 
 class Token:
     """The secret that one user's processes share. It does not show in logs and tracebacks."""
@@ -347,7 +349,8 @@ def explain_handshake_error(error: OSError) -> str:
     for alert, meaning in _ALERTS.items():
         if reason.endswith(alert):
             return meaning
-    if reason in ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "HTTP_REQUEST"):
+    is_closed = isinstance(error, ssl.SSLZeroReturnError)  # how Python 3.11.2 reports an EOF
+    if is_closed or reason in _WITHOUT_TLS:
         return "it does not speak TLS: it runs without certificates, or is another program"
     return reason or str(error)
 

@@ -68,7 +68,8 @@ def source(clone: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("source")
     archive = build("sdist", clone, folder)
     with tarfile.open(archive) as packed:
-        packed.extractall(folder, filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        packed.extractall(folder)
     (unpacked,) = (path for path in folder.iterdir() if path.is_dir())
     absent = sorted(
         name
