@@ -25,13 +25,15 @@ SIMULATED = ("seed",)
 """The simulator has no cache, and gives its tasks no rules."""
 
 
-def seeds(everyday, others):
-    """A few seeds for each run of the suite. A fifth of the others are long, the rest slow."""
-    middle, end = everyday + others // 5, everyday + others
+def seeds(everyday, others, are_costly=False):
+    """A few seeds for each run of the suite. A third of the others are long, unless they are
+    costly, and the rest are slow."""
+    middle, end = everyday + others // 3, everyday + others
     few = pytest.param(range(everyday), id="few")
-    long = pytest.mark.long, pytest.mark.timeout(360)  # many seeds, perhaps on a busy machine
-    more = pytest.param(range(everyday, middle), marks=long, id="more")
-    most = pytest.param(range(middle, end), marks=pytest.mark.slow, id="most")
+    timeout = pytest.mark.timeout(360)  # many seeds, perhaps on a busy machine
+    mark = pytest.mark.slow if are_costly else pytest.mark.long
+    more = pytest.param(range(everyday, middle), marks=(mark, timeout), id="more")
+    most = pytest.param(range(middle, end), marks=(pytest.mark.slow, timeout), id="most")
     return pytest.mark.parametrize("seeds", [few, more, most])
 
 
@@ -61,7 +63,7 @@ def test_inline(server, broadcasts, seeds):
 
 
 @pytest.mark.long
-@seeds(2, 27)
+@seeds(2, 27, are_costly=True)
 def test_embedded(worker_server, broadcasts, seeds):
     for seed in seeds:
         seed = 6000 + 2 * seed + broadcasts
@@ -125,7 +127,7 @@ def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
 
 
 @pytest.mark.long
-@seeds(2, 16)
+@seeds(2, 16, are_costly=True)
 def test_on_a_ring(seeds):
     with ChaosCluster(3) as cluster, cluster.server() as server:
         for seed in seeds:
@@ -165,7 +167,7 @@ def simulate_seed(server, seed):
 
 
 @pytest.mark.long
-@seeds(8, 26)
+@seeds(8, 26, are_costly=True)
 @pytest.mark.workers
 def test_in_the_simulator_with_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}

@@ -476,7 +476,7 @@ def test_a_corrected_reading_is_made_again(versions: Versions) -> None:
     assert versions.run(None, *command).split() == ["t,a,b", "1,2,3", "2,3,4"]
 
 
-@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+@pytest.mark.parametrize("release", RELEASES[1:])
 def test_saved_folders_are_appended_to_and_overwritten(versions: Versions, release: str) -> None:
     assert versions.script(release, SAVE_FOLDERS, "1", "error") == "[1] [1]"
     assert versions.script(None, SAVE_FOLDERS, "2", "append", "overwrite").splitlines() == [
