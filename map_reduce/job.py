@@ -158,7 +158,8 @@ class Options(msgspec.Struct, frozen=True):
             records, pass a limit: ``Skip(up_to=10)`` or "skip:10" for a number,
             ``Skip(share=0.01)`` or "skip:1%" for a fraction, or "skip" for no limit.
         timeout_s: the maximum number of seconds for one record or key, or ``math.inf`` for no
-            limit. Defaults to the cluster's ``MR_MAX_TASK_TIMEOUT``.
+            limit. Defaults to the cluster's ``MR_MAX_TASK_TIMEOUT``. For ``server.map`` and
+            executors, there is no limit by default.
         memory_mb_max: the maximum memory of a worker process, in MiB. If a node has a lower limit,
             that limit applies.
         backups: whether to start a second copy of a slow task on another node. Defaults to the

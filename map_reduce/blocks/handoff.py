@@ -55,6 +55,7 @@ from map_reduce.messages.identifiers import Member, in_arc
 from map_reduce.ring.lookup import lookup
 from map_reduce.ring.placement import copies_wanted, replica_group
 from map_reduce.transport import Ask, Procedure
+from map_reduce.util.plurals import format_count
 
 ASKED_MAX = 256
 """Blocks in one request: about 30 kB."""
@@ -198,10 +199,8 @@ def plan_strays(
         discards += [ref for ref in refs if ref in confirmed]
         surplus.difference_update(ref.name for ref in refs if ref not in confirmed)
         if len(confirmed) < len(refs):
-            kept = len(refs) - len(confirmed)
-            problems.append(
-                f"{kept} blocks stay on this node until all nodes of their group have them"
-            )
+            kept = format_count(len(refs) - len(confirmed), "block")
+            problems.append(f"this node keeps {kept} until all nodes of the group have a copy")
     return HandoffPlan(tuple(ended), tuple(sends), tuple(problems), tuple(discards))
 
 

@@ -110,7 +110,8 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
         return
     yield from _check_spelling(os.environ)
     memory_mb = memory_bytes() >> 20
-    workers = f"{config.slots} workers share {memory_mb:,} MiB of memory"
+    users = "1 worker has" if config.slots == 1 else f"{config.slots} workers share"
+    workers = f"{users} {memory_mb:,} MiB of memory"
     advice = crowding(config.slots)
     yield CheckResult(workers, 1 if advice else 0, advice)
     _, hard = open_files_limits()

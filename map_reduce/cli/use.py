@@ -22,6 +22,7 @@ from map_reduce.session.tunnel import Tunnel
 from map_reduce.ssh_setup.hosts import parse_host
 from map_reduce.transport.credentials import Certificates, Credentials
 from map_reduce.transport.pyro import PyroTransport
+from map_reduce.util.plurals import format_count
 from map_reduce.util.user_folders import cluster_file_path
 
 COMPLETE_S_MAX = 90.0
@@ -84,7 +85,9 @@ def _remember(
     node_addresses = tuple(str(member.address) for member in members)
     content = ClusterFile(cluster_id, node_addresses, 0, "", folder, source, route)
     write_cluster_file(content, path)
-    return f"ServerInterface() finds the ring of {len(members)} nodes through {path}"
+    return (
+        f"ServerInterface() finds the ring of {format_count(len(members), 'node')} through {path}"
+    )
 
 
 def _await_ring(ask: Callable[[float], _Ring]) -> _Ring:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.formatting import format_count, format_duration, format_size
+from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.stage_table import format_stage_lines
@@ -26,6 +26,7 @@ from map_reduce.jobs.scheduling.stats import spread
 from map_reduce.jobs.scheduling.tally import NO_TALLY
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread, Tally
 from map_reduce.ring.placement import intermediate_copies
+from map_reduce.util.plurals import format_count
 
 TIME_SHARE_HIGH, ADVISED_CPU_S_MIN = 0.6, 5.0
 """There is advice on an activity that takes this share of a job with this much processor time."""

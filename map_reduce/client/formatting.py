@@ -55,11 +55,6 @@ def format_phase(phase: str) -> str:
     return "waiting" if phase == "watched" else phase
 
 
-def format_count(count: int, noun: str) -> str:
-    """Return a number with a regular noun in the singular or the plural."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
 def format_size(size_bytes: float) -> str:
     """Return a size with three digits and a decimal unit."""
     for unit in ("B", "kB", "MB", "GB"):

@@ -72,4 +72,5 @@ def _describe_most_frequent(tally: Tally) -> str:
         return opening.rstrip(",") if kind else "Their errors are not known"
     ((error, _),) = Counter(bad.error for bad in examples).most_common(1)
     where = next(bad.where for bad in examples if bad.error == error)
-    return f"{opening} as at {shortened(f'{where}: {error}', EXAMPLE_CHARACTERS_MAX).rstrip('.')}"
+    example = shortened(f"{where}: {error}", EXAMPLE_CHARACTERS_MAX).rstrip(".")
+    return f"{opening} for example at {example}" if kind else f"One of them is at {example}"

@@ -19,6 +19,7 @@ from map_reduce.client.progress_bar import bar_html, escape, get_notebook_displa
 from map_reduce.client.stage_table import COLUMNS, format_stage_cells
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
+from map_reduce.util.plurals import format_count
 
 ROWS_MAX = 10
 """Results in the table of a job."""
@@ -89,9 +90,8 @@ class JobCard:
         progress = JobProgress.of(status.progress)
         if progress.phase not in ENDED:
             return bar_html(self._name, progress) + _stages_html(progress.stages), True
-        summary = (
-            f"{progress.phase} after {progress.elapsed_s:,.1f} s, {progress.records:,} records"
-        )
+        records = format_count(progress.records, "record")
+        summary = f"{progress.phase} after {progress.elapsed_s:,.1f} s, {records}"
         html = f"<div>{name}: {summary}</div>{_stages_html(progress.stages)}"
         if status.failure is not None:
             html += f"<pre>{escape(str(to_exception(status.failure)))}</pre>"

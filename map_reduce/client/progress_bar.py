@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce.client.progress import JobProgress, format_calls, format_position
+from map_reduce.util.plurals import format_count
 
 BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
@@ -133,7 +134,11 @@ def bar_html(name: str, progress: JobProgress) -> str:
 
 
 def _format_details(progress: JobProgress) -> str:
-    details = [progress.phase, f"{progress.records:,} records", f"{progress.elapsed_s:.0f} s"]
+    details = [
+        progress.phase,
+        format_count(progress.records, "record"),
+        f"{progress.elapsed_s:.0f} s",
+    ]
     stage = progress.stage
     if len(progress.stages) > 1:
         details.insert(0, format_position(progress.stages))

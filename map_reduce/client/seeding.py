@@ -31,8 +31,8 @@ def seed_job(job: Job, sources: Sequence[Any]) -> Job:
     assert seed is not None
     if isinstance(job.map, PerTask) or isinstance(job.reduce, PerTask):
         raise ConfigError(
-            "a function for whole tasks cannot have a seed, because the cluster decides what a "
-            "task is; remove Options(seed=), or use functions that take one record"
+            "a function for whole tasks cannot have a seed, because the records of a task "
+            "depend on the cluster; remove Options(seed=), or use functions that take one record"
         )
     function = job.map
     if not maps.is_ready_made(function):

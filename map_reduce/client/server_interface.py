@@ -510,7 +510,9 @@ class ServerInterface:
         try:
             from map_reduce.client.items.joblib_backend import JoblibBackend
         except ImportError as error:
-            raise ConfigError(f"for a backend, run pip install joblib ({error})") from error
+            raise ConfigError(
+                f"server.joblib_backend() needs joblib; run pip install joblib ({error})"
+            ) from error
         self._has_executors = True
         return JoblibBackend(self._loops(), options)
 

@@ -71,7 +71,7 @@ BadFileTest = Callable[[str, InputError], bool]
 def record_key(split: Split, batch: Batch, index: int) -> Any:
     """The key of record number ``index`` of a batch of the split.
 
-    If map does not use it, it may not have got this one (:func:`lines_before`).
+    If map does not use it, it may not have received this one (:func:`lines_before`).
     """
     key, before = batch.keys[index], None if is_numbered(split) else _lines_before(split)
     return key if before is None else key + before

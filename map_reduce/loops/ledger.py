@@ -92,7 +92,7 @@ class LoopLedger:
         outcomes: new ones, which the reader takes away.
         tally: the sum of all that count.
         items_reused: those of ``items_done`` whose results were in the cache.
-        items_copied: those that have got the outcome of an equal item.
+        items_copied: those that received the outcome of an equal item.
     """
 
     def __init__(self, untaken_bytes_max: float = math.inf) -> None:
@@ -214,7 +214,7 @@ class LoopLedger:
             self.bytes_done += self.batches.pop(task.index).size_bytes
 
     def mark_reused(self, stored_id: int) -> None:
-        """Note that the item which was completed last has got this stored answer."""
+        """Note that the item which was completed last received this stored answer."""
         self.items_reused += 1
         self.outcomes[-1] = self.outcomes[-1]._replace(stored_id=stored_id)
 
@@ -226,7 +226,7 @@ class LoopLedger:
         self.count(Tally(tuple(sorted(counters.items()))))
 
     def note_copies(self, count: int, skipped: Sequence[BadRecord]) -> None:
-        """Count items that have got the outcome of an equal item. Some of them can be skipped."""
+        """Count items that received the outcome of an equal item. Some of them can be skipped."""
         self.items_done += count
         self.items_copied += count
         self.results += count - len(skipped)

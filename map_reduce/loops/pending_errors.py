@@ -38,7 +38,7 @@ class PendingErrors:
             self._spans.add((task.place, (task.index, last)))
 
     def forget_settled(self) -> None:
-        """Forget the failures whose items have got their results after all."""
+        """Forget the failures whose items received their results after all."""
         if self._spans:
             places = [task.place for task in self._ledger.open_tasks]
             self._spans = {

@@ -109,7 +109,7 @@ OTHER_STEPS = StepFigures("other", 0, "other steps")
 
 
 class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
-    """Stored answers that items have got, and their step (``execution/calls/used_answers.py``)."""
+    """Stored answers that items received, and their step (``execution/calls/used_answers.py``)."""
 
     step: str
     ids: tuple[int, ...]

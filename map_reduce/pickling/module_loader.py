@@ -111,7 +111,7 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
             exec(code, vars(module))
         except (Exception, SystemExit) as error:
             if not source.is_loaded or text is None:
-                raise  # the script would have got the same error
+                raise  # the script would have received the same error
             self._run_remaining(module, code, text, error)
         if not source.is_loaded:
             markers.register_by_name(module)

@@ -97,7 +97,7 @@ class _Watched:
         if not PROCESS.is_importing:
             _warn_of(path)
         result = self.__wrapped__(*arguments, **keywords)
-        if PROCESS.is_importing:  # only now is it certain that the module has got a file
+        if PROCESS.is_importing:  # only now is it certain that the module received a file
             _warn_of(path)
         return result
 

@@ -180,7 +180,7 @@ def has_arithmetic(code: types.CodeType) -> bool:
 
 
 def can_set_items(code: types.CodeType) -> bool:
-    """Whether code can put a value into a dict or a list that it has got."""
+    """Whether code can put a value into a dict or a list that it received."""
     methods = {"update", "setdefault", "append", "extend", "insert"}
     return not methods.isdisjoint(code.co_names) or any(
         step.opname.startswith(("STORE_SUBSCR", "STORE_SLICE", "INPLACE_"))

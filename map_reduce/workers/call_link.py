@@ -125,7 +125,7 @@ class LaneLink(CallLink):
             on_change()
 
     def end_if_idle(self) -> None:
-        """Add a feed that ends the lane, unless it has got items meanwhile."""
+        """Add a feed that ends the lane, unless it received items meanwhile."""
         with self._lock:
             if self.idle_feed is not None:
                 self.feeds.append((FeedLane(self.idle_feed.lane, (), ends=True), ()))

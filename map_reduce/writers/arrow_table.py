@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import ConfigError, OutputError, shortened
 from map_reduce.util import advice
+from map_reduce.util.plurals import format_count
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB_TABLE, TableUse, name_columns, split_all
 from map_reduce.writers.text import valid_text
@@ -98,8 +99,8 @@ def table_of_columns(
     if names is not None:
         if isinstance(names, str) or len(names) != len(columns):
             raise ConfigError(
-                f"the results have {len(columns)} columns ({', '.join(columns)}); {names!r} is "
-                "not a list with the same number of names"
+                f"the results have {format_count(len(columns), 'column')} ({', '.join(columns)}); "
+                f"{names!r} is not a list with the same number of names"
             )
         if len(set(names)) < len(names):
             raise ConfigError(f"column names must be unique, got {names!r}")

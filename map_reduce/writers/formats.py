@@ -21,6 +21,7 @@ from typing import Any, Literal, NamedTuple
 
 from map_reduce.errors import ConfigError, did_you_mean, shortened, shown
 from map_reduce.util import advice
+from map_reduce.util.plurals import format_count
 from map_reduce.writers import text
 from map_reduce.writers.compressors import make_compressor
 
@@ -183,8 +184,9 @@ def choose_header(header: Header, names: Sequence[str], *, has_rows: bool) -> Se
         return None if header is False else names
     if has_rows and len(header) != len(names):
         raise ConfigError(
-            f"the results have {len(names)} columns ({shortened(', '.join(names), 200)}), but the "
-            f"header has {len(header)}: {header!r}. Give a name for each column"
+            f"the results have {format_count(len(names), 'column')} "
+            f"({shortened(', '.join(names), 200)}), but the header has {len(header)}: {header!r}. "
+            "Give a name for each column"
         )
     return header
 

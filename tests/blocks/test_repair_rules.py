@@ -108,7 +108,7 @@ def test_a_stray_is_offered_to_its_owner_alone():
     world.held[owner].add(ref)
     plan = stray_plan(world, stray)
     assert plan.sends == plan.discards == ()
-    assert "1 blocks stay on this node" in plan.problems[0]
+    assert "this node keeps 1 block until" in plan.problems[0]
 
 
 def test_deleted_blocks_do_not_count_as_missing():

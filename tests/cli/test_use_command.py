@@ -44,7 +44,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StallingNo
 
 
 def test_a_whole_ring_is_remembered(node: StallingNode) -> None:
-    assert "the ring of 1 nodes" in use._remember([str(node.address)], None, None, 1, "")
+    assert "the ring of 1 node " in use._remember([str(node.address)], None, None, 1, "")
 
 
 def test_the_time_limit_ends_a_round_of_questions(

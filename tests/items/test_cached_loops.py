@@ -219,7 +219,7 @@ def test_all_equal_items_of_a_failed_call_are_bad_records(server):
         options = Options(on_bad_record=rule)
         return [*server.map(int, ["1", "x", "x", "x", "2"], dedupe=True, options=options)]
 
-    named = r"3 bad records \(2 for being equal .* ValueError \(once\), as at item 1"
+    named = r"3 bad records \(2 for being equal .* ValueError \(once\), for example at item 1"
     for rule in ("skip:3", "skip:40%"):
         with pytest.warns(MapReduceWarning, match=named):
             assert parse(rule) == [1, 2]

@@ -110,7 +110,7 @@ def test_equal_bad_records_count_and_the_warning_names_their_cause(server, run):
         return server.read(["1", "x", "x", "x", "2"], options=options).map(int, dedupe=True)
 
     with pytest.warns(
-        match=r"3 bad records \(2 for being equal .* ValueError \(once\), as at item 1"
+        match=r"3 bad records \(2 for being equal .* ValueError \(once\), for example at item 1"
     ):
         assert run(numbers("skip:3")) == [1, 2]
     with pytest.raises(BadRecordsError):

@@ -279,7 +279,7 @@ def test_mixed_directions_are_one_sort_that_shows_the_keys_as_given(read):
     rows = read([{"a": 1, "b": "9"}, {"a": 1, "b": "100"}])
     ordered = rows.sort(["a", "b"], reverse=[False, True])
     assert ordered.explain().count("shuffle") == 1
-    assert "store the best 1 items" in ordered.limit(1).explain()
+    assert "store the best 1 item of" in ordered.limit(1).explain()
     with pytest.warns(MapReduceWarning, match="""'9' ranks above '100'.*"b": int"""):
         assert [row["b"] for row in ordered.collect()] == ["9", "100"]
     with pytest.raises(BadKeyError, match=r"\('x', 1\)"):

@@ -21,6 +21,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.health import RecordsHealth
 from map_reduce.ring.census import SilentMember
 from map_reduce.server.health import advise
+from map_reduce.util.plurals import format_count
 
 JOBS_SHOWN_MAX = 10
 
@@ -142,13 +143,13 @@ def diagnose_ring(
     if nodes is not None and ring_size < nodes:
         findings.append(Finding("nodes", "", f"{ring_size} of {nodes} nodes are in the ring"))
     if complete and report.health.short:
-        findings.append(Finding("copies", "", f"{report.health.short} blocks have too few copies"))
+        blocks = format_count(report.health.short, "block")
+        findings.append(Finding("copies", "", f"there are too few copies of {blocks}"))
     if complete and (
         incomplete := set(records.short) - set(records.blocked)
     ):  # these get no new ones
-        findings.append(
-            Finding("records", "", f"{len(incomplete)} records of jobs have too few copies")
-        )
+        job_records = format_count(len(incomplete), "job record")
+        findings.append(Finding("records", "", f"there are too few copies of {job_records}"))
     return worst_first(findings)
 
 

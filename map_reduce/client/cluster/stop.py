@@ -104,7 +104,7 @@ def _stop_by_signal(address: str | None) -> int:
 
 
 def _is_cluster_command(pid: int) -> bool:
-    """Whether a process runs ``map-reduce cluster``: another one can have got its number."""
+    """Whether a process runs ``map-reduce cluster``: another one may have its number by now."""
     return re.search(r"map[-_]reduce\S* cluster\b", read_command_line(pid)) is not None
 
 

@@ -166,7 +166,8 @@ class JobRecord:
             rows.append(("", "counters cover finished tasks; records include running tasks too"))
         rows += [("warning", text) for _, text in self._tally.warnings]
         if self.skipped_total:
-            rows.append(("skipped", f"{self.skipped_total:,} records and keys"))
+            noun = "record or key" if self.skipped_total == 1 else "records and keys"
+            rows.append(("skipped", f"{self.skipped_total:,} {noun}"))
             if errors := self._tally.errors:
                 rows.append(("", ", ".join(f"{count:,} × {kind}" for kind, count in errors)))
             rows += [

@@ -153,7 +153,7 @@ def describe_input(
     except TypeError:
         raise InputTypeError(
             f"the input is of type {type(data).__name__}; pass a list or another iterable of "
-            "items, a mapping, the path of a file, or map_reduce.job.Files(...)"
+            "items, a mapping, the path of a file, or map_reduce.Files(...)"
         ) from None
     return ItemInput(data, keyed=False, length=find_length(data))
 

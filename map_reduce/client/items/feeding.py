@@ -114,7 +114,7 @@ class LoopInput:
 
     @property
     def count_so_far(self) -> int:
-        """``count``, with the items that the current :meth:`read` has got. For any thread."""
+        """``count``, with the items that the current :meth:`read` received. For any thread."""
         return self.count + len(self._batch)
 
     def hurry(self) -> None:

@@ -164,7 +164,7 @@ class NodeLink:
             self._states.clear()
 
     def join(self, deadline_s: float) -> None:
-        """After :meth:`close`, wait until the node has got the orders, or until that time."""
+        """After :meth:`close`, wait until the node has received the orders, or until that time."""
 
     def await_storing(self, deadline_s: float) -> bool:
         """After :meth:`close`, wait until the node has stored the loop's answers, or until that

@@ -89,7 +89,7 @@ class LoopCache:
         return found
 
     def note_used(self, ids: Iterable[int]) -> None:
-        """Note that items have got these stored answers, and warn if two have got the same."""
+        """Note that items received these stored answers, and warn if two received the same."""
         if self._used is not None:
             for subject, text in self._used.add(self._loop.label.text, ids):
                 self._used = None

@@ -192,7 +192,7 @@ class LoopRun:
         self._driver.call_soon(partial(self._scheduler.ledger.note_reused, count, dict(counters)))
 
     def note_copies(self, copies: Sequence[ItemOutcomes]) -> None:
-        """Count items that have got the outcome of an equal item."""
+        """Count items that received the outcome of an equal item."""
         skipped = [bad for copy in copies for bad in copy.bad]
         self._driver.call_soon(partial(self._scheduler.ledger.note_copies, len(copies), skipped))
 

@@ -7,6 +7,7 @@ from map_reduce.job import Skip
 from map_reduce.jobs.scheduling.job_failures import BAD_NAMED_MAX, too_many_bad
 from map_reduce.messages.tally import EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.messages.work import Failure
+from map_reduce.util.plurals import format_count
 
 ASSUMED_ITEMS_MIN, ASSUMED_TIMES = 4096, 4
 """A fraction of a few items is meaningless. While the total is unknown, it is assumed to be at
@@ -51,7 +52,7 @@ class SkipLimit:
     def describe(self) -> Failure:
         """Return the failure of a loop whose limit is exceeded."""
         if self._skip.share is None:
-            many = f"{self._skipped} records cannot be processed"
+            many = f"{format_count(self._skipped, 'record')} cannot be processed"
             return too_many_bad(f"{many}, and at most {self._skip.up_to} may be", self._examples)
         skipped, total = self._skipped + self._equal_skipped, self.length or self._items
         part = f"{skipped} of {total} records ({100 * skipped / total:.3g} %)"

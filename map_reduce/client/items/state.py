@@ -48,11 +48,11 @@ def describe_loop(
     """Return the state of a loop that ``hosts`` nodes have shown. A failure overrides ``phase``."""
     ledger, timeline, now_s = scheduler.ledger, scheduler.metrics.timeline, time.monotonic()
     progress = _describe_progress(identity, scheduler, "failed" if failure else phase, now_s)
-    figures = scheduler.metrics.summarise(len(scheduler.nodes), scheduler.slots)
+    metrics = scheduler.metrics.summarise(len(scheduler.nodes), scheduler.slots)
     if scheduler.has_cache:
         needed, reused = ledger.items_done - ledger.items_copied, ledger.items_reused
-        figures = replace(figures, calls_needed=needed, calls_reused=reused)
-    tally = replace(ledger.tally.shown(), steps=_list_steps(identity, ledger, figures.map_s.total))
+        metrics = replace(metrics, calls_needed=needed, calls_reused=reused)
+    tally = replace(ledger.tally.shown(), steps=_list_steps(identity, ledger, metrics.map_s.total))
     if tally.records_skipped and not ledger.results:
         tally = replace(tally, total_loss="records")
     job = PastJob(
@@ -65,7 +65,7 @@ def describe_loop(
         skipped=tally.records_skipped,
         failure=failure,
         tally=tally,
-        figures=figures,
+        figures=metrics,
         owner=identity.owner,
         title=identity.title,
     )

@@ -32,6 +32,7 @@ from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import BadRecordsError, ConfigError
 from map_reduce.job import Options, Skip
 from map_reduce.messages import InlineItems
+from map_reduce.util.plurals import format_count
 
 WHOLE_ITEMS_MAX = 100_000
 """An input whose length is known to be at most this is one window, if its bytes fit."""
@@ -209,8 +210,9 @@ class WindowLoop:
         except BadRecordsError as error:
             if options is not self._options:
                 error.args = (
-                    f"on_bad_record is '{skip}', and {self._skipped:,} items before item "
-                    f"{bar.window.start:,} were skipped. In the next {len(bar.window):,}: {error}",
+                    f"on_bad_record is '{skip}', and the loop skipped "
+                    f"{format_count(self._skipped, 'item')} before item {bar.window.start:,}. "
+                    f"In the next {len(bar.window):,}: {error}",
                 )
             raise
         finally:

@@ -90,8 +90,8 @@ def choose_step_policy(
     policy = choose_policy(function, concurrency, rate, retry, version, dedupe, calls_max)
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
-            f"{name_call(method, function)}: a ready-made function never waits; remove "
-            "the arguments for calls, such as concurrency, rate and retry"
+            f"{name_call(method, function)}: a ready-made function never waits, so it takes none "
+            "of concurrency, rate, retry, version, dedupe and calls_max; remove these arguments"
         )
     return policy
 

@@ -67,7 +67,7 @@ def compile_plan(
                   on_bad_record             Filters do not count for the choice of a join's stored
                                             side, which decides what a bad pair takes with it.
     feed_pruning  on_bad_record, stable     Runs only then, for the feeds that store no rows.
-    old_batches   stable                    Batches stay as 0.3 has cut them, if it has paid.
+    old_batches   stable                    Keeps the batches of 0.3 if their results are cached.
     stored groups cache                     Steps on groups get a stage that can be stored.
     later_steps   on_bad_record, stable     Left out: only map tasks skip single items, and only
                                             they keep their work if a later step changes.

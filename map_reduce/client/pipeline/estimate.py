@@ -12,7 +12,6 @@ from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
-from map_reduce.client.formatting import format_count
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
@@ -21,6 +20,7 @@ from map_reduce.execution.calls.function import ITEMS, MISSING_ITEMS
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
 from map_reduce.messages import StageInput
+from map_reduce.util.plurals import format_count
 
 _UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 from map_reduce.client.formatting import format_duration
 from map_reduce.client.pipeline import steps
@@ -10,6 +11,7 @@ from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
 from map_reduce.messages import JobStatus
+from map_reduce.util.plurals import format_count
 
 _BROADCAST = "; broadcast if it fits in the memory of each worker, or else more stages follow"
 
@@ -114,10 +116,12 @@ def _describe_operation(operation: plan.ItemOperation) -> str:
     if not isinstance(operation, plan.CallItems):
         return _name(operation)
     policy = operation.policy
-    limits = [f"{policy.concurrency:,} calls in flight"] if policy.concurrency else []
-    limits += [f"{policy.rate_per_s:g} calls a second"] if policy.rate_per_s else []
-    limits += [f"{policy.retry.attempts} calls for an item"] if policy.retry else []
-    limits += [] if policy.calls_max is None else [f"{policy.calls_max:,} calls in all"]
+    count_calls = partial(format_count, noun="call")
+    rate = "1 call" if policy.rate_per_s == 1 else f"{policy.rate_per_s or 0:g} calls"
+    limits = [f"{count_calls(policy.concurrency)} in flight"] if policy.concurrency else []
+    limits += [f"{rate} a second"] if policy.rate_per_s else []
+    limits += [f"{count_calls(policy.retry.attempts)} for an item"] if policy.retry else []
+    limits += [] if policy.calls_max is None else [f"{count_calls(policy.calls_max)} in all"]
     once = ", once for equal items" if policy.dedupe else ""
     most = f", with at most {' and '.join(limits)}" if limits else ""
     return f"{_name(operation)}{once}{most}"
@@ -134,9 +138,11 @@ def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
     if isinstance(output, plan.StorePairs):
         return f"store with the keys of {_name(output)}"
     if isinstance(output, plan.StoreBest):
-        return f"store the best {output.count:,} items of each task, for {_name(output)}"
+        return (
+            f"store the best {format_count(output.count, 'item')} of each task, for {_name(output)}"
+        )
     if isinstance(output, plan.StoreItems) and output.limit is not None:
-        return f"store the first {output.limit:,} items of each task"
+        return f"store the first {format_count(output.limit, 'item')} of each task"
     if not isinstance(output, plan.Shuffle):
         return "return the items" if is_last else "store the items"
     text = f"shuffle for {_name(output)}"

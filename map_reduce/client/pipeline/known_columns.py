@@ -108,7 +108,7 @@ def find_table_schema(last: steps.Step) -> Schema:
 
 
 def find_saved_types(last: steps.Step) -> Schema:
-    """Return the columns that the last steps on frames have got in other types than their file has.
+    """Return the columns that the last steps on frames received in other types than their file has.
 
     Nothing else is known of them, since the functions can return any columns.
     """

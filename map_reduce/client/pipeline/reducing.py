@@ -84,7 +84,8 @@ def check_not_a_fold(function: Any) -> None:
         and any(is_same_function(function.__code__, fold.__code__) for fold in _SILENT_FOLDS)
     ):
         warn(
-            f"the function of {name} {advice}. If it is correct, name its arguments key and values"
+            f"the function of {name} {advice}. If the function is correct, name its arguments key "
+            "and values to silence this warning"
         )
 
 

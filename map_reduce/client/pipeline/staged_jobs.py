@@ -1,6 +1,6 @@
 """Submits an ordinary job whose map function has rate or concurrency limits.
 
-The job runs as stages that are hidden from the user (``tasks/job_stages.py``).
+The job runs as stages that are hidden from the user (``execution/pipeline/job_stages.py``).
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewri
 from map_reduce.readers.csv.dialect import long_fields
 from map_reduce.readers.tables.partition_columns import TYPES_KEY
 from map_reduce.system.files import delete_file, open_for_writing
+from map_reduce.util.plurals import format_count
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_of_names
 from map_reduce.writers.compressors import make_compressor
@@ -74,7 +75,8 @@ def fit_csv(
     old, new = (_first_row(path, packing) for path in (model, paths[0]))
     if not has_header:
         if len(old) != len(new):
-            raise OutputError(f"its files have {len(old)} columns, but the results have {len(new)}")
+            columns = format_count(len(old), "column")
+            raise OutputError(f"its files have {columns}, but the results have {len(new)}")
         return
     _check_same_names(old, new)
     if old != new:

@@ -8,6 +8,7 @@ from typing import Any
 from map_reduce.execution.calls.function import NotCalled
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.util.plurals import format_count
 
 
 @dataclass(eq=False)
@@ -68,8 +69,9 @@ class BatchCall(RecordCall):
         results = list(iterate_results(result))
         if len(results) != len(self.missing):
             raise ValueError(
-                f"the function got {len(self.missing):,} items and returned {len(results):,}. With "
-                "per_item or dedupe, it must return one result for each item, in the same order"
+                f"the function got {format_count(len(self.missing), 'item')} and returned "
+                f"{len(results):,}. With per_item or dedupe, it must return one result for each "
+                "item, in the same order"
             )
         return results
 

@@ -1,4 +1,4 @@
-"""Lists the other forms in which an item can have got a stored answer.
+"""Lists the other forms in which an item can have received a stored answer.
 
 A saved ``Decimal("12.99")`` is read as ``12.990000000`` from a file without a note of its own type
 (``writers/type_notes.py``), such as one of 0.5.0. An answer that was paid for under either form

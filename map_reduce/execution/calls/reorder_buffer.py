@@ -19,7 +19,7 @@ class ReorderBuffer:
         ahead_from: calls for this record and later ones can run before the map loop needs them.
         is_draining: whether none can any more, since the attempt gives its records back.
         is_awaited: whether the map loop waits.
-        on_room: called when a record has got room that it needs at once. The event loop notices
+        on_room: called when a record received room that it needs at once. The event loop notices
             other room at its next round.
     """
 

@@ -27,7 +27,7 @@ JOB_IDS_MAX = 4096
 
 
 class UsedAnswers:
-    """The ids of the answers that items have got so far."""
+    """The ids of the answers that items have received so far."""
 
     def __init__(self) -> None:
         self._step = ""
@@ -35,7 +35,7 @@ class UsedAnswers:
         self._id_max: float = math.inf
 
     def add(self, step: str, ids: Iterable[int]) -> Warnings:
-        """Note that items of a step have got these answers. Returns the warning, if one is due."""
+        """Note that items of a step received these answers. Returns the warning, if one is due."""
         self._step, is_shared = step, False
         for one in ids:
             is_shared = is_shared or one in self._ids

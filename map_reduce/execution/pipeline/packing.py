@@ -66,14 +66,14 @@ def _pack_rows(rows: list[Any]) -> list[bytes] | None:
 
 
 def unpack_item(packed: Any) -> Any:
-    """Return the item that :func:`pack_items` has got."""
+    """Return the item that :func:`pack_items` received."""
     if type(packed) is not bytes:
         return packed
     return pickle.loads(packed) if packed[0] == _PICKLE else _decode(packed)
 
 
 def unpack_items(packed: list[Any]) -> list[Any]:
-    """Return the items that :func:`pack_items` has got."""
+    """Return the items that :func:`pack_items` received."""
     return [*map(unpack_item, packed)]
 
 

@@ -17,6 +17,7 @@ from map_reduce.errors import (
 from map_reduce.jobs.scheduling.tasks import Task
 from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.util.plurals import format_count
 
 CANCELLED = "the job was cancelled"
 
@@ -72,7 +73,7 @@ def with_unfit_nodes(task: Task, last: Failure) -> Failure:
 def _named_nodes(addresses: Sequence[Address]) -> str:
     names = ", ".join(map(str, addresses[:NAMED_MAX]))
     more = len(addresses) - NAMED_MAX
-    return f"{names} and {more} more nodes" if more > 0 else names
+    return f"{names} and {format_count(more, 'more node')}" if more > 0 else names
 
 
 def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:

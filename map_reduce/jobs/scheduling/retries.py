@@ -179,7 +179,9 @@ class RetryPolicy:
 
     def _too_many(self, known: Sequence[BadRecord]) -> Failure:
         tally = self._ledger.tally
-        many = f"{tally.skipped + len(known)} records and keys cannot be processed"
+        count = tally.skipped + len(known)
+        noun = "record or key" if count == 1 else "records and keys"
+        many = f"{count} {noun} cannot be processed"
         limit = f"at most {self._rules.skips_max} may be"
         return too_many_bad(f"{many}, and {limit}", [*tally.shown().skipped, *known])
 

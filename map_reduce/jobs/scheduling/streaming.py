@@ -26,7 +26,7 @@ class PartStream:
 
     Attributes:
         ready: in the order in which they became ready.
-        is_read: whether a client has got any of them.
+        is_read: whether a client received any of them.
         failure: ends the job as soon as all records before the failed one are mapped.
     """
 

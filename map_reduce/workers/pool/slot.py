@@ -304,7 +304,7 @@ class Slot:
         return False
 
     def _supervise(self, task: Assignment) -> tuple[Outcome | None, OutputData]:
-        """Supervise a task that the process has got, until it ends."""
+        """Supervise a task that the process received, until it ends."""
         worker = self._worker
         assert worker is not None
         folder = worker.folder_for(task)

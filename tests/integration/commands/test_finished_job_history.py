@@ -69,7 +69,7 @@ def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
     output = capsys.readouterr().out
     assert "jobs ran inside scripts" in output
     assert "lines 1" in output  # nothing of a bad record counts
-    assert "skipped    1 records" in output
+    assert "skipped    1 record or key" in output
     assert "invalid literal for int()" in output
     assert f"in a debugger: map-reduce replay {failed.id[:8]} --pdb" in output
     assert output.replace("\n", "").isprintable()

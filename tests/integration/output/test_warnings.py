@@ -63,7 +63,7 @@ def test_each_action_of_a_pipeline_tells_what_was_left_out(server, tmp_path, act
     items = server.read(PRICES, options=SKIP).map(int)
     text = only_warning(lambda: PIPELINE_ACTIONS[action](items, tmp_path / "out"))
     assert text.startswith("137 bad records were skipped")
-    assert "ValueError (137 times), as at item 0, in step 1" in text
+    assert "ValueError (137 times), for example at item 0, in step 1" in text
     assert "invalid literal" in text
     assert "bad_records()" in text
 

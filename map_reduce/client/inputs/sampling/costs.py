@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.formatting import format_count
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
@@ -30,6 +29,7 @@ from map_reduce.readers import kinds
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.readers.text import lines
 from map_reduce.shipping.items import pickle_items
+from map_reduce.util.plurals import format_count
 
 if TYPE_CHECKING:
     from map_reduce.client.inputs.files.cutting import TextBlock
@@ -114,7 +114,8 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         )
     if source.pipes:
         raise InputTypeError(
-            f"a sample from the pipe {source.pipes[0]} would be missing from the job; pass files"
+            f"cannot take a sample from the pipe {source.pipes[0]}, because that would consume its "
+            "data; pass files"
         )
     plan = cutting.plan_file_splits(source, slots)
     texts = list(plan.texts())
@@ -167,8 +168,8 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
     records, total = source.records, find_length(source.records)
     if isinstance(records, Iterator) or total is None:
         raise InputTypeError(
-            "a sample from an iterator would be missing from the job; pass a list, another "
-            "container or files"
+            "cannot take a sample from an iterator, because that would consume its items; pass a "
+            "list, another container or files"
         )
     size = max(PIECE_ITEMS_MIN, min(int(share * total) // PIECES, PIECE_ITEMS_MAX))
     starts = _evenly_spaced(min(PIECES, -(-total // size)))
