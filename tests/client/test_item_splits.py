@@ -21,6 +21,7 @@ def read_records(chunks):
         yield from loaded if chunk.keyed else enumerate(loaded, chunk.first_index)
 
 
+@pytest.mark.long
 @given(
     data=st.lists(st.one_of(st.text(), st.integers(), st.binary(max_size=200))),
     slots=st.integers(1, 9),

@@ -230,7 +230,7 @@ HEAVY = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [False, True], ids=["items", "lines"])
 @pytest.mark.parametrize("records", HEAVY.values(), ids=HEAVY)
 def test_heavy_records_take_as_long_as_in_a_pool(records, text):

@@ -63,7 +63,7 @@ def changed(monkeypatch):
     return files.values()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("format", "middle", "options", "expected"),
     [

@@ -18,6 +18,7 @@ def tables(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", data.NUMBERS)
 def test_a_pipeline_and_a_loop_give_the_answer_of_duckdb(server, tables, number):
     expected = with_duckdb.run(number, tables)

@@ -163,6 +163,7 @@ def test_other_files_of_a_table_are_named_in_a_warning(with_folders: Place) -> N
         assert numbers(with_folders.read(Parquet, "t/")) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("log", "kind"),
     [

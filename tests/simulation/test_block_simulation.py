@@ -63,6 +63,7 @@ def test_tracing_does_not_change_a_run():
     assert run_plan(draw_plan(1), readable=True).digest == DIGEST
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

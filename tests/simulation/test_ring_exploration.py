@@ -38,6 +38,7 @@ def test_late_answers_and_wrong_drops_heal() -> None:
     assert explore(dropping, 500, healing=True).wrong == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_replies", [False, True])
 @pytest.mark.parametrize("successors_max", [1, 2])
 def test_three_members_that_learn_of_deaths_by_asking(

@@ -153,7 +153,7 @@ def test_a_third_job_that_has_used_little_gives_a_new_one_no_claim_for_the_past(
     assert node.slot_s["long"] == pytest.approx(node.slot_s["new"], rel=0.3)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("slots", "gpus"), [(1, 0), (2, 0), (2, 1)])
 @pytest.mark.parametrize(("priority", "share_min"), [(1, 0.15), (100, 0.6)])
 def test_a_stream_of_small_jobs_does_not_starve_a_long_one(priority, share_min, slots, gpus):
@@ -283,7 +283,7 @@ def test_a_gpu_changes_hands_rarely(task_s, tasks):
     assert node.slot_s["new"] == pytest.approx(node.slot_s["long"], abs=1.1 * GPU_TURN_S)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("task_s", [0.25, math.inf])
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("priorities", [(1, 1, 1, 1, 1), (1, 2, 4), (1, 20)])

@@ -143,6 +143,7 @@ def _made_slowly() -> Slow:
     return Slow()
 
 
+@pytest.mark.slow
 def test_the_verdict_on_functions_takes_one_request_too(
     access: Session, asked: Callable[[Session], Asked]
 ) -> None:

@@ -69,6 +69,7 @@ def test_after_a_power_cut_only_damaged_outputs_are_made_again(tmp_path):
         eventually(lambda: not map_outputs(node) and not [*attempts.iterdir()])
 
 
+@pytest.mark.slow
 @pytest.mark.real_time("the outputs of a node that returns too late are made again")
 def test_a_ring_whose_nodes_return_one_by_one_gives_the_result_and_cleans_up(tmp_path):
     with ChaosCluster(3, keep_data=True, settings=SETTINGS) as ring, ring.server() as server:

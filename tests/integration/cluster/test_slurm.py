@@ -114,6 +114,7 @@ def test_the_advice_for_a_lost_host_suits_slurm(monkeypatch: pytest.MonkeyPatch)
     assert "resubmit it" in lost.advice
 
 
+@pytest.mark.slow
 def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) -> None:
     """The first host knows its own name as an address that only it can use."""
     command(commands, "scontrol", SCONTROL)

@@ -147,6 +147,7 @@ def test_mappers_that_take_over_lines_know_where_they_begin(run):
     assert run(Offsets, {"a": b"".join(lines)}) == [(int(x), x[:3].decode()) for x in lines]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["mapper", "reducer"])
 @pytest.mark.parametrize("last", ["mapper_final", "combiner_final", "reducer_final"])
 def test_steps_run_without_input(run, first, last):

@@ -40,6 +40,7 @@ def records(text: str, times: int = 1) -> list[tuple[int, str]]:
     return [*enumerate(text.splitlines())] * times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduce", REDUCERS, ids=repr)
 def test_a_field_with_every_reducer_and_input(
     server: ServerInterface, folder: Path, reduce: reducers.Reducer

@@ -68,6 +68,7 @@ def test_the_second_job_reads_what_the_first_results_in(inline_server, lines):
     assert comparable(job.result(WAIT_S)) == comparable(first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 def test_results_in_blocks_are_read_where_they_are_in_any_ring(ring_of, size):
     expected = run_sequentially(enumerate(LINES * 10), padded, joined)

@@ -71,6 +71,7 @@ def as_files(folder: Path) -> Any:
     return str(folder / "*.txt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sort", [False, True], ids=["", "sorted"])
 @pytest.mark.parametrize("kind", [as_list, as_generator, as_lines, as_files])
 def test_heavy_items_use_all_workers(

@@ -113,6 +113,7 @@ def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.Monkey
     assert sample_file_lines(source)[0].count > 0
 
 
+@pytest.mark.slow
 def test_on_the_command_line(
     server: ServerInterface,
     sample: Sample,

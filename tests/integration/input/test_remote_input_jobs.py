@@ -61,6 +61,7 @@ def cluster(s3: S3Server) -> Iterator[ServerInterface]:
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["here", "cluster"])
 def test_workers_read_from_stores(
     where: str, web: WebServer, s3: S3Server, request: pytest.FixtureRequest

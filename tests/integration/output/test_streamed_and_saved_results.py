@@ -136,6 +136,7 @@ def together(paths):
     return b"".join(path.read_bytes() for path in paths)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("format", TASK_FORMATS)
 @pytest.mark.parametrize("total", [False, True], ids=["grouped", "added up"])
 def test_files_that_tasks_have_written_are_those_that_the_client_would(
