@@ -57,12 +57,12 @@ WORKLOADS = {
     "pairs": adding("text: pairs of words, tuples as keys", "short.txt", f.word_pairs),
     "index": Workload("text: inverted index of 64 files", "documents", f.postings, f.in_order),
     "sort": Workload("records: sort into files", "records.txt", f.key_and_rest, f.records),
-    "values": Workload("records: the middle value by key", "values.txt", f.key_and_value, f.middle),
+    "values": Workload("records: the median by key", "values.txt", f.key_and_value, f.middle),
     "search": adding("log: matching lines", "web.log", f.server_errors),
     "pagerank": Workload("links: PageRank, 5 steps", "links.txt", f.rank_shares, f.rank, f.total),
     "revenue": Workload("CSV: revenue by city and product", "sales.csv", f.revenue, f.total),
     "customers": Workload(
-        "CSV: different customers a day", "sales.csv", f.customer_of_day, f.count_different
+        "CSV: distinct customers per day", "sales.csv", f.customer_of_day, f.count_different
     ),
     "int-keys": adding("CSV: items by customer, ints as keys", "sales.csv", f.items_of_customer),
     "date-keys": adding("CSV: items by day, dates as keys", "sales.csv", f.items_of_date),
@@ -139,7 +139,7 @@ WORKLOADS = {
         is_exact=False,
     ),
     "ready-distinct": Workload(
-        "CSV: different customers a day",
+        "CSV: distinct customers per day",
         "sales.csv",
         f.customer_of_day,
         f.count_different,

@@ -35,6 +35,8 @@ class JobHandle(JobControl, Generic[K, V]):
     same as :meth:`result`. ``JobHandle[str, int]`` is the type of a job whose keys are str and
     whose results are int.
 
+    Its attribute ``id`` names the job, for example for :meth:`ServerInterface.attach`.
+
     For example::
 
         job = server.startup(["a b", "b"], maps.words, reducers.count)

@@ -32,6 +32,8 @@ class PipelineHandle(JobControl, Generic[T]):
     The pipeline runs as one job, whose progress and counters you can read, and which you can
     cancel. The handle can be the input of another pipeline or job, which reads it like a list.
 
+    Its attribute ``id`` names the job, for example for :meth:`ServerInterface.attach`.
+
     For example::
 
         handle = server.read(["a", "bc"]).map(len).start()
