@@ -118,6 +118,13 @@ def test_the_script_uploads_only_the_staged_files_that_it_changes(s3, server, mo
     assert [row["n"] for row in table] == [2, 3]
 
 
+def test_a_download_creates_its_file(s3, tmp_path):
+    address = s3.put("download/new", b"text")
+    store = remote.open_store(address, Storage(options=json.dumps(s3.options)))
+    store.download(str(tmp_path / "new"))
+    assert (tmp_path / "new").read_bytes() == b"text"
+
+
 def test_a_large_file_is_copied_in_pieces(s3, monkeypatch):
     data = os.urandom(6 << 20)
     store = remote.open_store(s3.put("large/old", data), Storage(options=json.dumps(s3.options)))

@@ -197,6 +197,7 @@ class RemoteStore:
 
     def download(self, path: str) -> tuple[str, ...]:
         """Write the whole file to a local path, and return its ``Content-Encoding``."""
+        open(path, "wb").close()  # its size shows the progress
         size = functools.partial(os.path.getsize, path)
         self.retry(lambda: self.ask("get_file", self.path, path, progress=size))
         status = self.stat()
