@@ -144,11 +144,12 @@ def share_files() -> dict[str, str]:
 
 def keeping_shared_files(settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
     """Keep imports from emptying these files."""
-    if "files" not in settings:
+    # Jobs that 0.2 and 0.3 stored have the limit of open files under this key.
+    if not isinstance(files := settings.get("files"), Mapping):
         return contextlib.nullcontext()
     from map_reduce.pickling import script_files
 
-    return script_files.keeping_contents(settings["files"])
+    return script_files.keeping_contents(files)
 
 
 def apply_early_settings(settings: Mapping[str, Any]) -> None:
