@@ -33,6 +33,8 @@ def test_a_job_goes_on_while_three_nodes_become_one(tmp_path, monkeypatch):
             assert not membership.await_health(
                 deployment, hosts, WAIT_S, print, complete=True, accept=True
             )
-            assert not ring.report().records.short
+            # A master that takes over later lists its records as unwritten until it reads them.
+            short = ring.report().records.short
+            assert [name for name in short if not name.endswith("/unwritten")] == []
         (tmp_path / "open").touch()
         assert job.result(timeout_s=WAIT_S) == {"sum": 6}

@@ -69,6 +69,12 @@ class Case(NamedTuple):
         return None
 
 
+def calls_of_both(first, second):
+    """The calls of a step that both share are unknown if they are unknown in one of them."""
+    unknown = [name for name, count in first.calls.items() if count is None]
+    return first.calls | second.calls | dict.fromkeys(unknown)
+
+
 def draw_case(server, seed, sizes=(0, 1, 5, 40, 40, 150, 150, 600), options=OPTIONS):
     """Return the case of a seed. It has some of these options, and its inputs some of the sizes."""
     chosen = draw_options(seed, options)
@@ -318,7 +324,7 @@ class _Drawer:
 
     def step_concat(self, case):
         first, second = self.random.sample((case, self.other()), 2)
-        pipeline, calls = first.pipeline.concat(second.pipeline), first.calls | second.calls
+        pipeline, calls = first.pipeline.concat(second.pipeline), calls_of_both(first, second)
         is_ordered = first.is_ordered and second.is_ordered
         return Case(pipeline, first.items + second.items, is_ordered, calls)
 
@@ -425,4 +431,4 @@ class _Drawer:
         elif how not in ("semi", "anti"):
             pipeline, items = pipeline.map(self.counted(merge_pair)), [*map(merge_pair, items)]
             calls += len(items)
-        return Case(pipeline, items, False, left.calls | right.calls | {self.name: calls})
+        return Case(pipeline, items, False, calls_of_both(left, right) | {self.name: calls})
