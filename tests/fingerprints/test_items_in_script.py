@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from releases import FIFTH, Versions
+from releases import Versions
 
 pytestmark = pytest.mark.long
 
@@ -218,9 +218,9 @@ def run_kinds(tmp_path):
     for name in ("records.py", "unused.py"):  # the function uses only the first
         (versions.home / name).write_text(RECORDS)
 
-    def run_script(way, calls_max, commit=None, extra=""):
+    def run_script(way, calls_max, release=None, extra=""):
         program = (DEFINITIONS + KINDS).replace("§", "1")
-        output = json.loads(versions.script(commit, program, way, str(calls_max), extra))
+        output = json.loads(versions.script(release, program, way, str(calls_max), extra))
         return output["answers"], output["sent"]
 
     return run_script
@@ -228,10 +228,10 @@ def run_kinds(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("way", "commit", "extra"), [("pipeline", None, ""), ("loop", FIFTH, "instance")]
+    ("way", "release", "extra"), [("pipeline", None, ""), ("loop", "0.5.0", "instance")]
 )
-def test_a_loop_finds_the_answers_that_workers_have_stored(run_kinds, way, commit, extra):
-    stored, _ = run_kinds(way, 1000, commit, extra)
+def test_a_loop_finds_the_answers_that_workers_have_stored(run_kinds, way, release, extra):
+    stored, _ = run_kinds(way, 1000, release, extra)
     answers, sent = run_kinds("watched loop", 0, extra=extra)
     assert answers == stored
     assert sent

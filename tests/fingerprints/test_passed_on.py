@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from releases import FIFTH, Versions
+from releases import Versions
 
 pytestmark = pytest.mark.long
 
@@ -56,10 +56,10 @@ def pass_on(tmp_path):
     versions = Versions(tmp_path)
     (versions.home / "unused.py").write_text(MODULE)
 
-    def run(commit, item, rate, *stored_digest):
-        versions.script(commit, SCRIPT, item, str(rate))
+    def run(release, item, rate, *stored_digest):
+        versions.script(release, SCRIPT, item, str(rate))
         return [
-            json.loads(versions.script(commit, WORKER, file, *stored_digest))
+            json.loads(versions.script(release, WORKER, file, *stored_digest))
             for file in ("first", "second")
         ]
 
@@ -78,7 +78,7 @@ def test_the_next_worker_has_the_changes_of_the_script(pass_on):
     [("unused.Priced(1)", 1, True), ("unused.Side.LEFT", 1, True), ("unused.Priced(1)", 5, False)],
 )
 def test_the_answers_of_a_release_are_found_if_they_are_right(pass_on, item, rate, is_right):
-    direct, passed_on = pass_on(FIFTH, item, rate)
+    direct, passed_on = pass_on("0.5.0", item, rate)
     assert direct["digest"] != passed_on["digest"]
     for worker in pass_on(None, item, rate, passed_on["digest"]):
         assert worker["digest"] == direct["digest"]

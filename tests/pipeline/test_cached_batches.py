@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from releases import THIRD, Versions
+from releases import Versions
 
 from map_reduce import Options, counter
 from map_reduce.errors import ConfigError, MapError
@@ -109,5 +109,5 @@ print(len(open("sent").read()))
 @pytest.mark.long
 def test_batches_of_the_last_release_are_not_paid_again(tmp_path):
     versions = Versions(tmp_path)
-    assert versions.script(THIRD, COUNT_SENT) == "100"
+    assert versions.script("0.3.0", COUNT_SENT) == "100"
     assert versions.script(None, COUNT_SENT, "per_item") == "100"

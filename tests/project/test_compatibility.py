@@ -2,10 +2,7 @@
 
 ``released_VERSION.json`` lists the public surface of a release, and never changes. To make one, run
 this file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob``
-that mrjob itself does not have.
-
-0.1.0 is commit 0e30224, 0.2.0 is c681d26c, 0.3.0 is f7770f3d, 0.4.0 is de3f29e1, and 0.5.0 is
-48b7ed9f.
+that mrjob itself does not have. ``tests/support/releases.py`` names the commits.
 """
 
 import argparse

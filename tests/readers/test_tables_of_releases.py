@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import openpyxl
 import pytest
-from releases import FIFTH, FOURTH, SECOND, THIRD, Versions
+from releases import Versions
 
 import map_reduce
 from map_reduce import maps, reducers
@@ -220,24 +220,24 @@ def generate(folder: Path) -> list[Table]:
 
 @pytest.fixture(scope="module")
 def readings(tmp_path_factory) -> list[tuple[Table, dict[str | None, Outcome]]]:
-    """Each table with its outcomes by commit. That of the present code is at None."""
+    """Each table with its outcomes by release. That of the present code is at None."""
     versions = Versions(tmp_path_factory.mktemp("tables"))
     tables = generate(versions.home)
     listed = [(table.path.name, table.is_summed) for table in tables]
     (versions.home / "tables.json").write_text(json.dumps(listed))
     (versions.home / "read.py").write_text(READER)
-    commits = (SECOND, THIRD, FOURTH, FIFTH, None)
+    releases = ("0.2.0", "0.3.0", "0.4.0", "0.5.0", None)
     with ThreadPoolExecutor() as pool:
-        printed = pool.map(lambda commit: versions.run(commit, "read.py"), commits)
-        outcomes = dict(zip(commits, map(json.loads, printed), strict=True))
+        printed = pool.map(lambda release: versions.run(release, "read.py"), releases)
+        outcomes = dict(zip(releases, map(json.loads, printed), strict=True))
     return [
-        (table, {commit: Outcome(*found[at]) for commit, found in outcomes.items()})
+        (table, {release: Outcome(*found[at]) for release, found in outcomes.items()})
         for at, table in enumerate(tables)
     ]
 
 
-def is_right_in(table: Table, outcomes: dict[str | None, Outcome], *commits: str | None) -> bool:
-    return any(outcomes[commit].answer == table.answer for commit in commits)
+def is_right_in(table: Table, outcomes: dict[str | None, Outcome], *releases: str | None) -> bool:
+    return any(outcomes[release].answer == table.answer for release in releases)
 
 
 def has_two_readings(table: Table) -> bool:
@@ -255,8 +255,8 @@ def test_what_a_release_has_read_rightly_is_read_rightly(readings):
         table.description
         for table, outcomes in readings
         if not is_right_in(table, outcomes, None)
-        if is_right_in(table, outcomes, FOURTH, FIFTH)
-        or (is_right_in(table, outcomes, SECOND, THIRD) and not has_two_readings(table))
+        if is_right_in(table, outcomes, "0.4.0", "0.5.0")
+        or (is_right_in(table, outcomes, "0.2.0", "0.3.0") and not has_two_readings(table))
     ]
     assert lost == []
 
@@ -265,7 +265,7 @@ def test_no_error_has_become_a_wrong_answer(readings):
     wrong = [
         table.description
         for table, outcomes in readings
-        if (outcomes[FOURTH].error or outcomes[FIFTH].error) and not outcomes[None].error
+        if (outcomes["0.4.0"].error or outcomes["0.5.0"].error) and not outcomes[None].error
         if not is_right_in(table, outcomes, None)
     ]
     assert wrong == []
@@ -275,7 +275,7 @@ def test_a_restored_reading_has_one_warning_with_the_argument(readings):
     restored = [
         (table, outcomes[None].warnings)
         for table, outcomes in readings
-        if is_right_in(table, outcomes, None) and not is_right_in(table, outcomes, FOURTH)
+        if is_right_in(table, outcomes, None) and not is_right_in(table, outcomes, "0.4.0")
     ]
     assert restored
     for table, warnings in restored:
@@ -289,7 +289,7 @@ def test_the_advice_for_a_lost_reading_gives_the_answer(readings):
     lost = [
         (table, outcomes[None])
         for table, outcomes in readings
-        if is_right_in(table, outcomes, SECOND, THIRD) and not is_right_in(table, outcomes, None)
+        if is_right_in(table, outcomes, "0.2.0", "0.3.0") and not is_right_in(table, outcomes, None)
     ]
     assert lost
     for table, outcome in lost:

@@ -14,18 +14,42 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-FIRST, SECOND, THIRD, FOURTH, FIFTH = "0e30224", "c681d26c", "f7770f3d", "de3f29e1", "48b7ed9f"
-"""The commits of 0.1.0, 0.2.0, 0.3.0, 0.4.0 and 0.5.0."""
+COMMITS = {
+    "0.1.0": "0e30224",
+    "0.2.0": "c681d26c",
+    "0.3.0": "f7770f3d",
+    "0.4.0": "de3f29e1",
+    "0.5.0": "48b7ed9f",
+    "0.6.0": "ec5b2532",
+}
+"""The commit of each release, from the oldest to the newest."""
+
+LAST_RELEASE = list(COMMITS)[-1]
 
 
-def check_out(commit: str, folder: Path) -> Path:
-    """Return a folder inside ``folder`` that has the package of a commit."""
+def releases_since(first: str) -> list[str]:
+    releases = list(COMMITS)
+    return releases[releases.index(first) :]
+
+
+def for_releases_since(first: str) -> pytest.MarkDecorator:
+    """Run a test with each ``release``. All but the last are slow, so that CI does not grow."""
+    older = [pytest.param(one, marks=pytest.mark.slow) for one in releases_since(first)[:-1]]
+    return pytest.mark.parametrize("release", [*older, LAST_RELEASE])
+
+
+def check_out(version: str, folder: Path) -> Path:
+    """Return a folder inside ``folder`` that has the package of a release or any commit."""
+    commit = COMMITS.get(version, version)
     code = folder / commit
     if not code.exists():
         command = ["git", "archive", commit, "map_reduce"]
         archive = subprocess.run(command, cwd=ROOT, capture_output=True)
         if archive.returncode:
-            pytest.skip(f"this clone has no commit {commit}")
+            pytest.skip(
+                f"this clone lacks the code of {version}: git cannot read the commit {commit}. "
+                "If the clone is shallow, run `git fetch --unshallow`."
+            )
         code.mkdir()
         subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
         # An editable installation would lend it today's compiled part, which does not fit.
@@ -34,10 +58,10 @@ def check_out(commit: str, folder: Path) -> Path:
 
 
 class Versions:
-    """Runs Python in one folder of a user, with the code of a commit, or for None with this code.
+    """Runs Python in one folder of a user, with the code of a release, or for None with this code.
 
     Args:
-        folder: a temporary folder of pytest. The code of commits is kept beside it, so that it is
+        folder: a temporary folder of pytest. The code of releases is kept beside it, so that it is
             compiled once for all tests.
     """
 
@@ -46,13 +70,13 @@ class Versions:
         self.home = folder / "home"
         self.home.mkdir()
 
-    def start(self, commit: str | None, *arguments: str, errors: int) -> subprocess.Popen[str]:
+    def start(self, version: str | None, *arguments: str, errors: int) -> subprocess.Popen[str]:
         environment = os.environ | {
-            "PYTHONPATH": str(ROOT if commit is None else check_out(commit, self.folder.parent)),
+            "PYTHONPATH": str(ROOT if version is None else check_out(version, self.folder.parent)),
             "XDG_STATE_HOME": str(self.folder / "state"),
             "XDG_CACHE_HOME": str(self.folder / "cache"),
         }
-        if commit is not None:  # or each of its processes would compile it again
+        if version is not None:  # or each of its processes would compile it again
             environment.pop("PYTHONDONTWRITEBYTECODE", None)
         return subprocess.Popen(
             [sys.executable, *arguments],
@@ -63,9 +87,9 @@ class Versions:
             text=True,
         )
 
-    def run(self, commit: str | None, *arguments: str, status: int = 0) -> str:
+    def run(self, version: str | None, *arguments: str, status: int = 0) -> str:
         """Return what a program prints: its standard error too if it is expected to fail."""
-        with self.start(commit, *arguments, errors=subprocess.PIPE) as process:
+        with self.start(version, *arguments, errors=subprocess.PIPE) as process:
             try:
                 output, errors = process.communicate(timeout=100)
             finally:
@@ -73,16 +97,16 @@ class Versions:
         assert process.returncode == status, output + errors
         return output + errors if status else output
 
-    def script(self, commit: str | None, text: str, *arguments: str) -> str:
+    def script(self, version: str | None, text: str, *arguments: str) -> str:
         (self.home / "script.py").write_text(text)
-        return self.run(commit, "script.py", *arguments).strip()
+        return self.run(version, "script.py", *arguments).strip()
 
     @contextmanager
-    def node(self, commit: str | None, *options: str, port: str = "0") -> Iterator[str]:
+    def node(self, version: str | None, *options: str, port: str = "0") -> Iterator[str]:
         """Run a node on the one data folder, and yield its address."""
         options += "--port", port, "--data-folder", str(self.folder / "data")
         errors = sys.__stderr__.fileno()  # pytest shows its log if the test fails
-        process = self.start(commit, "-m", "map_reduce", "node", *options, errors=errors)
+        process = self.start(version, "-m", "map_reduce", "node", *options, errors=errors)
         assert process.stdout is not None
         try:
             yield process.stdout.readline().split()[1]

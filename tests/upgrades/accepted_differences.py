@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import COSTS, UPGRADED_RUN, Difference
-from releases import FOURTH
 
 _FAMILIES = (
     r"u?int\d+",
@@ -32,7 +31,7 @@ class Accepted(NamedTuple):
     Attributes:
         words: a part of the row about it, in the changelog's section of that version.
         rule: says whether a difference is of this kind.
-        restores: the commit of a release. The new result must also be that release's. Only the
+        restores: an earlier release. The new result must also be that release's. Only the
             Decimals in a Parquet file can have more zeros.
     """
 
@@ -153,8 +152,10 @@ ACCEPTED = [
     Accepted("0.5.0", "an empty column had no type", is_empty_column_of_pandas),
     Accepted("0.5.0", "Other Decimals are saved as", has_equal_numbers_in_parquet),
     Accepted("0.5.0", "They had no columns. They have the known ones", has_columns_without_rows),
-    Accepted("0.6.0", "Parquet files written by `save`", follows_reading_back, restores=FOURTH),
-    Accepted("0.6.0", "Parquet files written by `save`", is_type_of_a_calculation, restores=FOURTH),
+    Accepted("0.6.0", "Parquet files written by `save`", follows_reading_back, restores="0.4.0"),
+    Accepted(
+        "0.6.0", "Parquet files written by `save`", is_type_of_a_calculation, restores="0.4.0"
+    ),
     Accepted("0.6.0", "narrow numbers that could overflow", pays_for_corrected_rows),
     Accepted("0.6.0", "an inferred column without values", is_no_longer_text),
     Accepted("0.6.0", "Decimals without values in frames", is_empty_decimal_with_room),

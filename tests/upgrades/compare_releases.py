@@ -17,9 +17,9 @@ import pytest
 from accepted_differences import ACCEPTED, Accepted, has_equal_numbers_in_parquet
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import FIRST_RUN, Difference, Installation, Runs, find_differences, find_error
-from releases import FIFTH, FOURTH, ROOT, check_out
+from releases import ROOT, check_out, releases_since
 
-RELEASES = (FOURTH, FIFTH)
+RELEASES = releases_since("0.4.0")
 """The releases that can run the programs. The last one is the default."""
 
 SHOWN_PROGRAMS_MAX = 5
@@ -149,10 +149,8 @@ def main() -> int:
         try:
             comparisons = compare(Path(folder), olds, arguments.new, seeds)
         except pytest.skip.Exception as reason:
-            if arguments.new or not set(olds) <= set(RELEASES):
-                parser.error(str(reason))
-            print(f"==> SKIPPED: {reason}")
-            return 0
+            print(f"FAILED: nothing was compared, because {reason}")
+            return 1
     status = 0
     for comparison in comparisons:
         print(

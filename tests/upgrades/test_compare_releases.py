@@ -7,7 +7,7 @@ from accepted_differences import ACCEPTED
 from compare_releases import Comparison, accepts, compare, describe_breaks, select_accepted
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, Difference, find_differences
-from releases import FIFTH, FOURTH, ROOT
+from releases import ROOT
 
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.rule.__name__)
@@ -54,7 +54,7 @@ def is_accepted(versions, seed, subject, old, new, earlier=None):
     """Judge a difference in the last line of a program. 0.4.0 has shown ``earlier`` there."""
     label = f"line {len(draw_program(seed).splitlines())}, {subject}"
     difference = Difference(seed, FIRST_RUN, label, old, new)
-    runs = {FOURTH: {(seed, FIRST_RUN): {label: earlier}}}
+    runs = {"0.4.0": {(seed, FIRST_RUN): {label: earlier}}}
     return any(accepts(one, difference, runs) for one in select_accepted(*versions))
 
 
@@ -80,8 +80,8 @@ def test_a_restored_result_must_be_the_earlier_one_and_follow_a_saved_table():
 
 def test_a_failure_shows_the_program_and_the_command_that_repeats_it():
     difference = Difference(7, SECOND_RUN, ITEMS, f"{'x' * 900}12.99", f"{'x' * 900}12.990")
-    text = describe_breaks(Comparison(FOURTH, [difference], [], 1), FIFTH)
-    assert f"scripts/suites/releases --old {FOURTH} --new {FIFTH} --seed 7\n" in text
+    text = describe_breaks(Comparison("0.4.0", [difference], [], 1), "0.5.0")
+    assert "scripts/suites/releases --old 0.4.0 --new 0.5.0 --seed 7\n" in text
     assert draw_program(7) in text
     assert "x12.99\n" in text
     assert "x12.990\n" in text
@@ -136,7 +136,7 @@ def test_random_programs_find_the_known_breaks_of_a_release(tmp_path):
         name: [seed for seed in range(300) if re.search(steps, draw_program(seed))][:5]
         for name, (steps, _) in KNOWN_BREAKS.items()
     }
-    [comparison] = compare(tmp_path, [FOURTH], FIFTH, sorted(set().union(*candidates.values())))
+    [comparison] = compare(tmp_path, ["0.4.0"], "0.5.0", sorted(set().union(*candidates.values())))
     missed = [
         name
         for name, (_, fits) in KNOWN_BREAKS.items()

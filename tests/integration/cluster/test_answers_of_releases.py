@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from releases import FIFTH, FOURTH, THIRD, Versions
+from releases import Versions, for_releases_since
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -35,15 +35,9 @@ print(len(open("calls.log").readlines()), *(warning.message for warning in said)
 """
 
 
-@pytest.mark.parametrize(
-    ("release", "ways"),
-    [
-        pytest.param(THIRD, ["calls", "plain"], marks=pytest.mark.slow),
-        pytest.param(FOURTH, ["step", "calls", "plain"], marks=pytest.mark.slow),
-        (FIFTH, ["step", "calls", "plain"]),
-    ],
-)
-def test_answers_are_found_with_their_keys_and_offered_to_a_new_one(tmp_path, release, ways):
+@for_releases_since("0.3.0")
+def test_answers_are_found_with_their_keys_and_offered_to_a_new_one(tmp_path, release):
+    ways = ["calls", "plain"] if release == "0.3.0" else ["step", "calls", "plain"]
     versions = Versions(tmp_path)
     uses = "first-key-0123 small", "first-key-0123 large", "second-key-0123 small"
     stored = [f"{use} {way}" for way in ways for use in uses]
@@ -59,7 +53,7 @@ def test_answers_are_found_with_their_keys_and_offered_to_a_new_one(tmp_path, re
 
 def test_answers_are_offered_if_the_move_comes_with_the_upgrade(tmp_path, monkeypatch):
     versions, use = Versions(tmp_path), "first-key-0123 small step"
-    assert versions.script(FOURTH, SCRIPT, use) == "1"
+    assert versions.script("0.4.0", SCRIPT, use) == "1"
     versions.home = versions.home.rename(tmp_path / "moved")
     error = versions.run(None, "-W", "error::UserWarning", "script.py", use, status=1)
     assert "the project's folder has changed" in error

@@ -9,7 +9,7 @@ import json
 from pathlib import Path
 
 import pytest
-from releases import FIFTH, FOURTH, Versions
+from releases import Versions, releases_since
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -124,44 +124,44 @@ def versions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Versions:
 
 
 def run(
-    versions: Versions, commit: str | None, script: str
+    versions: Versions, release: str | None, script: str
 ) -> tuple[dict[str, list[str]], set[str]]:
     """Return the items of each case, and the cases that have made calls."""
-    cases = [*map(json.loads, versions.script(commit, BEGINNING + script).splitlines())]
+    cases = [*map(json.loads, versions.script(release, BEGINNING + script).splitlines())]
     return {case: items for case, items, _ in cases}, {case for case, _, calls in cases if calls}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [FOURTH, FIFTH, None])
-def test_steps_after_a_stored_output_are_paid_once(versions: Versions, commit: str | None) -> None:
-    items, paid = run(versions, commit, STORED_OUTPUTS)
+@pytest.mark.parametrize("release", [*releases_since("0.4.0"), None])
+def test_steps_after_a_stored_output_are_paid_once(versions: Versions, release: str | None) -> None:
+    items, paid = run(versions, release, STORED_OUTPUTS)
     assert paid == set(items)
-    if commit == FIFTH:  # it has stored nothing for packed rows
-        paid = run(versions, FIFTH, STORED_OUTPUTS)[1]
+    if release == "0.5.0":  # it has stored nothing for packed rows
+        paid = run(versions, "0.5.0", STORED_OUTPUTS)[1]
         assert 0 < len(paid) < len(items) / 2
         assert run(versions, None, STORED_OUTPUTS) == (items, paid)
     assert run(versions, None, STORED_OUTPUTS) == (items, set())
 
 
 def test_a_loop_that_a_release_has_called_cheap_keeps_its_entries(versions: Versions) -> None:
-    assert versions.script(FIFTH, BEGINNING + SLOW_SEARCH) == "250 [False, False]"
+    assert versions.script("0.5.0", BEGINNING + SLOW_SEARCH) == "250 [False, False]"
     assert versions.script(None, BEGINNING + SLOW_SEARCH) == "250 [True, True]"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+@pytest.mark.parametrize("release", releases_since("0.4.0"))
 def test_a_doubtful_title_is_paid_again_only_if_its_rows_differ(
     versions: Versions, release: str
 ) -> None:
     then, paid = run(versions, release, TITLES)
     assert paid == set(then)
     now, paid = run(versions, None, TITLES)
-    corrected = {case for case in now if case.startswith("preamble") and release == FOURTH}
+    corrected = {case for case in now if case.startswith("preamble") and release == "0.4.0"}
     assert {case for case in now if now[case] != then[case]} == paid == corrected
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+@pytest.mark.parametrize("release", releases_since("0.4.0"))
 def test_steps_after_frames_are_paid_once(versions: Versions, release: str) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("pyarrow")

@@ -2,7 +2,7 @@
 items and the script does so here."""
 
 import pytest
-from releases import FIFTH, FOURTH, Versions
+from releases import Versions, for_releases_since
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -38,7 +38,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 """
 
 
-@pytest.mark.parametrize("release", [pytest.param(FOURTH, marks=pytest.mark.slow), FIFTH])
+@for_releases_since("0.4.0")
 def test_a_loop_makes_no_call_on_the_cache_of_a_release(tmp_path, release):
     versions = Versions(tmp_path)
     then = versions.script(release, SCRIPT).splitlines()

@@ -12,9 +12,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from releases import FIFTH, FOURTH, THIRD, Versions
-
-RELEASES = [*(pytest.param(old, marks=pytest.mark.slow) for old in (THIRD, FOURTH)), FIFTH]
+from releases import Versions, for_releases_since
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -187,7 +185,7 @@ def one_liners():
     yield "rows", shell("""sales.csv --where 'row["amount"] > 6' --csv --cache-version 1""")
     yield "lambda", shell("visits.log --map 'lambda n, line: [(n, 1)]' --reduce sum --cache")
 
-def steps_of_the_fourth_release():
+def steps_since_0_4_0():
     lines = server.read("visits.log", options=CACHE)
     yield "version of a step, calls", lines.map(ask, version="2").collect()
     yield "equal items, calls", lines.map(str.upper).map(ask, dedupe=True).collect()
@@ -202,13 +200,17 @@ def steps_of_the_fourth_release():
     seeded = server.read(range(3), options=Options(cache=True, seed=1))
     yield "seed", seeded.map(lambda number: called(random.random())).collect()
 
-def steps_of_the_fifth_release():
+def steps_since_0_5_0():
     rows = server.read(Csv("sales.csv", types={"*": "infer"}), options=CACHE)
     yield "renamed", rows.rename({"amount": "sum"}).drop("city").map(called).collect()
     days = server.read(Csv("days/*/*.csv", partitions={"day": int}), options=CACHE)
     yield "partitions", days.map(called).collect()
     yield "async loop, calls", [*server.map(ask_later, ["a", "bc"], options=CACHE, concurrency=2)]
     yield "two inputs, calls", [*server.map(ask, ["a"], ["?"], options=PAID, rate="100/s")]
+
+def steps_since_0_6_0():
+    members = server.read(WholeFiles("days.zip", binary=True, unpack=True), options=CACHE)
+    yield "archive", members.map(called).collect()
 
 def report(kind, cases):
     """Print the result of each case, and the calls and the entries that it has made."""
@@ -231,10 +233,12 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     helper.change_settings()
     report("pipeline", pipelines(CACHE))
     report("pipeline with a version", pipelines(PAID))
-    if sys.argv[1] != "f7770f3d":
-        report("newer", steps_of_the_fourth_release())
-    if sys.argv[1] not in ("f7770f3d", "de3f29e1"):
-        report("newest", steps_of_the_fifth_release())
+    if sys.argv[1] != "0.3.0":
+        report("0.4.0", steps_since_0_4_0())
+    if sys.argv[1] not in ("0.3.0", "0.4.0"):
+        report("0.5.0", steps_since_0_5_0())
+    if sys.argv[1] not in ("0.3.0", "0.4.0", "0.5.0"):
+        report("0.6.0", steps_since_0_6_0())
 report("shell", one_liners())
 '''
 
@@ -289,7 +293,7 @@ jobs = {
 ended = {job.id for job in jobs.values()}
 wait_until(lambda: list_ended() == ended)
 counts = jobs["counts"].broadcast()
-if sys.argv[2] == "de3f29e1":  # it keeps a job for a loop, which waits for further items
+if sys.argv[2] == "0.4.0":  # it keeps a job for a loop, which waits for further items
     known = {job.id for job in server.jobs()}
     next(loop := server.map(abs, range(10**9)))
     [jobs["loop"]] = [job for job in server.jobs() if job.id not in known]
@@ -429,14 +433,15 @@ def versions(tmp_path: Path) -> Versions:
         (versions.home / name).parent.mkdir(parents=True, exist_ok=True)
         (versions.home / name).write_text(text)
     (versions.home / "packed.gz").write_bytes(gzip.compress(b"a\nb\n"))
+    shutil.make_archive(str(versions.home / "days"), "zip", versions.home / "days")
     return versions
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@for_releases_since("0.3.0")
 def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) -> None:
     then, now = (
-        [*map(json.loads, versions.script(commit, CACHED_RUNS, release).splitlines())]
-        for commit in (release, None)
+        [*map(json.loads, versions.script(version, CACHED_RUNS, release).splitlines())]
+        for version in (release, None)
     )
     assert [name for name, _, _, entries in then if not entries] == []
     assert sum(calls for _, _, calls, _ in then) > 50
@@ -456,14 +461,14 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     handle = joined.sort("amount").distinct("city").count_by("city").sort().map(len).start()
     print(handle.result(), {s.is_reused for s in handle.progress.stages[:-1] if s.state == "done"})
 """
-    assert versions.script(FOURTH, script) == "[2, 2] {False}"
+    assert versions.script("0.4.0", script) == "[2, 2] {False}"
     assert versions.script(None, script) == "[2, 2] {True}"
 
 
 def test_a_corrected_result_is_computed_again_unless_it_was_paid(versions: Versions) -> None:
     then, now = (
-        [output.split() for output in versions.script(commit, CORRECTED_RUNS).split("=====")]
-        for commit in (THIRD, None)
+        [output.split() for output in versions.script(version, CORRECTED_RUNS).split("=====")]
+        for version in ("0.3.0", None)
     )
     paid = ["1010", "77", "55"]
     assert then == [[], paid, paid, []]
@@ -472,11 +477,11 @@ def test_a_corrected_result_is_computed_again_unless_it_was_paid(versions: Versi
 
 def test_a_corrected_reading_is_made_again(versions: Versions) -> None:
     command = "-m", "map_reduce", "run", "trace.csv", "--where", "row", "--csv", "--cache"
-    assert versions.run(FOURTH, *command).split()[1] == "Points,2,"
+    assert versions.run("0.4.0", *command).split()[1] == "Points,2,"
     assert versions.run(None, *command).split() == ["t,a,b", "1,2,3", "2,3,4"]
 
 
-@pytest.mark.parametrize("release", RELEASES[1:])
+@for_releases_since("0.4.0")
 def test_saved_folders_are_appended_to_and_overwritten(versions: Versions, release: str) -> None:
     assert versions.script(release, SAVE_FOLDERS, "1", "error") == "[1] [1]"
     assert versions.script(None, SAVE_FOLDERS, "2", "append", "overwrite").splitlines() == [
@@ -486,7 +491,7 @@ def test_saved_folders_are_appended_to_and_overwritten(versions: Versions, relea
 
 
 def test_a_folder_without_marks_is_refused_with_the_true_reason(versions: Versions) -> None:
-    versions.script(THIRD, SAVE_FOLDERS, "1")
+    versions.script("0.3.0", SAVE_FOLDERS, "1")
     refusal = versions.script(None, SAVE_FOLDERS, "2", "overwrite")
     assert "a version before 0.4.0" in refusal
     assert "delete the folder once" in refusal
@@ -503,11 +508,12 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     texts = server.read(["cat"], options=Options(cache=Cache(version="1")))
     print(texts%s.map(partial(ask, model="small"), retry=2).collect())
 """
-    assert versions.script(THIRD, script % ("paid", "")) == "['paid']"
+    assert versions.script("0.3.0", script % ("paid", "")) == "['paid']"
     assert versions.script(None, script % ("paid again", ".filter(bool)")) == "['paid']"
 
 
-def test_a_shared_cache_folder_is_reused(versions: Versions, monkeypatch) -> None:
+@for_releases_since("0.5.0")
+def test_a_shared_cache_folder_is_reused(versions: Versions, release: str, monkeypatch) -> None:
     script = """
 import sys
 from map_reduce import Cache, Options, ServerInterface
@@ -520,13 +526,13 @@ with ServerInterface(sys.argv[1], quiet=True) as server:
 """
     (shared := versions.folder / "shared").mkdir(mode=0o700)
     monkeypatch.setenv("MR_SHARED_CACHE_FOLDER", str(shared))
-    for commit, answer in (FIFTH, "paid"), (None, "paid again"):
-        with versions.node(commit, "--slots", "1") as address:
-            assert versions.script(commit, script % answer, address).split("\n") == ["paid"] * 2
+    for version, answer in (release, "paid"), (None, "paid again"):
+        with versions.node(version, "--slots", "1") as address:
+            assert versions.script(version, script % answer, address).split("\n") == ["paid"] * 2
         shutil.rmtree(versions.folder / "data")
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@for_releases_since("0.3.0")
 def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str) -> None:
     with versions.node(release, "--slots", "2") as address:
         jobs = versions.script(release, START_JOBS, address, release)
@@ -539,7 +545,7 @@ def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str)
     assert results.splitlines() == [
         f"finished: {revenue}",
         "failed: ValueError: invalid literal for int() with base 10: 'two'",
-        *(["loop: []"] if release == FOURTH else []),
+        *(["loop: []"] if release == "0.4.0" else []),
         f"interrupted: {revenue}",
         "calls: [('1', 1), ('3', 1), ('two', 3)]",
         f"saving pipeline: {[['page,size', '/home,5', '/home,7']] * 2}",
@@ -552,7 +558,7 @@ def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str)
     assert (versions.home / "calls.log").read_text() == "", "a finished stage ran again"
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@for_releases_since("0.3.0")
 def test_failed_jobs_of_the_history_are_shown_and_replayed(
     versions: Versions, release: str
 ) -> None:
@@ -578,4 +584,4 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 
 
 def test_empty_rows_of_a_typed_table_stay_rows(versions: Versions) -> None:
-    assert [versions.script(commit, COUNT_TYPED_ROWS) for commit in (FOURTH, None)] == ["3", "3"]
+    assert [versions.script(version, COUNT_TYPED_ROWS) for version in ("0.4.0", None)] == ["3", "3"]

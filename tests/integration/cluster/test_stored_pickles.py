@@ -9,7 +9,7 @@ from pathlib import Path
 
 import openpyxl
 import pytest
-from releases import FIRST, SECOND, THIRD, Versions
+from releases import Versions
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -179,10 +179,10 @@ def versions(tmp_path: Path) -> Versions:
     return Versions(tmp_path)
 
 
-@pytest.mark.parametrize("commit", [FIRST, SECOND])
-def test_functions_and_items_load_and_work(versions: Versions, commit: str) -> None:
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+def test_functions_and_items_load_and_work(versions: Versions, release: str) -> None:
     (versions.home / "helper.py").write_text(HELPER)
-    pickles = versions.script(commit, WRITE_PICKLES)
+    pickles = versions.script(release, WRITE_PICKLES)
     (versions.home / "helper.py").unlink()
     assert versions.script(None, READ_PICKLES, pickles).splitlines() == [
         "5 RED",
@@ -193,22 +193,22 @@ def test_functions_and_items_load_and_work(versions: Versions, commit: str) -> N
 
 def test_the_functions_of_an_mrjob_program_load_and_work(versions: Versions) -> None:
     (versions.home / "helper.py").write_text(HELPER)
-    functions = versions.script(SECOND, MRJOB_PROGRAM)
+    functions = versions.script("0.2.0", MRJOB_PROGRAM)
     assert versions.script(None, READ_MRJOB, functions) == r"""[b'"a"\t3'] True"""
 
 
 def test_a_failed_job_of_the_history_is_shown_and_replayed(versions: Versions) -> None:
-    failed, _ = versions.script(SECOND, RUN_JOBS, "embedded").split()
+    failed, _ = versions.script("0.2.0", RUN_JOBS, "embedded").split()
     assert "no number: two" in versions.run(None, "-m", "map_reduce", "show", failed)
     replayed = versions.run(None, "-m", "map_reduce", "replay", failed, status=1)
     assert "in refuse" in replayed
     assert "Refusal: no number: two" in replayed
 
 
-@pytest.mark.parametrize("commit", [FIRST, SECOND])
-def test_a_data_folder_yields_its_exception_and_results(versions: Versions, commit: str) -> None:
-    with versions.node(commit) as address:
-        jobs = versions.script(commit, RUN_JOBS, address).split()
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+def test_a_data_folder_yields_its_exception_and_results(versions: Versions, release: str) -> None:
+    with versions.node(release) as address:
+        jobs = versions.script(release, RUN_JOBS, address).split()
     with versions.node(None) as address:
         assert versions.script(None, READ_JOBS, address, *jobs).splitlines() == [
             "Refusal no number: two",
@@ -229,7 +229,7 @@ def test_only_archives_and_workbooks_are_mapped_again(versions: Versions) -> Non
     for cell in ("city", "Oslo", "A_x000D_B"):
         book.active.append([cell])
     book.save(home / "a.xlsx")
-    assert "['Free', 'Rome'] False" in versions.script(THIRD, CACHED_RUNS)
+    assert "['Free', 'Rome'] False" in versions.script("0.3.0", CACHED_RUNS)
 
     first = ["call 'A\\rB'", "map 'A\\rB'", "map 'Oslo'", "map 'Rome'", "map 'Rome'"]
     for work in (first, []):

@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from releases import FIRST, ROOT, THIRD, check_out
+from releases import ROOT, check_out
 from waiting import eventually, take_time
 
 from map_reduce._version import VERSION
@@ -44,7 +44,7 @@ print(job.id)
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The code of 0.1.0."""
-    return check_out(FIRST, tmp_path_factory.getbasetemp())
+    return check_out("0.1.0", tmp_path_factory.getbasetemp())
 
 
 def python(code: Path, *arguments: str) -> subprocess.Popen[str]:
@@ -109,7 +109,7 @@ def test_a_local_cluster_of_0_3_0_is_named_with_commands_that_replace_it(
         f"older version, map-reduce 0.2.0 or 0.3.0, .* this is map-reduce {VERSION}.* "
         "run `map-reduce stop`, and then `map-reduce cluster`"
     )
-    with local_cluster(check_out(THIRD, tmp_path.parent)) as process:
+    with local_cluster(check_out("0.3.0", tmp_path.parent)) as process:
         for command, status in (("status", 1), ("doctor", 1), ("cluster --detach", 2)):
             assert main(command.split()) == status
             assert re.search(told, "".join(capsys.readouterr()))
@@ -127,7 +127,7 @@ def test_the_advice_for_old_nodes_fits_the_way_in_which_they_were_started(
     path = cluster_file_path()
     bystander = [sys.executable, "-c", "import sys; sys.stdin.read()"]
     with (
-        node(check_out(THIRD, tmp_path.parent)) as address,
+        node(check_out("0.3.0", tmp_path.parent)) as address,
         subprocess.Popen(bystander, stdin=subprocess.PIPE) as other,
     ):
         try:
