@@ -197,6 +197,10 @@ class FailureDetector:
         _evict_oldest(self._abstaining)
         self._abstaining[witness] = None
 
+    def abstains(self, witness: Member) -> bool:
+        """Whether the member could not tell, when it was last asked about a suspect."""
+        return witness in self._abstaining
+
     def refuted(self, member: Member) -> None:
         """Others say that the member lives, after it was called dead."""
         if member in self._suspicions:

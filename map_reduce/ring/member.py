@@ -560,8 +560,15 @@ class PeerMaintenance(RingState):
 
     def _witnesses(self, suspect: Member) -> list[Member]:
         """The nearest members behind the suspect that are not suspected themselves."""
-        behind = self.acquaintances.members.clockwise_from(suspect.identifier)
-        able = (m for m in behind if m != suspect and not self.suspects(m))
+        # The detector waits for the members that can confirm a death, so those are asked first.
+        # Nodes that abstain can be waiting for this very verdict, in order to join.
+        able = (
+            member
+            for abstains in (False, True)
+            for member in self.acquaintances.members.clockwise_from(suspect.identifier)
+            if member != suspect and not self.suspects(member)
+            if self.detector.abstains(member) == abstains
+        )
         return list(islice(able, WITNESSES))
 
     def _track_contacts(self, procedure: Procedure[T]) -> Procedure[T]:

@@ -30,6 +30,9 @@ class PerfectDetector(FailureDetector):
 
     def note_abstention(self, by: Member) -> None: ...
 
+    def abstains(self, witness: Member) -> bool:
+        return False
+
     def note_own_fault(self) -> None: ...
 
     def account(self, member: Member) -> Account:

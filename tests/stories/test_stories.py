@@ -13,8 +13,8 @@ import pytest
 
 from map_reduce.testing.virtual_cluster.plan import PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US
-from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings
-from simulation.ring.run import perform_act
+from simulation.ring.plan import RingActKind, RingPlan, RingRunSettings, draw_plan
+from simulation.ring.run import perform_act, run_plan
 from simulation.ring.trace import describe_state
 from simulation.ring.world import RingWorld, in_ring_order
 
@@ -92,9 +92,28 @@ def _without_repetitions(lines: list[str]) -> list[str]:
     return kept
 
 
-@pytest.mark.parametrize("name", STORIES)
-def test_the_story_is_as_written(name: str) -> None:
+def assert_as_written(name: str, story: str) -> None:
     path = HERE / name
     if REWRITE:
-        path.write_text(tell(name), encoding="utf-8")
-    assert tell(name) == path.read_text(encoding="utf-8"), "rewrite with MR_REWRITE_STORIES=1"
+        path.write_text(story, encoding="utf-8")
+    assert story == path.read_text(encoding="utf-8"), "rewrite with MR_REWRITE_STORIES=1"
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_the_story_is_as_written(name: str) -> None:
+    assert_as_written(name, tell(name))
+
+
+def test_witnesses_that_wait_to_join_do_not_block_the_verdict() -> None:
+    settings = RingRunSettings(seed=267, members=6, seconds=30, quiet_s_max=30)
+    verdict = run_plan(settings, draw_plan(settings), readable=True)
+    assert not verdict.violation
+    about = [
+        "n2 crashes, and n5 and n0 restart behind it. They cannot join until n2 is declared dead,",
+        "and cannot confirm its death until they have joined. So n1 asks other witnesses.",
+        "predecessor ← · → successors; the first 20 seconds and all messages are left out",
+        "",
+    ]
+    changes = [line for line in verdict.lines if re.search(r"ms  [ *]", line)]
+    late = [line for line in changes if float(line.split()[0]) > 20_000]
+    assert_as_written("abstaining_witnesses.txt", "\n".join([*about, *late, ""]))
