@@ -1,5 +1,6 @@
-# Builds the wheels, and runs the everyday tests on Linux. On macOS and Windows, it runs the same lists of
-# tests as scripts/suites/macos and scripts/suites/windows. .ci/run is the full check.
+# Checks lint, types and compatibility with releases, builds the wheels, and runs the everyday tests on Linux.
+# On macOS and Windows, it runs the same lists of tests as
+# scripts/suites/macos and scripts/suites/windows. .ci/run is the full check.
 name: systems
 
 on:
@@ -17,6 +18,16 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  checks:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # these steps run the code of releases
+          persist-credentials: false
+      - run: .ci/run check releases stored-data
+
   tests:
     strategy:
       fail-fast: false

@@ -238,7 +238,7 @@ prepare() {
                 all='core certs test browser'
                 install_package requirements-dev.txt "and what drives a browser" --editable '.[test,browser]'
                 ;;
-            dev) install_package requirements-dev.txt "and all its tools" --editable '.[test,dev]' ;;
+            dev) install_package requirements-dev.txt "and all its tools" --editable '.[test,dev,audit]' ;;
             dask)
                 all='core certs test dask'
                 install_package requirements-dev.txt "and Dask" --editable '.[test,dask]'
@@ -260,7 +260,7 @@ prepare() {
             ci)
                 all='core certs test dev browser docs dask ci'
                 install_package requirements-dev.txt "and what checks it" \
-                    --editable '.[test,dev,browser,docs,dask,joblib-test,clients-test]'
+                    --editable '.[test,dev,audit,browser,docs,dask,joblib-test,clients-test]'
                 ;;
         esac
         for has in $all; do

@@ -8,7 +8,7 @@ case ${1:-} in
         ;;
 esac
 
-PYTEST_FLAGS=(-q -rfE -n logical --maxprocesses 4 --disable-warnings -p no:cacheprovider -m 'not slow')
+PYTEST_FLAGS=(-q -n logical --maxprocesses 4 --disable-warnings -p no:cacheprovider -m 'not slow')
 HAS_COMPILED_PART='from map_reduce.util.native import compiled; raise SystemExit(compiled is None)'
 export HYPOTHESIS_PROFILE=quick
 unset MAP_REDUCE_COMPILED

@@ -268,7 +268,7 @@ ENGINES = {"distributed", "pyspark"}
 """Large, and only in the environment of scripts/suites/engines, which takes the newest."""
 
 UNPINNED = {"atheris", "gcp-storage-emulator", "gcsfs", "pip-audit", "setuptools"} | ENGINES
-"""No script installs the first four (docs/decisions/0001); pip-compile leaves out setuptools."""
+"""The first four are taken in their newest versions; pip-compile leaves out setuptools."""
 
 
 def test_requirements_install_the_clone_by_its_pins() -> None:

@@ -87,14 +87,12 @@ def test_a_large_file_is_cut(small: None, tmp_path: Path, encoding: str, end: st
     assert line_records(path, encoding=encoding) == [(n, "some words") for n in range(30)]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "cp1252", "cp500", "utf-7"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "cp1252", "utf-7"])
 def test_bad_bytes_are_one_line_each(small: None, tmp_path: Path, encoding: str) -> None:
     def encoded(text: str) -> bytes:
         return text.encode({"utf-16": "utf-16-le"}.get(encoding, encoding))
 
     bad = {"utf-8": b"\xff", "utf-16": b"\x00\xdc", "utf-16-be": b"\xdc\x00", "cp1252": b"\x81"}
-    if encoding == "cp500":
-        pytest.skip("every byte is a letter")
     lines = [encoded("one\n"), bad.get(encoding, b"\xff") + encoded("\n"), encoded("three\n")]
     path = tmp_path / "a"
     path.write_bytes(codecs.BOM_UTF16_LE * (encoding == "utf-16") + b"".join(lines * 5))
