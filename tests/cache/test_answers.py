@@ -14,7 +14,7 @@ import pytest
 from map_reduce.cache import delayed_sync, eviction_order, folder_store
 from map_reduce.cache.answers import files, merging, reader
 from map_reduce.cache.answers.file_format import encode_index
-from map_reduce.cache.answers.merging import Merger, merge_small_files
+from map_reduce.cache.answers.merging import Merger
 from map_reduce.cache.answers.reader import AnswerReader
 from map_reduce.cache.answers.writer import AnswerWriter
 from map_reduce.cache.folder_store import FolderStore
@@ -24,7 +24,7 @@ from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_answer_id
 from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.cache import CacheEntry, derive_key
-from map_reduce.messages.entry_names import AnswerFileName, has_answers_of_0_3
+from map_reduce.messages.entry_names import has_answers_of_0_3
 from map_reduce.messages.identifiers import digest_of
 
 KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
@@ -238,6 +238,26 @@ class TestMerging:
         assert found(store, 3) == [0, 1, 2]
         assert len(turns) > turn
 
+    def test_the_parts_go_one_by_one_during_lookups(self, store, add, folder, tmp_path):
+        add(store, *singles(4))
+        own = AnswerReader(store, KEY)
+        assert not own.is_empty
+        parts = {path: path.read_bytes() for path in folder.iterdir()}
+        assert merge_all(store, tmp_path)
+        for path, data in parts.items():
+            path.write_bytes(data)
+        for path in parts:
+            path.unlink()
+            assert found(own, 4) == [0, 1, 2, 3]
+
+    def test_the_mark_of_0_3_outlasts_a_merge(self, store, add, folder, tmp_path):
+        add(store, *singles(2))
+        converted = max(folder.iterdir())
+        converted.rename(f"{converted}.v3")
+        assert merge_all(store, tmp_path)
+        assert [*map(has_answers_of_0_3, os.listdir(folder))] == [True]
+        assert found(store, 2) == [0, 1]
+
     def test_an_interruption_at_any_point_loses_nothing(
         self, store, add, folder, tmp_path, monkeypatch
     ):
@@ -298,7 +318,6 @@ class TestMerging:
             writer.add(TOKENS, rows)
         writer.close()
         store.put = store.replace = None
-        merge_small_files(store, KEY, OWNER, tmp_path / "unused")
         assert found(store, 70) == [*range(70)]
         AnswerWriter(store, KEY, OWNER, tmp_path / "unused").close()
         assert len([*folder.iterdir()]) < 20
@@ -309,7 +328,7 @@ class TestMerging:
         rows = singles(80, size=2500)
         add(store, *rows[:40])
         add(store, *rows[40:], owner=EntryOwner("1" * 64, "later"))
-        merge_small_files(store, KEY, OWNER, tmp_path)
+        Merger(store, tmp_path).merge_tiers(files.list_files(store, KEY))
         assert found(store, 80) == [*range(80)]
         sizes = [entry.size_bytes for entry in store.find([KEY])[KEY]]
         assert len(sizes) == 4
@@ -386,34 +405,43 @@ class TestJournalsOfEarlierReleases:
         assert [one.id for one in answers[1:]] == [*ids, 4]
         assert [one.tokens for one in answers[1:]] == [TOKENS, TOKENS, ()]
 
-    def test_they_are_converted_once(self, store, put, folder, tmp_path):
-        put(store, KEY, "7-8-" + "c" * 16, b"no journal")
-        early = AnswerReader(store, KEY)
-        self.check(early)
-        merge_small_files(store, KEY, EntryOwner("1" * 64, "later"), tmp_path)
-        [path] = folder.iterdir()
-        assert AnswerFileName.parse(path.name)
-        assert has_answers_of_0_3(path.name)
-        assert b"secret" not in path.read_bytes()
-        assert [job.label for job in store.listing().jobs] == ["job"]
-        store.replace = None
-        merge_small_files(store, KEY, OWNER, tmp_path)
-        self.check(early)
+    def test_they_stay_while_answer_files_are_merged(self, store, add, put, folder, tmp_path):
+        for number in range(merging.FAN_IN):
+            put(store, KEY, f"7-8-{number:016x}", b"no journal")
+        before = {path: path.read_bytes() for path in folder.iterdir()}
+        add(store, *singles(30)[4:])
+        assert Merger(store, tmp_path).merge_tiers(files.list_files(store, KEY)) == 1
+        assert {path: path.read_bytes() for path in before} == before
         self.check(AnswerReader(store, KEY))
 
-    def test_only_those_of_0_3_leave_its_mark(self, store, folder, tmp_path, monkeypatch):
-        monkeypatch.setattr(merging, "PARTS_MAX", 1)
-        merge_small_files(store, KEY, OWNER, tmp_path)
-        assert [has_answers_of_0_3(name) for name in sorted(os.listdir(folder))] == [True, False]
+    def test_a_row_that_is_damaged_later_is_not_served(self, store, folder):
+        own = AnswerReader(store, KEY)
+        self.check(own)
+        damage(folder / self.OF_0_3, b"answer 1")
+        assert found(own, 4) == [None, None, 2, 3]
 
-    def test_a_read_only_cache_serves_them(self, store, folder, tmp_path, monkeypatch):
-        def refuse(*arguments):
-            raise OSError(30, "Read-only file system")
+    @pytest.mark.parametrize("needs_origin", [False, True])
+    def test_a_repeated_call_does_not_change_an_answer(self, store, add, put, needs_origin):
+        add(store, [row(9, needs_origin=needs_origin)])
+        again = row(9, needs_origin=needs_origin, pickled=b"answer 99;", answer_id=5)
+        put(store, KEY, "9-10-" + "c" * 16, msgspec.msgpack.encode([(), [again]]))
+        assert found(store, 10)[9] == 9
 
-        monkeypatch.setattr(folder_store, "open_descriptor", refuse)
-        merge_small_files(store, KEY, OWNER, tmp_path)
-        assert sorted(os.listdir(folder)) == [self.OF_0_3, self.OF_0_5]
-        self.check(AnswerReader(store, KEY))
+    @pytest.mark.parametrize(
+        ("in_journal", "in_file", "needs_origin"),
+        [([5, 7], [6, 8], False), ([6], [8], True), ([6, 8], [6], False)],
+        ids=["repeated", "resumed", "partly converted by 0.6"],
+    )
+    def test_equal_items_keep_their_answers(
+        self, store, add, put, in_journal, in_file, needs_origin
+    ):
+        def rows(numbers):
+            return [row(number, "a", "here", needs_origin=needs_origin) for number in numbers]
+
+        add(store, rows(in_file))
+        put(store, KEY, "5-9-" + "c" * 16, msgspec.msgpack.encode([(), rows(in_journal)]))
+        keys = [key_of("a", "here", occurrence) for occurrence in range(2)]
+        assert numbers_of(AnswerReader(store, KEY).find(keys)) == [6, 8]
 
 
 class TestEviction:

@@ -8,7 +8,6 @@ from waiting import eventually
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.cache import delayed_sync, ring_index, ring_ranges
-from map_reduce.cache.answers.merging import merge_small_files
 from map_reduce.cache.answers.reader import AnswerReader
 from map_reduce.cache.answers.writer import AnswerWriter
 from map_reduce.cache.folder_store import FolderStore
@@ -153,20 +152,17 @@ class TestBothStores:
         eventually(lambda: AnswerReader(store, A).find(keys[:1]) == [None])
         assert all(AnswerReader(store, A).find(keys[6:]))
 
-    def test_answers_are_converted_and_merged(self, store, put, tmp_path):
+    def test_answers_are_merged_beside_journals(self, store, put, tmp_path):
         keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(24)]
         rows = [JournalRow(0, key.digest, b"", False, False, key.digest, {}, []) for key in keys]
         for number, row in enumerate(rows[:4]):
             assert put(store, A, f"0-1-{number:016x}", msgspec.msgpack.encode([(), [row]]))
-        owner, early = EntryOwner(derive_key("job") * 2, "job"), AnswerReader(store, A)
-        assert not early.is_empty
-        merge_small_files(store, A, owner, tmp_path)
-        assert all(early.find(keys[:4]))
+        owner = EntryOwner(derive_key("job") * 2, "job")
         writer = AnswerWriter(store, A, owner, tmp_path)
         for row in rows[4:]:
             writer.add((), [row])
         writer.close()
-        assert len(store.find([A])[A]) < 16
+        assert len(store.find([A])[A]) < 4 + 16
         assert [one.pickled for one in AnswerReader(store, A).find(keys)] == [
             key.digest for key in keys
         ]

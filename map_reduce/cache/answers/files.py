@@ -15,7 +15,7 @@ from map_reduce.cache.answers.file_format import (
     decode_row,
     encode_index,
 )
-from map_reduce.cache.answers.old_journals import decode_journal_row, index_journal
+from map_reduce.cache.answers.old_journals import JournalDecoder, index_journal
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CacheEntry
@@ -33,17 +33,14 @@ INDEX_ROW_BYTES = 28
 
 
 class AnswerFile(NamedTuple):
-    """An answer file, or a journal of an earlier release. All rows of a journal have one token
-    set, whose id is ``journal_tokens``."""
+    """An answer file, or a journal of an earlier release."""
 
     entry: CacheEntry
-    journal_tokens: int | None = None
+    journal: JournalDecoder | None = None
 
     def decode(self, data: bytes | memoryview, answer_id: int) -> AnswerRow | None:
         """Return one of the file's rows, or None if it is damaged."""
-        if self.journal_tokens is None:
-            return decode_row(data)
-        return decode_journal_row(data, answer_id, self.journal_tokens)
+        return decode_row(data) if self.journal is None else self.journal.decode(data, answer_id)
 
 
 def choose_file_bytes_max(store: CacheStore) -> int:
@@ -66,8 +63,8 @@ def read_indexes(
             if name := AnswerFileName.parse(entry.name):
                 ranges[entry] = [(0, name.index_bytes)]
             elif (journal := store.read(entry)) is not None:
-                index = index_journal(entry.name, journal)
-                yield AnswerFile(entry, None if index is None else min(index.token_sets)), index
+                decoder, index = index_journal(entry.name, journal) or (None, None)
+                yield AnswerFile(entry, decoder), index
         for entry, [data] in store.read_ranges(ranges).items():
             if (index := decode_index(data)) is None:
                 if not (again := store.read_ranges({entry: ranges[entry]}, best_copy=True)):

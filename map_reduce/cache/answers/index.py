@@ -12,6 +12,7 @@ from map_reduce.cache.answers.file_format import NEEDS_ORIGIN, FileIndex, hash_i
 from map_reduce.cache.answers.files import AnswerFile
 from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.cache import CacheEntry
 
 NO_SLOT = -1
 
@@ -52,6 +53,7 @@ class AnswerIndex:
 
     def __init__(self, indexes: Iterable[tuple[AnswerFile, FileIndex]]) -> None:
         self.files: list[AnswerFile] = []
+        self._numbers_by_entry: dict[CacheEntry, int] = {}
         self.token_sets: dict[int, ObjectTokens] = {}
         self.ids, self._numbers = array("Q"), array("I")
         self.file_numbers, self.offsets, self.sizes = array("I"), array("I"), array("I")
@@ -70,9 +72,12 @@ class AnswerIndex:
         self._item_groups: dict[int, array[int]] = {}
 
     def _add_file(self, file: AnswerFile, index: FileIndex) -> int:
-        self.files.append(file)
-        self.token_sets.update(index.token_sets)
-        return len(self.files) - 1
+        """Return the file's number. It can be known, since the parts of a merge go one by one."""
+        if file.entry not in self._numbers_by_entry:
+            self._numbers_by_entry[file.entry] = len(self.files)
+            self.files.append(file)
+            self.token_sets.update(index.token_sets)
+        return self._numbers_by_entry[file.entry]
 
     def select(self, key: AnswerKey) -> int:
         """Return the slot of the answer for a key, or ``NO_SLOT``. Hashes can collide, so the
@@ -99,15 +104,23 @@ class AnswerIndex:
     def _put_in_order(
         self, slots: Sequence[int], value: int, groups: dict[int, array[int]]
     ) -> Sequence[int]:
-        """Return one slot for each answer that is not lost, in the order of their items. That
-        order does not depend on the files, so it is the same after a merge."""
+        """Return one slot for each answer that is not lost, in the order of their ranks."""
         if not slots:
             return slots
-        by_rank = {(self._numbers[at], self.ids[at]): at for at in slots if self.sizes[at]}
-        in_order = [by_rank[rank] for rank in sorted(by_rank)]
+        by_id = {self.ids[at]: at for at in sorted(slots, key=self._rank) if self.sizes[at]}
+        in_order = [*by_id.values()]
         if len(slots) >= LARGE_GROUP:
             groups[value] = array("i", in_order)
         return in_order
+
+    def _rank(self, slot: int) -> tuple[bool, int, bool, int]:
+        """Return a sort key that no merge changes, and that keeps equal items in their order."""
+        # An item is not called if a journal has its answer. So if an answer file has one too, that
+        # is the older one, and a release that reads only journals has repeated the call. But
+        # answers that need their origin serve one item each, so both kinds can complete each other.
+        is_in_journal = self.files[self.file_numbers[slot]].journal is not None
+        is_last_choice = is_in_journal and self._item_hashes[slot] != NEEDS_ORIGIN
+        return is_last_choice, self._numbers[slot], is_in_journal, self.ids[slot]
 
     def _pick(self, slots: Sequence[int], place: int, rejected: Collection[int]) -> int:
         for slot in slots[place : place + len(rejected) + 1]:

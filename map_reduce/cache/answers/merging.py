@@ -1,4 +1,4 @@
-"""Merges small answer files into larger ones, and converts the journals of earlier releases.
+"""Merges small answer files into larger ones. The journals of earlier releases stay as they are.
 
 Any process can merge at any time, without a lock. The merged file is on disk before its parts are
 deleted, so an interruption or a second merger can only leave duplicates, which readers ignore.
@@ -11,15 +11,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from map_reduce.cache.answers.file_format import FileIndex, IndexRow, encode_row, is_intact
-from map_reduce.cache.answers.files import (
-    AnswerFile,
-    FileBuilder,
-    choose_file_bytes_max,
-    list_files,
-    read_indexes,
-)
-from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.cache.answers.file_format import FileIndex, IndexRow, is_intact
+from map_reduce.cache.answers.files import FileBuilder, choose_file_bytes_max, read_indexes
+from map_reduce.cache.store import CacheStore
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.entry_names import AnswerFileName, answer_age, has_answers_of_0_3
 
@@ -33,18 +27,7 @@ FINAL_ROWS, FINAL_BYTES = 1024, 1 << 20
 
 PARTS_MAX = 2048
 
-_JOURNALS = -1  # their tier
-
-_Rows = list[tuple[IndexRow, bytes | memoryview]]
-
-
-def merge_small_files(store: CacheStore, key: str, owner: EntryOwner, scratch: Path) -> None:
-    """Convert the journals of earlier releases, and merge what killed or short runs have left.
-    After a run that has ended normally, there is nothing to do. ``owner`` is the run that starts.
-    """
-    entries = list_files(store, key)
-    if merges := Merger(store, scratch).merge_tiers(entries, 2 * FAN_IN, with_journals=True):
-        log.info("merged the stored answers of %s into %d files", owner.label, merges)
+_Rows = list[tuple[IndexRow, memoryview]]
 
 
 class Merger:
@@ -54,28 +37,22 @@ class Merger:
         self._store = store
         self._scratch = scratch
 
-    def merge_tiers(
-        self, entries: Sequence[CacheEntry], files_min: int = FAN_IN, *, with_journals: bool = False
-    ) -> int:
-        """Merge each tier that has at least ``files_min`` files. Returns the number of merges."""
+    def merge_tiers(self, entries: Sequence[CacheEntry]) -> int:
+        """Merge each tier that has at least ``FAN_IN`` files. Returns the number of merges."""
         bytes_max = choose_file_bytes_max(self._store)
         tiers: defaultdict[int | None, list[CacheEntry]] = defaultdict(list)
         for entry in entries:
             tiers[_find_tier(entry, bytes_max)].append(entry)
         tiers.pop(None, None)
-        journals = tiers.pop(_JOURNALS, [])
         batches = [
             batch
             for tier in tiers.values()
-            if len(tier) >= files_min
+            if len(tier) >= FAN_IN
             for own in self._divide_by_label(tier)
-            if len(own) >= files_min
+            if len(own) >= FAN_IN
             for batch in _pack(own, bytes_max)
             if len(batch) > 1
         ]
-        if with_journals and journals:
-            for own in self._divide_by_label(journals):
-                batches += _pack(own, bytes_max)
         merges = 0
         while merges < len(batches) and self.merge(batches[merges]):
             merges += 1  # a failure means a read-only cache, or another merger at work
@@ -93,7 +70,7 @@ class Merger:
         builder, ids, parts = FileBuilder(), set(), []
         for file, index in read_indexes(self._store, entries):
             if index is not None:
-                if (rows := self._read_rows(file, index)) is None:
+                if (rows := self._read_rows(file.entry, index)) is None:
                     continue
                 builder.add_token_sets(index.token_sets)
                 for described, data in rows:
@@ -108,47 +85,38 @@ class Merger:
         except OSError as error:
             log.info("stored answers were not merged: %s", error)
             return False
-        parts.sort(key=lambda part: answer_age(part.name))
         names = [part.name for part in parts]
         name = AnswerFileName(
-            answer_age(names[0]),
+            min(map(answer_age, names)),
             len(builder),
             index_bytes,
-            derive_key(*names)[:16],  # two processes that merge the same parts make one file
+            derive_key(*names)[:16],  # in the order of the rows, so equal names mean equal bytes
             any(map(has_answers_of_0_3, names)),
         )
         return self._store.replace(parts, str(name), path)
 
-    def _read_rows(self, file: AnswerFile, index: FileIndex) -> _Rows | None:
-        """Return the intact rows in the format of an answer file; None if the file is gone."""
+    def _read_rows(self, entry: CacheEntry, index: FileIndex) -> _Rows | None:
+        """Return the intact rows of a file; None if it is gone."""
         rows: _Rows = []
-        whole = {file.entry: [(0, file.entry.size_bytes)]}
+        ranges = {entry: [(0, entry.size_bytes)]}
         for best_copy in (False, True):
-            if not (read := self._store.read_ranges(whole, best_copy=best_copy)):
+            if not (read := self._store.read_ranges(ranges, best_copy=best_copy)):
                 return None
-            rows = [*_cut_rows(file, index, memoryview(read[file.entry][0]))]
+            whole = memoryview(read[entry][0])
+            rows = [
+                (described, data)
+                for described, offset in zip(index.rows(), index.offsets, strict=True)
+                if is_intact(data := whole[offset : offset + described.size_bytes])
+            ]
             if len(rows) == len(index.ids):
                 break
         return rows
 
 
-def _cut_rows(
-    file: AnswerFile, index: FileIndex, whole: memoryview
-) -> Iterator[tuple[IndexRow, bytes | memoryview]]:
-    for described, offset in zip(index.rows(), index.offsets, strict=True):
-        data = whole[offset : offset + described.size_bytes]
-        if file.journal_tokens is None:
-            if is_intact(data):
-                yield described, data
-        elif (row := file.decode(data, described.id)) is not None:
-            encoded = encode_row(row)
-            yield described._replace(size_bytes=len(encoded)), encoded
-
-
 def _find_tier(entry: CacheEntry, bytes_max: int) -> int | None:
-    """Return the tier of a file, or None if it is large enough."""
+    """Return the tier of a file, or None if it is not to be merged."""
     if (name := AnswerFileName.parse(entry.name)) is None:
-        return _JOURNALS
+        return None  # a journal, which its release can still be using
     size_bytes = entry.size_bytes
     if 2 * size_bytes > bytes_max or (name.rows >= FINAL_ROWS and size_bytes >= FINAL_BYTES):
         return None

@@ -2,12 +2,16 @@
 
 A journal is one MessagePack array with the tokens and the rows. It has no index, so one is made
 from its contents. After that, its rows are read by range like those of an answer file.
+It is never rewritten, so its release can go on using the same cache.
 """
 
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_right
 from itertools import accumulate
+from typing import NamedTuple
+from zlib import crc32
 
 import msgspec
 
@@ -29,8 +33,23 @@ class UndecodedJournal(msgspec.Struct, frozen=True, array_like=True):
     rows: list[msgspec.Raw]
 
 
-def index_journal(name: str, data: bytes) -> FileIndex | None:
-    """Return an index of the successful calls in a journal, or None if it is damaged."""
+class JournalDecoder(NamedTuple):
+    """Decodes the rows of one journal. They have no checksums, and a range can come from a damaged
+    copy. So ``checksums`` has, in ascending order, those of the rows in the intact journal."""
+
+    token_set: int
+    checksums: array[int]
+
+    def decode(self, data: bytes | memoryview, answer_id: int) -> AnswerRow | None:
+        """Return a row, or None if it is damaged."""
+        checksum = crc32(data)
+        if self.checksums[bisect_right(self.checksums, checksum) - 1] != checksum:
+            return None
+        return to_row(msgpack_decoder(JournalRow).decode(data), answer_id, self.token_set)
+
+
+def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | None:
+    """Return a journal's decoder and an index of its successful calls; None if it is damaged."""
     try:
         journal = msgpack_decoder(UndecodedJournal).decode(data)
         rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
@@ -45,15 +64,7 @@ def index_journal(name: str, data: bytes) -> FileIndex | None:
             answer_id = row.answer_id or make_answer_id(f"{name} {place}".encode())
             described.append(describe_row(row, answer_id, size_bytes))
             kept_offsets.append(offset)
-    index = FileIndex.of(described, 0, {identify_tokens(journal.tokens): journal.tokens})
-    return index._replace(offsets=kept_offsets)
-
-
-def decode_journal_row(
-    data: bytes | memoryview, answer_id: int, token_set: int
-) -> AnswerRow | None:
-    """Return a row of a journal, or None if it is damaged."""
-    try:
-        return to_row(msgpack_decoder(JournalRow).decode(data), answer_id, token_set)
-    except NOT_DECODABLE:
-        return None
+    token_set = identify_tokens(journal.tokens)
+    decoder = JournalDecoder(token_set, array("I", sorted(map(crc32, journal.rows))))
+    index = FileIndex.of(described, 0, {token_set: journal.tokens})
+    return decoder, index._replace(offsets=kept_offsets)

@@ -60,7 +60,7 @@ class AnswerWriter:
         self.add(journal.tokens, rows)
 
     def close(self) -> None:
-        """Merge the small files that are left, so that the next run need not write."""
+        """Merge the small files that are left, so that the next run has few to read."""
         with self._merging:
             if self._has_stored:
                 self._has_stored = False

@@ -6,15 +6,12 @@ not on its limits, on its input, or on other steps.
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple
 
 from map_reduce._version import PYTHON
-from map_reduce.cache.answers.merging import merge_small_files
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code import Fingerprinter
 from map_reduce.client.cache.code_warnings import CachedCode, list_changed_parts, warn_of_new_start
@@ -61,23 +58,23 @@ class CachedCalls(NamedTuple):
         return CachedCode(self.fingerprint, [self.key], "calls", self.versioned_step)
 
     @property
-    def _feed(self) -> CachedFeed:
+    def feed(self) -> CachedFeed:
         return CachedFeed(self.stage, 0, self.fingerprint, (), ())
 
     def describe_change(self, store: CacheStore, job_name: str) -> str:
         """Say why the results of the job's last run are of no use; "" if they are."""
-        last = load_last_run(store, job_name, self._feed)
-        change = last and describe_change(last.parts, FeedRun.of(self._feed).parts)
+        last = load_last_run(store, job_name, self.feed)
+        change = last and describe_change(last.parts, FeedRun.of(self.feed).parts)
         return f"{self.name} differs from its last run: {change}" if change else ""
 
     def warn_if_starting_over(self, store: CacheStore, job_name: str) -> None:
         """Warn if these calls have no stored answers, while those of the job's last run are still
         in the cache. Call this before :meth:`note_run`."""
-        last = load_last_run(store, job_name, self._feed)
+        last = load_last_run(store, job_name, self.feed)
         if last is None or store.find([self.key]):
             return
         last_keys = last.keys or [self._derive_key(last)]
-        before, now = last.parts, FeedRun.of(self._feed).parts
+        before, now = last.parts, FeedRun.of(self.feed).parts
         is_sweep = not _NOTED_HERE.isdisjoint(last_keys)
         if (changed := _list_surprises(before, now, is_sweep=is_sweep)) and store.find(last_keys):
             warn_of_new_start(job_name, before, now, changed, _advise(now))
@@ -91,8 +88,8 @@ class CachedCalls(NamedTuple):
 
     def find_last_results(self, store: CacheStore, job_name: str) -> Iterator[Namesake]:
         """Yield the results of the job's last run, if it had these functions and this version."""
-        parts, last = self.fingerprint.parts, load_last_run(store, job_name, self._feed)
-        if last is None or last.parts.keys() != FeedRun.of(self._feed).parts.keys():
+        parts, last = self.fingerprint.parts, load_last_run(store, job_name, self.feed)
+        if last is None or last.parts.keys() != FeedRun.of(self.feed).parts.keys():
             return
         if all(last.parts[part] == parts[part] for part in parts if part.startswith("the version")):
             digest = combine_parts({part: last.parts[part] for part in parts})
@@ -101,13 +98,10 @@ class CachedCalls(NamedTuple):
             yield Namesake(digest, [key], {FOLDER_PART: b""} if has_moved else {})
 
     def note_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
-        """Remember the function, so that the next run can say what has changed, and merge the
-        small files that earlier runs have left."""
+        """Remember the function, so that the next run can say what has changed."""
         owner = EntryOwner(job_id, job_name)
         _NOTED_HERE.add(self.key)
-        save_run(store, owner, self._feed, FeedRun.of(self._feed, [self.key]))
-        with tempfile.TemporaryDirectory(prefix="map-reduce-") as scratch:
-            merge_small_files(store, self.key, owner, Path(scratch))
+        save_run(store, owner, self.feed, FeedRun.of(self.feed, [self.key]))
 
 
 def _list_surprises(

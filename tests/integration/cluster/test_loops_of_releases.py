@@ -43,6 +43,5 @@ def test_a_loop_makes_no_call_on_the_cache_of_a_release(tmp_path, release):
     versions = Versions(tmp_path)
     then = versions.script(release, SCRIPT).splitlines()
     assert len(then) == 30
-    for _ in ("the first run converts the stored answers", "the second one reads the new files"):
-        now = versions.script(None, SCRIPT).splitlines()
-        assert now == then
+    for version in (None, release):  # the release can go on using its cache
+        assert versions.script(version, SCRIPT).splitlines() == then
