@@ -11,7 +11,9 @@ import csv
 import gzip
 import inspect
 import json
-from collections.abc import Iterable
+import logging
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -98,6 +100,25 @@ def show_text(paths: list[Path], ordered: bool = True) -> None:
         repeats_header = ".csv" in path.suffixes and new_lines[:1] == lines[:1]
         lines += new_lines[repeats_header:]
     show_items(lines, ordered, "saved text")
+
+
+@contextmanager
+def logging_to_stderr(name: str) -> Iterator[None]:
+    """Give a logger the one kind of handler that every release supports in workers."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(levelname)s %(name)s %(funcName)s: %(message)s"))
+    log = logging.getLogger(name)
+    log.setLevel(logging.INFO)
+    log.addHandler(handler)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)  # The next program runs in the same process.
+
+
+def show_log(run: Any) -> None:
+    run.result()
+    show_items((line.text for line in run.logs()), ordered=False, subject="log lines")
 
 
 def show_calls(folder: str) -> None:

@@ -1,4 +1,4 @@
-"""Compares releases with this code on random programs. ``scripts/suites/releases`` runs it."""
+"""Compares releases with this code by running programs, for ``scripts/suites/releases``."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import pytest
 from accepted_differences import ACCEPTED, Accepted, has_equal_numbers_in_parquet
+from plain_programs import PLAIN_PROGRAMS, find_break, read_first_release
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import FIRST_RUN, Difference, Installation, Runs, find_differences, find_error
 from releases import ROOT, check_out, releases_since
@@ -104,7 +105,7 @@ def describe_breaks(comparison: Comparison, new: str | None) -> str:
     """Describe the first programs with a break in full, and name the seeds of all."""
     ordered = sorted(comparison.breaks, key=lambda one: one.seed)
     by_seed = {seed: list(group) for seed, group in groupby(ordered, lambda one: one.seed)}
-    command = f"scripts/suites/releases --old {comparison.old}{f' --new {new}' if new else ''}"
+    command = format_command(comparison.old, new)
     lines = []
     for seed, differences in list(by_seed.items())[:SHOWN_PROGRAMS_MAX]:
         lines += [f"FAILED seed {seed}. Repeat it with: {command} --seed {seed}", ""]
@@ -125,46 +126,95 @@ def excerpts(old: str, new: str) -> list[str]:
     return ["…" * (start > 0) + text[start : start + 400] for text in (old, new)]
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser("scripts/suites/releases")
-    parser.add_argument("--old", action="append")
-    parser.add_argument("--new")
-    parser.add_argument("--seed", type=int)
-    parser.add_argument("--programs", type=int)
-    parser.add_argument("--print", action="store_true")
-    arguments = parser.parse_args()
-    first = int.from_bytes(os.urandom(3), "big") if arguments.seed is None else arguments.seed
-    seeds = range(first, first + (arguments.programs or (30 if arguments.seed is None else 1)))
-    if arguments.print:
-        print("\n".join(map(draw_program, seeds)))
-        return 0
-
-    olds = RELEASES if arguments.old == ["all"] else arguments.old or RELEASES[-1:]
+def check_random_programs(
+    folder: Path, olds: Sequence[str], new: str | None, seeds: Sequence[int]
+) -> bool:
+    """Print the outcome of the random programs, and return whether they have passed."""
     print(f"Running the programs of the seeds {seeds[0]} to {seeds[-1]}.", flush=True)
-    for name in [name for name in os.environ if name.startswith("MR_")]:
-        del os.environ[name]  # such as MR_CACHE_FOLDER, which all versions would share
-    # Releases run without their compiled part, and their cache's keys can depend on that.
-    os.environ["MAP_REDUCE_COMPILED"] = "0"
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            comparisons = compare(Path(folder), olds, arguments.new, seeds)
-        except pytest.skip.Exception as reason:
-            print(f"FAILED: nothing was compared, because {reason}")
-            return 1
-    status = 0
-    for comparison in comparisons:
+    has_passed = True
+    for comparison in compare(folder, olds, new, seeds):
         print(
             f"{comparison.old} has run {comparison.completed} of {len(seeds)} programs without an "
             f"error. {len(comparison.accepted)} differences are accepted, and "
             f"{len(comparison.breaks)} are not."
         )
         if comparison.breaks:
-            print(describe_breaks(comparison, arguments.new))
-            status = 1
+            print(describe_breaks(comparison, new))
+            has_passed = False
         if comparison.completed < len(seeds) // 2:
             print("FAILED: too few programs work with the release. Run one to see its error.")
-            status = 1
-    return status
+            has_passed = False
+    return has_passed
+
+
+def check_plain_programs(folder: Path, old: str, new: str | None, names: Sequence[str]) -> bool:
+    """Print the outcome of the plain programs, and return whether they have passed."""
+    version = read_version(old, folder)
+    if new is not None:
+        check_out(new, folder)  # once, before the threads need it
+    breaks = {}
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        for name in names:
+            first_release = read_first_release(PLAIN_PROGRAMS[name])
+            if version < parse_version(first_release):
+                print(f"{name} is not compared with {old}, because it needs {first_release}.")
+            else:
+                breaks[name] = pool.submit(find_break, folder, PLAIN_PROGRAMS[name], old, new)
+    has_passed = True
+    for name, found in breaks.items():
+        if description := found.result():
+            print(f"FAILED {name}. Repeat it with: {format_command(old, new)} --plain {name}")
+            print(description)
+            has_passed = False
+        else:
+            print(f"{name} prints the same as with {old}.")
+    return has_passed
+
+
+def format_command(old: str, new: str | None) -> str:
+    return f"scripts/suites/releases --old {old}{f' --new {new}' if new else ''}"
+
+
+def select_programs(arguments: argparse.Namespace) -> tuple[Sequence[int], Sequence[str]]:
+    """Return the seeds of the random programs, and the names of the plain ones."""
+    if arguments.plain:
+        return [], arguments.plain
+    if arguments.seed is not None and arguments.programs is None:
+        return [arguments.seed], []
+    first = int.from_bytes(os.urandom(3), "big") if arguments.seed is None else arguments.seed
+    count = 30 if arguments.programs is None else arguments.programs
+    return range(first, first + count), list(PLAIN_PROGRAMS)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("scripts/suites/releases")
+    parser.add_argument("--old", action="append")
+    parser.add_argument("--new")
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("--programs", type=int)
+    parser.add_argument("--plain", action="append", choices=PLAIN_PROGRAMS)
+    parser.add_argument("--print", action="store_true")
+    arguments = parser.parse_args()
+    seeds, names = select_programs(arguments)
+    if arguments.print:
+        print("\n".join(map(draw_program, seeds)))
+        return 0
+
+    olds = RELEASES if arguments.old == ["all"] else arguments.old or RELEASES[-1:]
+    for name in [name for name in os.environ if name.startswith("MR_")]:
+        del os.environ[name]  # such as MR_CACHE_FOLDER, which all versions would share
+    # Releases run without their compiled part, and their cache's keys can depend on that.
+    os.environ["MAP_REDUCE_COMPILED"] = "0"
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        try:
+            passed = [check_plain_programs(folder, old, arguments.new, names) for old in olds]
+            if seeds:
+                passed.append(check_random_programs(folder, olds, arguments.new, seeds))
+        except pytest.skip.Exception as reason:
+            print(f"FAILED: the versions cannot be compared, because {reason}")
+            return 1
+    return 0 if all(passed) else 1
 
 
 if __name__ == "__main__":

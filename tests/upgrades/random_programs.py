@@ -1,7 +1,8 @@
 """Draws the text of a program such as users write: it reads a table, takes steps, shows results.
 
 The programs use only what 0.4.0 had. A seed always gives the same text. Methods whose names begin
-with ``step_`` or ``end_`` are drawn by their weights in ``STEPS`` and ``ENDS``.
+with ``step_`` or ``end_`` are drawn by their weights in ``STEPS`` and ``ENDS``. Those that begin
+with ``also_`` add a second job on the same rows.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from random_cells import DRAWS
 
 HEAD = '''\
 """Seed {seed}. Run it with: PYTHONPATH=tests/support .venv/bin/python FILE"""
-import datetime, re
+import datetime, logging, random, re
 from decimal import Decimal
-import pyarrow as pa, pyarrow.compute as pc
+import numpy as np, pyarrow as pa, pyarrow.compute as pc
 from observations import *
 from map_reduce import Csv, JsonLines, Options, Parquet, reducers
 
@@ -31,6 +32,23 @@ def ask(row):
     with open("{folder}/calls.log", "a") as log:
         log.write("x")
     return {answer}
+"""
+
+LOGGING_FUNCTION = """
+def note(row):
+    log = logging.getLogger("rows")
+    log.debug("below the level")
+    log.info("row %r", row)
+    log.warning("the same for each row")
+    return row
+"""
+
+FAILING_FUNCTION = """
+def check(part):
+    number, row = part
+    if number == {number} and sum(repr(row).encode()) % 3 == 0:
+        raise ValueError(number)
+    return part
 """
 
 # For each class, the types that it can have in Parquet, with a large value of each.
@@ -90,6 +108,9 @@ CACHED_STEPS = STEPS | {"frames": 2, "save_and_calculate": 1}
 ENDS = {"collect": 3, "frame": 3, "save": 5, "loop": 2, "executor": 2}
 CACHED_ENDS = {"paid_step": 6, "paid_loop": 3, "edit": 2}
 
+SECOND_JOBS = ("draw", "log", "skip", "startup")
+"""Programs without a cache take these in turn, so that a short round has each of them."""
+
 LIMITS = ("retry=2", "concurrency=3", "dedupe=True", "retry=2, dedupe=True", "version")
 
 
@@ -123,8 +144,9 @@ class _Program:
 
     def draw(self) -> str:
         options = ["cache=True"] * self.is_cached
-        options += ["seed=1"] * self.sometimes(0.15)
-        options += ['on_bad_record="skip"'] * self.sometimes(0.1)
+        second_job = None if self.is_cached else SECOND_JOBS[self.seed % len(SECOND_JOBS)]
+        options += ["seed=1"] * (self.sometimes(0.15) or second_job == "draw")
+        options += ['on_bad_record="skip"'] * (self.sometimes(0.1) or second_job == "skip")
         if self.sometimes(0.06):
             self.use_random_pipeline()
         else:
@@ -135,6 +157,7 @@ class _Program:
                 self.draw_method("end_", CACHED_ENDS)
             else:
                 self.draw_method("end_", ENDS)
+                getattr(self, f"also_{second_job}")()
         return (
             HEAD.format(seed=self.seed, options=", ".join(options)) + "\n".join(self.lines) + "\n"
         )
@@ -389,6 +412,43 @@ class _Program:
         )
         self.add(f"    results = {results}")
         self.show("items", "results")
+
+    def also_draw(self) -> None:
+        self.add("own = random.Random(), np.random.default_rng()")
+        self.add("def draw(row): return row, [one.random() for one in (random, np.random, *own)]")
+        before = self.one_of("flat_map(lambda row: [row, row])", "sample(0.7)", "map(draw)")
+        self.show("items", f"rows.{before}.map(draw)")
+        self.add("show_items(server.map(draw, range(3), options=options))")
+        self.add("job = server.startup(range(3), lambda _, n: [draw(n)],")
+        self.add("                     lambda *group: draw(group), options=options)")
+        self.add("show_items(job.result().items(), ordered=False)")
+
+    def also_log(self) -> None:
+        self.add(LOGGING_FUNCTION)
+        self.add('with logging_to_stderr("rows"):')
+        before = self.one_of("", ".flat_map(lambda row: [row, row])")
+        # A handle keeps only the latest lines.
+        self.add(f"    run = server.read(sorted(rows, key=repr)[:5]){before}.map(note).start()")
+        self.add("    show_log(run)")
+
+    def also_skip(self) -> None:
+        """A later part of a record fails, so its earlier parts have to be discarded."""
+        self.add(FAILING_FUNCTION.format(number=self.one_of(1, 2)))
+        step = self.one_of("map(check)", "filter(check)", "flat_map(lambda part: [check(part)])")
+        self.add(f"run = rows.flat_map(lambda row: enumerate([row] * 3)).{step}.start()")
+        self.show("items", "run.result()")
+        self.add('show("skipped records", run.skipped_total)')
+
+    def also_startup(self) -> None:
+        self.add("def split(at, row): return [(word, at) for word in repr(row).split()[:8]]")
+        self.add("def add(word, places): return sum(places)")
+        reducer = self.one_of(
+            "add", "add, combine=add", "reducers.mean", "lambda word, places: sorted(places)"
+        )
+        is_sorted = self.sometimes(0.5)
+        self.add(f"job = server.startup(sorted(rows, key=repr), split, {reducer},")
+        self.add(f"                     sort={is_sorted}, options=options)")
+        self.add(f"show_items(job.result().items(), ordered={is_sorted})")
 
     def define_paid_function(self, answer: str) -> str:
         """Define ``ask``, and return the arguments for its calls."""

@@ -1,13 +1,17 @@
 """The comparison with releases sees breaks, and accepts only what the changelog names."""
 
+import os
 import re
+import subprocess
+import sys
 
 import pytest
 from accepted_differences import ACCEPTED
 from compare_releases import Comparison, accepts, compare, describe_breaks, select_accepted
+from plain_programs import PLAIN_PROGRAMS, find_break, read_first_release
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, Difference, find_differences
-from releases import ROOT
+from releases import COMMITS, LAST_RELEASE, ROOT
 
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.rule.__name__)
@@ -21,6 +25,53 @@ def test_a_seed_gives_one_program_that_compiles():
     for seed in range(200):
         assert draw_program(seed) == draw_program(seed)
         compile(draw_program(seed), f"seed {seed}", "exec")
+
+
+@pytest.mark.parametrize("step", [".map(draw)", "show_log(", "check", "split, "])
+def test_the_short_round_draws_logs_skips_and_uses_startup(step):
+    count = re.search(r"releases --seed 0 --programs (\d+)", (ROOT / ".ci/run").read_text())[1]
+    programs = map(draw_program, range(int(count)))
+    assert any(step in program and '"id": list(range(0))' not in program for program in programs)
+
+
+def test_the_comparison_fails_in_a_clone_without_the_release(tmp_path):
+    subprocess.run(["git", "init", "--quiet", "--bare", tmp_path], check=True)
+    variables = {"GIT_DIR": str(tmp_path), "PYTHONPATH": str(ROOT / "tests/support")}
+    command = [sys.executable, ROOT / "tests/upgrades/compare_releases.py"]
+    ended = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+    assert ended.returncode == 1
+    assert re.search(f"FAILED.* {LAST_RELEASE}.*git fetch --unshallow", ended.stdout)
+
+
+def test_each_plain_program_works_with_a_release():
+    """A program that names the next version would never be compared."""
+    assert PLAIN_PROGRAMS
+    assert {read_first_release(path) for path in PLAIN_PROGRAMS.values()} <= set(COMMITS)
+
+
+FORGETS_AFTER_UPGRADE = """
+cache = pathlib.Path(CODE.name)
+print("paid calls:", int(not cache.exists()))
+cache.touch()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("print(1)", "no break"),
+        ("print(CODE)", "first run differs"),
+        (FORGETS_AFTER_UPGRADE, "release's cache differs"),
+        ("print(1); 1 / 0", "ZeroDivisionError"),
+        ("", "printed nothing"),
+    ],
+    ids=["equal", "different", "paid again", "failing", "silent"],
+)
+def test_a_plain_program_passes_only_with_equal_output(tmp_path, text, expected):
+    program = tmp_path / "program.py"
+    program.write_text(f'import os, pathlib\nCODE = pathlib.Path(os.environ["PYTHONPATH"])\n{text}')
+    assert expected in (find_break(tmp_path.parent, program, LAST_RELEASE, None) or "no break")
 
 
 ITEMS, CALLS = "line 5, items", "line 6, paid calls"

@@ -1,0 +1,78 @@
+"""Runs the programs of the folder ``programs`` with two versions, and compares what they print.
+
+Each run is a process of its own, because such programs change the state of modules and of
+``logging``. Each program has its own folder and cache. The kinds of runs are those of
+``release_runs.py``.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN
+from releases import Versions
+from run_programs import PROGRAM_S_MAX
+
+PLAIN_PROGRAMS = {path.stem: path for path in sorted(Path(__file__).parent.glob("programs/*.py"))}
+
+
+class ProgramError(Exception):
+    """A run has no output that could be compared."""
+
+
+def read_first_release(program: Path) -> str:
+    """Return the oldest release that runs a program correctly, as its docstring names it."""
+    found = re.search(r"Works since (\d+\.\d+\.\d+)", program.read_text(encoding="utf-8"))
+    if found is None:
+        raise ValueError(f'The docstring of {program} needs a line such as "Works since 0.6.0."')
+    return found[1]
+
+
+def find_break(folder: Path, program: Path, old: str, new: str | None) -> str | None:
+    """Describe the first run that fails or whose output differs. Return None if there is none."""
+    try:
+        for kind, old_lines, new_lines in _run_pairs(folder, program, old, new):
+            if old_lines != new_lines:
+                names = old, new or "this code"
+                changes = difflib.unified_diff(old_lines, new_lines, *names, n=0, lineterm="")
+                return "\n".join([f"The {kind} differs:", *changes])
+    except ProgramError as error:
+        return str(error)
+    return None
+
+
+def _run_pairs(
+    folder: Path, program: Path, old: str, new: str | None
+) -> Iterator[tuple[str, list[str], list[str]]]:
+    """Yield each kind of run, with the output of the older version and of the newer one."""
+    old_user = Versions(Path(tempfile.mkdtemp(dir=folder)))
+    new_user = Versions(Path(tempfile.mkdtemp(dir=folder)))
+    yield FIRST_RUN, _run(program, old_user, old), _run(program, new_user, new)
+    if "cache" in program.read_text(encoding="utf-8"):
+        resumed = _run(program, old_user, old)
+        yield SECOND_RUN, resumed, _run(program, new_user, new)
+        yield UPGRADED_RUN, resumed, _run(program, old_user, new)
+
+
+def _run(program: Path, user: Versions, version: str | None) -> list[str]:
+    name = version or "this code"
+    shutil.copy(program, user.home)
+    with user.start(version, program.name, errors=subprocess.PIPE) as process:
+        try:
+            output, errors = process.communicate(timeout=PROGRAM_S_MAX)
+        except subprocess.TimeoutExpired:
+            raise ProgramError(f"It has not ended in {PROGRAM_S_MAX} s with {name}.") from None
+        finally:
+            process.kill()
+    # A program that fails or is silent with both versions would otherwise pass as equal.
+    if process.returncode:
+        raise ProgramError(f"It has ended with status {process.returncode} with {name}:\n{errors}")
+    if not output:
+        raise ProgramError(f"It has printed nothing with {name}.")
+    return output.splitlines()

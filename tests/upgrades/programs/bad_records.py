@@ -1,0 +1,50 @@
+"""A bad record is listed, all that was made from it is discarded, and good records stay.
+
+Works since 0.4.0.
+"""
+
+from map_reduce import Options, ServerInterface, counter, reducers
+from map_reduce.errors import BadRecordsError
+
+LINES = ["1 2", "3 x 4", "5", "6 7 y", "z", "8 0"]
+SKIP = Options(on_bad_record="skip")
+parsed = counter("parsed")
+
+
+def parse(line):
+    for word in line.split():
+        yield int(word)
+
+
+def to_pairs(_, line):
+    for number in parse(line):
+        yield number, 1
+    parsed.add()
+
+
+def show_run(case, run):
+    result = run.result()
+    print(case, sorted(result.items()) if hasattr(result, "items") else result, dict(run.counters))
+    skipped = [repr((bad.number, bad.record, bad.error)) for bad in run.bad_records()]
+    print(case, "has skipped", run.skipped_total, *sorted(skipped))
+
+
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    lines = server.read(LINES, options=SKIP)
+    words = lines.flat_map(str.split)
+    show_run("in a generator", lines.flat_map(parse).start())
+    show_run("after flat_map", words.map(int).start())
+    show_run("before a shuffle", words.map(int).sort(reverse=True).start())
+    show_run("in a batch", words.map_batches(lambda batch: [*map(int, batch)]).start())
+    show_run("map", server.startup(LINES, to_pairs, reducers.sum, options=SKIP))
+    show_run("reduce", server.startup(LINES, to_pairs, lambda key, _: 1 / key, options=SKIP))
+    print("loop", *server.map(lambda line: sum(parse(line)), LINES, options=SKIP))
+
+    for rule in "fail", "skip:2", "skip:3":
+        limited = server.read(LINES, options=Options(on_bad_record=rule))
+        try:
+            print(rule, limited.flat_map(parse).count())
+        except BadRecordsError:
+            print(rule, "too many bad records")
+        except ValueError:
+            print(rule, "the function's own error")
