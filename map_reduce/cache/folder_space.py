@@ -1,5 +1,8 @@
 """Keeps the cache folder within its limit, by evicting entries (``eviction_order.py``).
 
+Nothing is evicted for a disk that is nearly full, since any entry can have been paid for. New
+entries are refused instead.
+
 Processes share an estimate of the folder's size without a lock, so a stopped process cannot block
 others: the file ``usage`` has one byte for each 4 KiB, and each new entry appends to it. The folder
 is measured only if the estimate reaches the limit, or has not been corrected for a day.
@@ -9,7 +12,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -27,7 +29,7 @@ UNIT_BYTES = 4096
 """The bytes that one byte of the estimate stands for."""
 
 FREE_BYTES_MIN = 1 << 30
-"""The cache leaves this much of its disk free, or a tenth of a small disk."""
+"""The cache stores nothing in this last part of its disk, or in the last tenth of a small one."""
 
 MEASURE_INTERVAL_S = 86400.0
 """A loss of power, files deleted by hand, or hosts that append at the same moment can make the
@@ -110,17 +112,20 @@ class FolderSpace:
             if self._is_stale():
                 self._evict(usage.fileno(), self._limit_bytes)
             used = os.fstat(usage.fileno()).st_size * UNIT_BYTES
-            disk = self._measure(self._keys)
-            spare = disk.free_bytes - min(FREE_BYTES_MIN, int(KEEP_SHARE_MAX * disk.total_bytes))
-            allowed = min(self._limit_bytes, used + spare)
-            if used + needed > allowed:
-                target = int(SHARE_AFTER_EVICTION * (allowed - needed))
-                has_evicted = self._evict(usage.fileno(), max(0, target)) if used else True
-                if needed > allowed:
-                    raise OSError(errno.ENOSPC, "its disk is nearly full")
-                if not has_evicted and used * SHARE_AFTER_EVICTION > allowed:
+            if used + needed > self._limit_bytes:
+                target = int(SHARE_AFTER_EVICTION * (self._limit_bytes - needed))
+                has_evicted = self._evict(usage.fileno(), target)
+                if not has_evicted and used * SHARE_AFTER_EVICTION > self._limit_bytes:
                     raise OSError(errno.EBUSY, "it is full, and another process is making room")
+            if not self.fits_on_disk(needed):
+                raise OSError(errno.ENOSPC, "its disk is nearly full")
             usage.write(bytes(units))
+
+    def fits_on_disk(self, size_bytes: int = 2 * UNIT_BYTES) -> bool:
+        """Whether the disk has room, by default for a new key's smallest entry. Raises OSError."""
+        disk = self._measure(self._keys)
+        kept_bytes = min(FREE_BYTES_MIN, KEEP_SHARE_MAX * disk.total_bytes)
+        return disk.free_bytes - size_bytes >= kept_bytes
 
     def note_merge(self, part_sizes: Iterable[int], size_bytes: int) -> None:
         """Correct the estimate after files were replaced by one. Raises OSError."""
@@ -174,11 +179,8 @@ class FolderSpace:
             if freed_bytes >= wanted_bytes:
                 break
             freed_bytes += size_bytes
-            if kind != "answers":
-                shutil.rmtree(key.path, ignore_errors=True)  # others can be at work in it
-                continue
-            _delete_answers(key, name)
-            if not has_counted:
+            _delete_entries(key, [name] if name else key.files)
+            if kind == "answers" and not has_counted:
                 has_counted = True
                 with open(self._evictions, "ab", opener=open_descriptor) as evictions:
                     evictions.write(b"\0")
@@ -193,15 +195,17 @@ def _list_units(keys: Iterable[StoredKey]) -> EvictionOrder[tuple[StoredKey, str
         if answers := [name for name, kind in kinds.items() if kind == "answers"]:
             for name in answers:
                 order.add((key, name), "answers", key.used_at_s, key.files[name], answer_age(name))
-        else:
+        elif kinds:  # an empty folder is about to get its first entry
             kind: EntryKind = "note" if {*kinds.values()} == {"note"} else "other"
             order.add((key, ""), kind, key.used_at_s, sum(key.files.values()))
     return order
 
 
-def _delete_answers(key: StoredKey, name: str) -> None:
+def _delete_entries(key: StoredKey, names: Iterable[str]) -> None:
+    """Delete only these: another run can have added answers since the folder was listed."""
     with suppress(OSError):  # others can be at work in the folder
         status = os.stat(key.path)
-        discard_file(os.path.join(key.path, name))
+        for name in names:
+            discard_file(os.path.join(key.path, name))
         os.utime(key.path, ns=(status.st_atime_ns, status.st_mtime_ns))  # this was not a use
         os.rmdir(key.path)  # if it is empty

@@ -108,18 +108,18 @@ class FolderStore:
             self._warn("read", error)
         return found
 
-    def _entries_of(self, key: str) -> list[CacheEntry]:
+    def _entries_of(self, key: str, listings_left: int = 8) -> list[CacheEntry]:
         folder = os.path.join(self._keys, key)
-        names = sorted(os.listdir(folder))
+        names = sorted(filter(is_entry_name, os.listdir(folder)))
         with suppress(OSError):  # a read-only cache still serves
             os.utime(folder, (time.time(),) * 2)  # finer than the file system's own clock
-        entries = []
-        for name in filter(is_entry_name, names):
+        sizes = {}
+        for name in names:
             with unless_gone():
-                size_bytes = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
-                if size_bytes >= 0:
-                    entries.append(CacheEntry(key, name, size_bytes))
-        return entries
+                sizes[name] = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
+        if len(sizes) < len(names) and listings_left:
+            return self._entries_of(key, listings_left - 1)  # a merged file has replaced some
+        return [CacheEntry(key, name, size) for name, size in sizes.items() if size >= 0]
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
         try:
@@ -258,6 +258,12 @@ class FolderStore:
 
     def count_answer_evictions(self) -> int:
         return self._space.count_answer_evictions()
+
+    def list_full_disks(self) -> list[str]:
+        try:
+            return [] if self._space.fits_on_disk() else [str(self._root)]
+        except OSError:  # `put` makes a missing folder, and reports any other problem
+            return []
 
     def _prepare(self) -> None:
         """Make the folders, also after the cache was cleared."""

@@ -78,10 +78,10 @@ class CacheRequests:
             for start in range(0, len(blocks), CACHE_KEYS_MAX)
         )
 
-    def states(self) -> list[CacheState]:
+    def states(self) -> dict[Member, CacheState]:
         """Return the state of each member that answers."""
         replies = self.ask(dict.fromkeys(self._members(), GetCacheState()))
-        return [reply for reply in replies.values() if isinstance(reply, CacheState)]
+        return {member: one for member, one in replies.items() if isinstance(one, CacheState)}
 
     def sort_by_cost(self, members: Sequence[Member]) -> list[Member]:
         """Return members in the order in which to ask them: this node first, silent ones last."""

@@ -81,12 +81,14 @@ class CacheService:
             DeleteCacheGroups: self._delete_groups,
             DeleteCached: self._delete_entries,
             ReadCached: self._read_ranges,
-            GetCacheState: lambda _: CacheState(self._limit_mb, self._answer_evictions),
+            GetCacheState: lambda _: CacheState(
+                self._limit_mb, self._answer_evictions, bool(self._shortage())
+            ),
         }
 
     def step(self) -> None:
         """Make room if that is needed. Only one thread calls this."""
-        if self._is_over(self._limit_mb << 20):
+        if self._index.size_bytes() > self._limit_mb << 20:
             self._evict()
         if self._saved_uses != self._index.uses:
             self._saved_uses = self._index.uses
@@ -126,20 +128,16 @@ class CacheService:
                 parts.append(None)
         return CachedRanges(tuple(parts))
 
-    def _is_over(self, limit_bytes: float) -> bool:
-        size_bytes = self._index.size_bytes()
-        return size_bytes > limit_bytes or (size_bytes > 0 and bool(self._shortage()))
-
     def _evict(self) -> None:
         """Delete entries in the order of ``eviction_order.py``, on all nodes."""
         answers = self._requests.groups().values()
         elsewhere = [group for pages in answers for page in pages for group in page.rows]
-        counts = [state.answer_evictions for state in self._requests.states()]
+        counts = [state.answer_evictions for state in self._requests.states().values()]
         next_count, now_s = max([self._answer_evictions, *counts]) + 1, time.time()
         units = list_units(self._index.groups(), self._index.entries(), elsewhere, now_s)
         groups, blocks = [], []
         for name, kind, _ in units.sort(now_s, self._index.size_bytes()):
-            if not self._is_over(SHARE_AFTER_EVICTION * (self._limit_mb << 20)):
+            if self._index.size_bytes() <= SHARE_AFTER_EVICTION * (self._limit_mb << 20):
                 break
             if names.is_cache_group(name):
                 self._delete(EndedJob(name, blocks=True))

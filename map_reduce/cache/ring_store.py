@@ -36,6 +36,7 @@ from map_reduce.cache.store import (
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import BlockRef, CacheEntry, CacheState, names
 from map_reduce.messages.entry_names import EntryKind, entry_kind
+from map_reduce.messages.identifiers import Member
 from map_reduce.system.files import discard_file
 
 log = logging.getLogger(__name__)
@@ -46,7 +47,8 @@ GROUP_BYTES_MAX = 64 << 20
 OPEN_GROUPS_MAX = 256
 
 PAUSE_S = 2.0
-"""After an entry could not be stored, others are dropped for this long."""
+"""After an entry could not be stored, others are dropped for this long. The disks are checked at
+the same interval, so the first entry after a pause checks them."""
 
 
 @dataclass
@@ -86,6 +88,7 @@ class RingStore:
         self._limit_bytes: int | None = None
         self._answer_evictions = 0
         self._paused_until_s = -math.inf
+        self._disks_checked_at_s = -math.inf
         self._warned_job_id = ""
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
@@ -171,21 +174,25 @@ class RingStore:
         return True
 
     def limit_bytes(self) -> int:
-        if self._limit_bytes is None and (states := self._ask_for_states()):
+        if self._limit_bytes is None and (states := self._ask_for_states().values()):
             self._limit_bytes = min(state.limit_mb for state in states) << 20
         return self._group_bytes_max if self._limit_bytes is None else self._limit_bytes
 
     def count_answer_evictions(self) -> int:
-        counts = [state.answer_evictions for state in self._ask_for_states()]
+        counts = [state.answer_evictions for state in self._ask_for_states().values()]
         self._answer_evictions = max(counts, default=self._answer_evictions)
         return self._answer_evictions
 
-    def _ask_for_states(self) -> list[CacheState]:
+    def list_full_disks(self) -> list[str]:
+        states = self._ask_for_states().items()
+        return sorted(str(member.address) for member, state in states if state.is_disk_short)
+
+    def _ask_for_states(self) -> dict[Member, CacheState]:
         try:
             return self._requests.states()
         except ClusterError as error:
             log.info("cannot ask the nodes about the cache: %s", error)
-            return []
+            return {}
 
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
         try:
@@ -193,6 +200,7 @@ class RingStore:
                 raise ValueError(f"{key!r} and {name!r} are not the key and name of an entry")
             if time.monotonic() < self._paused_until_s:
                 return False
+            self._check_disks()
             try:
                 self._store(key, name, path, owner)
             except ClusterError:  # its group can have been deleted
@@ -214,6 +222,14 @@ class RingStore:
             with suppress(OSError):
                 discard_file(path)
         return True
+
+    def _check_disks(self) -> None:
+        """Raise OSError if a disk is nearly full. Nodes still accept blocks then, but jobs need
+        that room, and nothing is evicted for them."""
+        if (now_s := time.monotonic()) >= self._disks_checked_at_s + PAUSE_S:
+            self._disks_checked_at_s = now_s
+            if nodes := self.list_full_disks():
+                raise OSError(f"the disk is nearly full on {', '.join(nodes)}")
 
     def _store(self, key: str, name: str, path: Path, owner: EntryOwner) -> None:
         size_bytes = path.stat().st_size

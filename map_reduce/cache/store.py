@@ -29,7 +29,7 @@ class EntryOwner(NamedTuple):
 
 
 class CacheStore(Protocol):
-    """Stores entries, of which the least recently used go when room is needed.
+    """Stores entries, of which the least recently used go when the limit is reached.
 
     The cache only saves time, so no method raises an error if it is full, damaged or out of reach.
     All methods can wait. They are safe to use from many threads and processes.
@@ -84,6 +84,9 @@ class CacheStore(Protocol):
 
     def count_answer_evictions(self) -> int:
         """Return a number that grows whenever any process evicts answers of calls."""
+
+    def list_full_disks(self) -> list[str]:
+        """Return the folder or the nodes whose disks are so full that :meth:`put` is refused."""
 
 
 class JobUsage(NamedTuple):

@@ -434,6 +434,7 @@ class _Submission:
             from map_reduce.client.cache.evictions import EvictionWatch  # late: few jobs need it
 
             evictions = EvictionWatch(self._session.cache)
+            evictions.check()
         for retry in range(SUBMISSIONS_MAX):
             if retry:
                 spec = self._with_new_id(spec)

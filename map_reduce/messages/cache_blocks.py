@@ -101,9 +101,10 @@ class CachedRanges(Response, frozen=True):
 
 
 class GetCacheState(ClientRequest, frozen=True):
-    """Ask for a node's limit, and for the evictions of answers that it knows of. -> CacheState"""
+    """Ask for a node's limit, its disk, and the evictions of answers it knows of. -> CacheState"""
 
 
 class CacheState(Response, frozen=True):
     limit_mb: Count
     answer_evictions: Count
+    is_disk_short: bool = False

@@ -133,6 +133,9 @@ class LazyCache:
     def count_answer_evictions(self) -> int:
         return self._opened().count_answer_evictions()
 
+    def list_full_disks(self) -> list[str]:
+        return self._opened().list_full_disks()
+
     def _opened(self) -> CacheStore:
         with self._lock:
             if self._store is None:

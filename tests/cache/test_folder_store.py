@@ -137,7 +137,7 @@ def test_tiny_entries_count_as_disk_blocks_and_cause_few_scans(folder, monkeypat
     assert not put(store, folder, A, bytes(2 << 20))
 
 
-def test_it_leaves_room_on_its_disk(folder, caplog):
+def test_it_leaves_room_on_its_disk_and_deletes_nothing_for_that(folder, caplog):
     others = [0]
 
     def measure(_):
@@ -145,12 +145,32 @@ def test_it_leaves_room_on_its_disk(folder, caplog):
 
     store = FolderStore(folder, 100, measure)
     assert put(store, folder, A, bytes(600_000))
-    assert put(store, folder, B, bytes(600_000))
-    assert [*store.find([A, B])] == [B]
+    assert not put(store, folder, B, bytes(600_000))
+    assert store.list_full_disks() == []
     others[0] = 1 << 20
-    assert not put(store, folder, A)
-    assert not put(store, folder, A)
+    assert not put(store, folder, B)
+    assert store.list_full_disks() == [str(folder)]
+    assert [*store.find([A, B])] == [A]
     assert caplog.text.count("nearly full") == 1
+
+
+def test_an_eviction_spares_what_another_run_stores_meanwhile(folder, monkeypatch):
+    store = FolderStore(folder, 1)
+    put(store, folder, A, bytes(600_000))
+    listed = [*folder_space.stored_keys(folder / "entries-1/keys")]
+    monkeypatch.setattr(folder_space, "stored_keys", lambda _: listed)
+    Path(listed[0].path, "later").touch()
+    assert put(store, folder, B, bytes(600_000))
+    assert os.listdir(listed[0].path) == ["later"]
+
+
+def test_an_entry_that_is_replaced_during_a_search_is_found(folder, monkeypatch):
+    store = FolderStore(folder, 1)
+    put(store, folder, A)
+    with monkeypatch.context() as patch:
+        listings = iter([["part"], ["n"]])
+        patch.setattr(os, "listdir", lambda _: next(listings))
+        assert [entry.name for entry in store.find([A])[A]] == ["n"]
 
 
 CHURN = """

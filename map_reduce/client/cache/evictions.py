@@ -1,4 +1,4 @@
-"""Warns when a full cache drops answers that were paid for."""
+"""Warns when the cache drops answers that were paid for, or has no disk space for new ones."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ INTERVAL_S = 1.0
 
 
 class EvictionWatch:
-    """Watches the cache during one run. Create it before the run stores anything."""
+    """Watches the cache during one run. Create it before the run stores anything, and check it
+    before the first call."""
 
     def __init__(self, store: CacheStore) -> None:
         self._store = store
         self._count = store.count_answer_evictions()
         self._checked_at_s = -math.inf
         self._has_warned = False
+        self._full_disks: list[str] = []
 
     def poll(self) -> None:
         """Call :meth:`check`, but at most once a second. This is cheap enough for each item."""
@@ -26,8 +28,10 @@ class EvictionWatch:
             self.check()
 
     def check(self) -> None:
-        """Warn if answers were evicted since the run began, unless it has warned already."""
+        """Warn if answers were evicted since the run began, or if none can be stored; once."""
         self._checked_at_s = time.monotonic()
+        if not self._full_disks:
+            self._check_disks()
         if self._has_warned:
             return
         # The count begins again when the cache is cleared, or a whole ring is restarted.
@@ -37,7 +41,16 @@ class EvictionWatch:
             warn(
                 "the cache is full and has dropped its oldest stored answers, so a later run will "
                 "make those calls again. To keep them, raise MR_CACHE_MB_MAX (now "
-                f"{self._store.limit_bytes() >> 20:,}; on a cluster, set it on every node) or, if "
-                "the cache's disk is nearly full, free space there. `map-reduce cache` shows what "
-                "is using the space"
+                f"{self._store.limit_bytes() >> 20:,}; on a cluster, set it on every node). "
+                "`map-reduce cache` shows what is using the space"
+            )
+
+    def _check_disks(self) -> None:
+        self._full_disks = self._store.list_full_disks()
+        if self._full_disks:
+            warn(
+                "the cache cannot store new answers, because its disk is nearly full "
+                f"({', '.join(self._full_disks)}). Stored answers are still used, but a later run "
+                "will repeat the new calls. Free space there; `map-reduce cache` lists what you "
+                "can delete with `map-reduce cache clear NAME`"
             )
