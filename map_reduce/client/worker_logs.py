@@ -9,7 +9,6 @@ wait in the worker's file and not in memory.
 from __future__ import annotations
 
 import logging
-import re
 import sys
 import threading
 from collections import OrderedDict
@@ -23,8 +22,6 @@ from map_reduce.pickling.log_settings import find_standard_stream
 
 COMPARED_RECORDS_MAX = 100_000
 """How many of the latest records are recognised if they are logged again."""
-
-_DIGITS = re.compile(r"\d+")
 
 _get_source = itemgetter("name", "levelno", "pathname", "lineno")
 
@@ -52,7 +49,7 @@ class RecordEmitter:
         for handler in packed.receivers.find():
             if record.levelno >= handler.level:
                 try:
-                    self._handle(handler, record, is_filtered=packed.receivers.only is not None)
+                    self._handle(handler, record, packed)
                 except BaseException:  # noqa: BLE001  it must not end the thread of a slot
                     logging.Handler.handleError(handler, record)
 
@@ -67,10 +64,12 @@ class RecordEmitter:
             return counts[run] > emitted
 
     def _handle(
-        self, handler: logging.Handler, record: logging.LogRecord, *, is_filtered: bool
+        self, handler: logging.Handler, record: logging.LogRecord, packed: PackedRecord
     ) -> None:
         stream = find_standard_stream(handler)
-        if not stream and not is_filtered:
+        is_filtered = packed.receivers.only is not None
+        text = packed.texts.get(id(handler))
+        if not stream and not is_filtered and text is None:
             handler.handle(record)
             return
         if stream and not self._to_streams:
@@ -80,6 +79,11 @@ class RecordEmitter:
                 stack.enter_context(handler.lock)
             if stream and (bars := getattr(sys.modules.get("tqdm"), "tqdm", None)) is not None:
                 stack.enter_context(bars.external_write_mode(file=getattr(sys, stream)))
+            if text is not None:
+                record.message = packed.message  # as a formatter does
+                usual = handler.format
+                vars(handler)["format"] = lambda given: text if given is record else usual(given)
+                stack.callback(delattr, handler, "format")
             if is_filtered:
                 handler.emit(record)
             else:
@@ -87,15 +91,13 @@ class RecordEmitter:
 
 
 def _identify(job_id: str, line: WrittenLine, packed: PackedRecord) -> int:
-    """Return a number that is equal for a record and for its repetitions.
-
-    If the item is known, numbers in the message can differ, such as times. Otherwise they may be
-    all that tells the records of two items apart.
-    """
+    """Return a number that is equal only for the same message from the same work."""
     assert line.record is not None
-    work: tuple[object, ...] = (line.task, line.first, packed.message)
-    if packed.origin is not None:
-        task = None if line.record.is_from_lane else line.task  # any lane can repeat a call
-        work = task, packed.origin, _DIGITS.sub("0", packed.message)
-    source = _get_source(packed.fields)
-    return hash((job_id, line.stage, line.phase, packed.receivers, source, work))
+    work: object
+    if line.record.is_from_lane and line.phase != "load":
+        # Any lane can repeat a call, but the next attempt of a lane has other calls too.
+        work = line.record.run if packed.item is None else None
+    else:  # the repetition of an item can be in another part of its task
+        work = line.task, line.first if packed.item is None else None
+    source = packed.receivers, _get_source(packed.fields)
+    return hash((job_id, line.stage, line.phase, work, packed.item, source, packed.message))

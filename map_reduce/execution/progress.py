@@ -35,7 +35,7 @@ SPLIT_GAIN_MIN = 2
 RecordPlace = tuple[str, str, int]
 """Where a record comes from: its file or "", the unit there, such as "line", and its number."""
 
-CALL_ORIGIN: ContextVar[Origin | None] = ContextVar("the origin of a call", default=None)
+CALL_NUMBER: ContextVar[int | None] = ContextVar("the number of a call", default=None)
 """Set in the context of each call that can run beside others."""
 
 
@@ -150,14 +150,13 @@ class ProgressTracker:
         self.has_told_origin = True
         return self.origin()
 
-    def peek_origin(self) -> Origin | None:
-        """Return the origin of the record that the caller works on, if it is known. Unlike
-        :meth:`tell_origin`, this does not make the cache treat the result as depending on it."""
-        try:
-            origin = CALL_ORIGIN.get() or self.origin()
-        except LookupError:  # between two batches
-            return None
-        return None if origin is None or origin.number is None else origin
+    def find_item_number(self) -> int | None:
+        """Return the number of the caller's item in its split or its loop, if that is known.
+        Unlike an origin, it differs between the items that a ``flat_map`` has made of one."""
+        number = CALL_NUMBER.get()
+        if number is None and self.origin is not return_none and self.window.is_mapping:
+            return self.window.record_number()
+        return number
 
     def tell_place(self) -> RecordPlace:
         """Return :attr:`locate` to the job's functions."""

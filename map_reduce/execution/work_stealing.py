@@ -253,6 +253,11 @@ class RecordWindow:
             part = self._part
             return 0 if part is None else len(part.batch.values) - length_hint(self._left) - 1
 
+    @property
+    def is_mapping(self) -> bool:
+        """Whether a part has been entered, and not left."""
+        return self._part is not None and self._since_s is not None
+
     def record_number(self) -> int:
         """The number of the last record taken, in the split."""
         assert self._part is not None

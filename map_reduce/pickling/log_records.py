@@ -6,11 +6,13 @@ value that the worker cannot pickle, or that the script cannot unpickle.
 
 from __future__ import annotations
 
+import copy
 import io
 import logging
 import pickle
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.process_state import PROCESS
@@ -51,12 +53,14 @@ class PackedRecord(NamedTuple):
     """A log record on its way to the script.
 
     Attributes:
-        origin: that of the item for which it was logged, if this is known.
+        item: the number of the item for which it was logged, if this is known.
+        texts: what formatters have made of it in the worker, by the ``id`` of their handler.
         error: the name of the type of its exception, and the exception.
     """
 
     receivers: Receivers
-    origin: tuple[Any, ...] | None
+    item: int | None
+    texts: dict[int, str]
     message: str
     fields: dict[str, Any]
     error: tuple[str, _PackedValue] | None
@@ -101,17 +105,26 @@ class ForwardingHandler(logging.Handler):
     Attributes:
         shown_level: records from this level on count as printed output, because one of these
             handlers writes them to a standard stream.
+        formats: by the ``id`` of a handler, a function that returns a record's text for it, or
+            None if the script has to format the record.
     """
 
     def __init__(self, receivers: Receivers, send: Callable[[bytes, str], None]) -> None:
         super().__init__()
         self.shown_level = sys.maxsize
+        self.formats: dict[int, Callable[[logging.LogRecord], str | None]] = {}
         self._receivers = receivers
         self._send = send
 
     def emit(self, record: logging.LogRecord) -> None:
+        texts = {}
+        for handler, format_record in self.formats.items():
+            with suppress(Exception):  # then the script formats it, and reports any error
+                text = format_record(copy.copy(record))  # formatters can change a record
+                if type(text) is str:
+                    texts[handler] = text
         try:
-            packed = _pack_record(record, self._receivers).to_bytes()
+            packed = _pack_record(record, self._receivers, texts).to_bytes()
             self._send(packed, self._format_line(record))
         except Exception:  # noqa: BLE001  as in the handlers of the standard library
             self.handleError(record)
@@ -125,7 +138,9 @@ class ForwardingHandler(logging.Handler):
             return record.getMessage()
 
 
-def _pack_record(record: logging.LogRecord, receivers: Receivers) -> PackedRecord:
+def _pack_record(
+    record: logging.LogRecord, receivers: Receivers, texts: dict[int, str]
+) -> PackedRecord:
     message, error = record.getMessage(), None
     fields = {**vars(record), "exc_info": None, "msg": message, "args": None}
     if isinstance(record.exc_info, tuple) and (raised := record.exc_info[1]) is not None:
@@ -138,8 +153,7 @@ def _pack_record(record: logging.LogRecord, receivers: Receivers) -> PackedRecor
         fields["msg"] = _pack_values(record.msg)
     elif is_plain and type(record.msg) is str:
         fields["msg"], fields["args"] = record.msg, record.args
-    origin = PROCESS.find_origin()
-    return PackedRecord(receivers, origin and tuple(origin), message, fields, error)
+    return PackedRecord(receivers, PROCESS.find_item_number(), texts, message, fields, error)
 
 
 def _pack_values(values: dict[Any, Any]) -> dict[Any, Any]:

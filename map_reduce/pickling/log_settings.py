@@ -4,9 +4,9 @@ Levels, ``propagate`` and filters are always copied. What becomes of the handler
 the workers run:
 
 - The script's own workers send their records to the script. Each logger with handlers gets a
-  stand-in for them (``log_records.py``). It replaces the handlers that modules have added on
-  import, because the script has imported the same modules. A handler with filters gets a stand-in
-  of its own, so that its filters see the context of the call.
+  stand-in for them (``log_records.py``), which runs their filters and formatters in the context of
+  the call. A handler that a module has added on import has a *twin* in the worker. The stand-in
+  replaces the twin, unless a call can depend on what the twin does (:func:`_serves_calls`).
 - Other workers get copies of the plain handlers for standard output and standard error, unless a
   module has given the logger handlers on import.
 
@@ -16,6 +16,7 @@ the script's root logger writes to a standard stream or a file.
 
 from __future__ import annotations
 
+import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 _STREAMS = ("stdout", "stderr")
 
+_FORMATTER = "a log formatter"
+
 _USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
 
 
@@ -42,7 +45,10 @@ class _ScriptHandler(NamedTuple):
 
     Attributes:
         stream: see :func:`find_standard_stream`. Stored pickles can have the path of a file.
-        id: its ``id`` in the script, if it needs a stand-in of its own.
+        id: its ``id`` in the script, if all its filters can be sent.
+        kind: is equal for a handler and its twin.
+        format_kind: see :func:`_describe_format`.
+        formatter: its pickled formatter, if the class of that is the user's.
     """
 
     stream: str
@@ -52,6 +58,10 @@ class _ScriptHandler(NamedTuple):
     date_format: str | None
     id: int | None = None
     has_file: bool = False
+    kind: str = ""
+    format_kind: str = ""
+    formatter: Mapping[str, bytes] = {}
+    record_factory: str = ""
 
 
 def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dict[str, Any]:
@@ -121,11 +131,43 @@ def _describe_handler(
     described = _ScriptHandler(find_standard_stream(handler), level, filters, None, None)
     if type(formatter) is logging.Formatter:
         described = described._replace(line_format=formatter._fmt, date_format=formatter.datefmt)
-    if forwards and find_log_file(handler):
-        described = described._replace(has_file=True)
-    if forwards and filters and len(filters) == len(handler.filters):
-        return described._replace(id=id(handler))
-    return described
+    if not forwards:
+        return described
+    format_kind = _describe_format(handler)
+    is_sent = format_kind and not _installed_package_of(formatter)
+    return described._replace(
+        id=id(handler) if len(filters) == len(handler.filters) else None,
+        has_file=bool(find_log_file(handler)),
+        kind=_describe_kind(handler),
+        format_kind=format_kind,
+        formatter=encode_options({_FORMATTER: formatter}, dumps) if is_sent else {},
+        record_factory=_name_record_factory(),
+    )
+
+
+def _describe_kind(handler: logging.Handler) -> str:
+    stream = type(getattr(handler, "stream", None)) is io.StringIO
+    return repr((type(handler), getattr(handler, "baseFilename", stream)))
+
+
+def _describe_format(handler: logging.Handler) -> str:
+    """Return the class and the settings of a handler's formatter, which the script can have
+    replaced since the import; "" if workers need not or cannot format for this handler."""
+    import logging
+
+    formatter = handler.formatter
+    if type(formatter) is logging.Formatter or not isinstance(formatter, logging.Formatter):
+        return ""
+    if type(handler).format is not logging.Handler.format:
+        return ""
+    settings = [item for item in vars(formatter).items() if type(item[1]) in (str, bool)]
+    return repr((type(formatter), settings))
+
+
+def _name_record_factory() -> str:
+    import logging
+
+    return getattr(logging.getLogRecordFactory(), "__qualname__", "")
 
 
 def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) -> dict[str, bytes]:
@@ -166,7 +208,8 @@ def _set_logger(
     import logging
 
     logger = logging.getLogger(name)
-    for handler in [*logger.handlers] if forwards and handlers else former:
+    removed = [*logger.handlers] if forwards and handlers else former
+    for handler in removed:
         logger.removeHandler(handler)
         if isinstance(handler, logging.FileHandler):
             handler.close()  # on Windows, the script could not rotate the file
@@ -176,9 +219,9 @@ def _set_logger(
         logger.filters += decode_options(filters).values()
     wanted = [] if logger.handlers else [_ScriptHandler(*entry) for entry in handlers]
     if forwards and wanted:
-        added = _make_stand_ins(name, wanted)
+        added = _make_stand_ins(name, wanted, [*removed])
         if name == "root" and not any(handler.stream or handler.has_file for handler in wanted):
-            _yield_to_basic_config(added)
+            _yield_to_basic_config([handler for handler in added if handler not in removed])
     else:
         added = [_copy_handler(handler) for handler in wanted if handler.stream in _STREAMS]
     for handler in added:
@@ -202,31 +245,101 @@ def _yield_to_basic_config(stand_ins: list[logging.Handler]) -> None:
     logging.basicConfig = configure_without_stand_ins
 
 
-def _make_stand_ins(logger: str, handlers: Sequence[_ScriptHandler]) -> list[logging.Handler]:
+def _make_stand_ins(
+    logger: str, handlers: Sequence[_ScriptHandler], imported: list[logging.Handler]
+) -> list[logging.Handler]:
+    """Return a logger's handlers in a worker, where modules have added the ``imported`` ones."""
     from map_reduce.pickling.log_records import Receivers
 
-    stand_ins, others = [], []
+    stand_ins: list[logging.Handler] = []
+    kept = []
+    others = []
     separate: tuple[int, ...] = ()
     for handler in handlers:
-        filters = {} if handler.id is None else decode_options(handler.filters)
-        if handler.id is not None and len(filters) == len(handler.filters):
-            stand_ins.append(_make_stand_in(Receivers(logger, only=handler.id), [handler]))
-            stand_ins[-1].filters += filters.values()
-            separate += (handler.id,)
+        twin = next((one for one in imported if _describe_kind(one) == handler.kind), None)
+        imported = [one for one in imported if one is not twin]
+        filters = [] if handler.id is None else [*decode_options(handler.filters).values()]
+        if handler.id is None or len(filters) < len(handler.filters):
+            others.append((handler._replace(id=None), twin))  # the script filters and formats
+            continue
+        receivers = Receivers(logger, only=handler.id)
+        if twin is not None and _serves_calls(twin):
+            _keep_twin(twin, handler, filters, _make_stand_in(receivers, [(handler, twin)]))
+            kept.append(twin)
+        elif filters:
+            stand_ins.append(_make_stand_in(receivers, [(handler, twin)]))
+            stand_ins[-1].filters = filters
         else:
-            others.append(handler)
+            others.append((handler, twin))
+            continue
+        separate += (handler.id,)
     if others:
         stand_ins.append(_make_stand_in(Receivers(logger, without=separate), others))
-    return stand_ins
+    return stand_ins + kept  # if a twin raises, the script has got the record
 
 
-def _make_stand_in(receivers: Receivers, handlers: Sequence[_ScriptHandler]) -> logging.Handler:
+def _serves_calls(handler: logging.Handler) -> bool:
+    """Whether a handler keeps a text for the function to read, or runs the user's code, which can
+    raise or need its thread. Files are left to the script, which can rotate them."""
+    import logging
+
+    if isinstance(handler, logging.FileHandler):
+        return False
+    return (
+        is_user_module(sys.modules.get(type(handler).emit.__module__))
+        or type(getattr(handler, "stream", None)) is io.StringIO
+    )
+
+
+def _keep_twin(
+    twin: logging.Handler, described: _ScriptHandler, filters: list[Any], stand_in: logging.Handler
+) -> None:
+    """Give a twin the script's settings, and let it pass on the records that it collects."""
+    from map_reduce.pickling.log_state import forward_collected
+
+    forward_collected(twin, stand_in)
+    twin.setLevel(described.level)
+    if len(twin.filters) != len(filters):
+        twin.filters = filters
+    if described.line_format not in (None, getattr(twin.formatter, "_fmt", None)):
+        twin.setFormatter(_make_formatter(described))
+    elif _describe_format(twin) != described.format_kind:
+        twin.setFormatter(decode_options(described.formatter).get(_FORMATTER, twin.formatter))
+
+
+def _find_format(
+    handler: _ScriptHandler, twin: logging.Handler | None
+) -> Callable[[logging.LogRecord], str | None] | None:
+    """Return a function that formats as this handler does, if the worker can have one."""
+    from map_reduce.pickling.log_state import StateWatcher
+
+    if not handler.format_kind or handler.record_factory != _name_record_factory():
+        return None  # another factory adds other fields
+    if twin is not None and _describe_format(twin) == handler.format_kind:
+        return twin.format
+    if (formatter := decode_options(handler.formatter).get(_FORMATTER)) is None:
+        return None
+    watcher = StateWatcher(formatter, "format")
+
+    def format_record(record: logging.LogRecord) -> str | None:
+        text = watcher.call(formatter.format, record)
+        return None if watcher.has_collected else text  # only the script can number all lines
+
+    return format_record
+
+
+def _make_stand_in(
+    receivers: Receivers, handlers: Sequence[tuple[_ScriptHandler, logging.Handler | None]]
+) -> logging.Handler:
     from map_reduce.pickling.log_records import ForwardingHandler
 
     assert PROCESS.send_log_record is not None
     stand_in = ForwardingHandler(receivers, PROCESS.send_log_record)
-    stand_in.setLevel(min(handler.level for handler in handlers))
-    if shown := [handler for handler in handlers if handler.stream]:
+    stand_in.setLevel(min(handler.level for handler, _ in handlers))
+    for handler, twin in handlers:
+        if handler.id is not None and (format_record := _find_format(handler, twin)):
+            stand_in.formats[handler.id] = format_record
+    if shown := [handler for handler, _ in handlers if handler.stream]:
         lowest = min(shown, key=lambda handler: handler.level)
         stand_in.shown_level, stand_in.formatter = lowest.level, _make_formatter(lowest)
     return stand_in

@@ -57,8 +57,8 @@ class ProcessState:
         """Sends a frame to the node, if this is a worker."""
         self.send_log_record: Callable[[bytes, str], None] | None = None
         """Sends a packed log record and its line to the node, if this is a worker."""
-        self.find_origin: Callable[[], Any] = lambda: None
-        """Returns the origin of the item for which a worker logs, or None."""
+        self.find_item_number: Callable[[], int | None] = lambda: None
+        """Returns the number of the item for which a worker logs, or None."""
         self.memory_mb_max = 0
         """The memory limit of a worker's attempt in MiB; 0: no limit."""
         self.file_limits: dict[int, str] = {}

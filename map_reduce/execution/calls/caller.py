@@ -23,7 +23,7 @@ from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
 from map_reduce.execution.calls.pacing import CHECK_S, Pacer
 from map_reduce.execution.calls.printing import collect_printed
-from map_reduce.execution.progress import CALL_ORIGIN, ProgressTracker
+from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.util.job_local import is_in_script
 
@@ -138,7 +138,7 @@ class CallRunner:
         managed = self._managed
         arguments = tuple(call.item) if managed.spreads else (call.item,)
         collect_printed(call.printed)
-        CALL_ORIGIN.set(call.origin)
+        CALL_NUMBER.set(call.number)
         for number in itertools.count(1):
             await self._await_turn()
             if self._is_ending or self._tracker.is_stopped:

@@ -191,7 +191,7 @@ class WorkerProcess:
         """Run attempts. Does not return."""
         PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
         PROCESS.send_log_record = self._output.write_record
-        PROCESS.find_origin = lambda: self._tracker.peek_origin()
+        PROCESS.find_item_number = lambda: self._tracker.find_item_number()
         log_warnings_of_process()
         signal.signal(signals.INTERRUPT, self._handle_interrupt)
         # A third of the cost of threading.Thread, and user code does not see the thread.
@@ -334,6 +334,8 @@ class WorkerProcess:
         is_shared = skipping is not None and skipping.has_other_nodes
         if self._functions is None:
             return "the functions of its job could not be loaded"
+        if isinstance(outcome, MapOutput | ReduceOutput) and outcome.unconfirmed is not None:
+            outcome = outcome.unconfirmed.failed
         if isinstance(outcome, Failed) and outcome.retry and not (outcome.doubtful and is_shared):
             return (
                 f"an attempt failed in it ({outcome.failure.kind}), and the next attempt needs a "

@@ -9,13 +9,13 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 
 import pytest
+from waiting import take_time
 
 from map_reduce import Options, ServerInterface, per_worker
 from map_reduce.errors import MapError
@@ -92,7 +92,7 @@ def divide(number):
 
 
 def crash_once(marker, number):
-    log.info("item %d at %f", number, time.time())
+    log.info("item %d", number)
     if number == 5 and not marker.exists():
         marker.touch()
         os._exit(1)
@@ -111,10 +111,26 @@ def test_records_arrive_before_the_results(server, run, caplog):
 @each_way
 def test_repeated_work_logs_nothing_twice(server, run, caplog, tmp_path):
     run(server, partial(crash_once, tmp_path / "crashed"), [*range(12)])
-    seen = [
-        record.getMessage().split(" at ")[0] for record in caplog.records if record.name == "shop"
-    ]
+    seen = [record.getMessage() for record in caplog.records if record.name == "shop"]
     assert sorted(seen) == sorted(f"{word} {n}" for word in ("item", "done") for n in range(12))
+
+
+def test_a_repetition_that_logs_another_number_is_heard(server, caplog, tmp_path):
+    def charge(marker):
+        log.info("status %d", 200 if marker.exists() else 503)
+        crash_once(marker, 5)
+
+    in_a_loop(server, charge, [tmp_path / "crashed"])
+    assert [m for m in caplog.messages if m.startswith("status")] == ["status 503", "status 200"]
+
+
+def test_items_of_one_origin_are_no_repetitions(server, caplog):
+    def refund(order):
+        take_time(0.03)  # so that the task is divided
+        log.info("refunded")
+
+    server.read([100]).flat_map(range).map(refund, retry=2).collect()
+    assert caplog.messages.count("refunded") == 100
 
 
 def test_skipping_a_bad_record_logs_nothing_twice(server, caplog):
@@ -218,6 +234,30 @@ def test_the_filter_of_a_handler_sees_the_context_of_the_call(server):
     assert ([record.order for record in filtered], len(plain)) == ([7], 1)
 
 
+def test_formatters_see_the_call_or_number_all_lines(server):
+    class WithCall(logging.Formatter):
+        def format(self, record):
+            return f"{ORDER.get()} {record.exc_info[2].tb_frame.f_code.co_name}"
+
+    class Numbering(logging.Formatter):
+        lines = 0
+
+        def format(self, record):
+            self.lines += 1
+            return str(self.lines)
+
+    def serve(number):
+        ORDER.set(number)
+        divide(0)
+
+    for formatter in (WithCall(), Numbering()):
+        log.addHandler(logging.StreamHandler(io.StringIO()))
+        log.handlers[-1].setFormatter(formatter)
+    in_a_loop(server, serve, [7])
+    in_a_loop(server, serve, [8])
+    assert [one.stream.getvalue() for one in log.handlers] == ["7 divide\n8 divide\n", "1\n2\n"]
+
+
 def test_a_handler_that_raises_or_logs_harms_nothing(server, caplog, capsys):
     def misbehave(record):
         logging.getLogger("other").warning("from the handler")
@@ -309,6 +349,74 @@ def test_handlers_that_are_added_in_the_worker_emit_each_line_once(tmp_path: Pat
     )
     expected = ["begun", "of module", "of own", "root of plain", "forced at last"]
     assert sorted(done.stdout.splitlines()) == sorted(expected), done.stderr
+
+
+SHOP = """
+import io, logging, sqlite3, threading
+
+call = threading.local()
+text = io.StringIO()
+
+class WithOrder(logging.Formatter):
+    def format(self, record):
+        return call.order
+
+class Collecting(logging.Handler):
+    def __init__(self):
+        super().__init__()
+        self.seen = []
+
+    def emit(self, record):
+        self.seen.append(record.getMessage())
+
+class Storing(logging.Handler):
+    def __init__(self):
+        super().__init__()
+        self.database = sqlite3.connect("log.db", isolation_level=None, timeout=60)
+        self.database.execute("CREATE TABLE IF NOT EXISTS log (message)")
+
+    def emit(self, record):
+        self.database.execute("INSERT INTO log VALUES (?)", [record.getMessage()])
+
+class Strict(logging.Handler):
+    def emit(self, record):
+        raise ValueError("strict")
+
+log = logging.getLogger("shop")
+file, storing = logging.FileHandler("log"), Storing()
+file.setFormatter(WithOrder())
+collecting = Collecting()
+log.handlers = [file, collecting, logging.StreamHandler(text), storing, Strict()]
+
+def ship(order):
+    call.order = order
+    try:
+        log.warning(order.lower())
+    except ValueError as error:
+        return collecting.seen[-1], text.getvalue().split()[-1], str(error)
+"""
+
+SHIPPING = """
+import shop
+from map_reduce import ServerInterface
+
+with ServerInterface(quiet=True, slots=1) as server:
+    for result in server.map(shop.ship, ["A", "B"]):
+        print(*result)
+print(*shop.collecting.seen, *shop.text.getvalue().split())
+print(*(message for message, in shop.storing.database.execute("SELECT * FROM log")))
+"""
+
+
+def test_the_handlers_of_a_module_work_as_in_a_plain_loop(tmp_path: Path):
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "script.py").write_text(SHIPPING)
+    done = subprocess.run(
+        [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S
+    )
+    assert done.stdout.splitlines() == ["a a strict", "b b strict", "a b a b", "a b"], done.stderr
+    assert "Logging error" not in done.stderr
+    assert (tmp_path / "log").read_text() == "A\nB\n"
 
 
 NESTED = """
