@@ -1,21 +1,25 @@
-"""Stores the journals of a loop's lanes in the cache of their node."""
+"""Stores the journals of a loop's lanes in the cache of their node.
+
+The script gets an answer only when it is stored, so no kill loses a result that a loop has handed
+out. All answers that arrive during one write share the next one.
+"""
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections import deque
+import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from map_reduce.cache.answers.writer import AnswerWriter
-from map_reduce.execution.calls.journal import read_open_journal
+from map_reduce.execution.calls.journal import JournalRow, read_journal, read_open_journal
 from map_reduce.messages.answers import is_script_digest
-from map_reduce.messages.base import NOT_DECODABLE
+from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens
 from map_reduce.messages.lanes import LaneAnswers, RescuedAnswer
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import AttemptId
@@ -26,7 +30,10 @@ log = logging.getLogger(__name__)
 RESCUED_BYTES_MAX = 1 << 20
 """This is more than the small answers that can wait in a lane."""
 
-_Storing = Callable[[AnswerWriter], None]
+STORE_MEMORY = 0.9
+"""The time of a slow write decays by this factor with each later one."""
+
+_Rows = list[tuple[ObjectTokens, JournalRow]]
 
 
 class LoopJournals:
@@ -36,14 +43,16 @@ class LoopJournals:
 
     Attributes:
         stored: is set after :meth:`close`, when all answers are stored.
+        store_s: the longest of the recent writes, some of which merge files.
     """
 
     def __init__(self, job_id: str, open_writer: Callable[[], AnswerWriter]) -> None:
         self.job_id = job_id
         self.stored = threading.Event()
+        self.store_s = 0.0
         self._open_writer = open_writer
         self._changed = threading.Condition()
-        self._writes: deque[_Storing] = deque()
+        self._writes: list[tuple[_Rows, Callable[[], None]]] = []
         self._lanes = 0
         self._is_closed = False
         threading.Thread(target=self._run, name="map-reduce-answers", daemon=True).start()
@@ -51,9 +60,10 @@ class LoopJournals:
     def open_lane(self, lane: AttemptId) -> LaneJournal:
         return LaneJournal(lane, self)
 
-    def add(self, write: _Storing) -> None:
+    def add(self, rows: _Rows, then: Callable[[], None]) -> None:
+        """Store rows soon. ``then`` is called afterwards, even if they could not be stored."""
         with self._changed:
-            self._writes.append(write)
+            self._writes.append((rows, then))
             self._changed.notify()
 
     @contextmanager
@@ -75,21 +85,39 @@ class LoopJournals:
             self._changed.notify()
 
     def _run(self) -> None:
+        groups = self._await_groups()
         try:
             with closing(self._open_writer()) as writer:
-                while (write := self._take_next()) is not None:
-                    write(writer)
+                for tokens, rows in groups:
+                    writer.add(tokens, rows)
         except Exception:
             log.exception(
                 "the answers of loop %s were not stored, so its calls may be repeated", self.job_id
             )
+            for _, rows in groups:  # the script still needs its results
+                log.debug("%d further answers were not stored", len(rows))
         finally:
             self.stored.set()
 
-    def _take_next(self) -> _Storing | None:
+    def _await_groups(self) -> Iterator[tuple[ObjectTokens, list[JournalRow]]]:
+        """Yield the rows for each write. They count as stored when the next ones are asked for."""
+        while writes := self._take_waiting():
+            groups: defaultdict[ObjectTokens, list[JournalRow]] = defaultdict(list)
+            for rows, _ in writes:
+                for tokens, row in rows:
+                    groups[tokens].append(row)
+            start_s = time.monotonic()
+            yield from groups.items()
+            self.store_s = max(self.store_s * STORE_MEMORY, time.monotonic() - start_s)
+            for _, then in writes:
+                then()
+
+    def _take_waiting(self) -> list[tuple[_Rows, Callable[[], None]]]:
         with self._changed:
             self._changed.wait_for(lambda: self._writes or (self._is_closed and not self._lanes))
-            return self._writes.popleft() if self._writes else None
+            writes = self._writes
+            self._writes = []
+            return writes
 
 
 class LaneJournal:
@@ -103,36 +131,48 @@ class LaneJournal:
     def __init__(self, lane: AttemptId, journals: LoopJournals) -> None:
         self._lane = lane
         self._journals = journals
-        self._sent: set[int] = set()  # the items answered since the latest journal
+        self._unsent: _Rows = []
 
-    def note(self, event: LaneAnswers) -> None:
-        self._sent.update(answer.number for answer in event.answers)
-
-    def take(self, name: str, path: Path, *, is_stopped: bool) -> LaneAnswers | None:
-        """Store a journal and delete its file. Returns the answers that its worker has not sent."""
-        sent, self._sent = self._sent, set()
-        if name != OPEN_JOURNAL_FILE:
-            self._journals.add(partial(_store_journal, path))
-            return None
+    def take(self, name: str, path: Path) -> None:
+        """Keep the rows of a journal until their answers arrive, and delete its file."""
+        read = read_open_journal if name == OPEN_JOURNAL_FILE else read_journal
         try:
-            tokens, rows = read_open_journal(path)
+            tokens, rows = read(path)
+            self._unsent += ((tokens, row) for row in rows)
         except (OSError, *NOT_DECODABLE) as error:
-            log.info("the open journal of %s cannot be read: %s", self._lane, error)
-            return None
+            log.info("a journal of %s cannot be read: %s", self._lane, error)
         finally:
             discard_file(path)
-        kept, rescued, free_bytes = [], [], RESCUED_BYTES_MAX
-        for row in rows:
-            if not (is_stopped or row.number in sent or is_script_digest(row.digest)):
+
+    def store(self, then: Callable[[], None]) -> None:
+        """Store the rows so far, as :meth:`LoopJournals.add` does."""
+        self._journals.add(self._unsent, then)
+        self._unsent = []
+
+    @contextmanager
+    def supervising(
+        self, is_stopped: Callable[[], bool], answer: Callable[[LaneAnswers], None]
+    ) -> Iterator[None]:
+        """Run the lane in this block. Afterwards, ``answer`` gets what its worker has not sent."""
+        with self._journals.expecting():
+            try:
+                yield
+            finally:
+                if is_stopped():
+                    self.store(lambda: None)
+                elif self._unsent:
+                    answer(self._rescue())
+
+    def _rescue(self) -> LaneAnswers:
+        kept = []
+        rescued = []
+        free_bytes = RESCUED_BYTES_MAX
+        for tokens, row in self._unsent:
+            if not is_script_digest(row.digest):
                 if len(encoded := msgspec.msgpack.encode(row)) > free_bytes:
                     continue
                 free_bytes -= len(encoded)
                 rescued.append(RescuedAnswer(row.number, encoded))
-            kept.append(row)
-        self._journals.add(lambda writer: writer.add(tokens, kept))
-        return LaneAnswers(self._lane, is_closing=True, rescued=tuple(rescued)) if rescued else None
-
-
-def _store_journal(path: Path, writer: AnswerWriter) -> None:
-    writer.add_journal(path)
-    discard_file(path)
+            kept.append((tokens, row))
+        self._unsent = kept
+        return LaneAnswers(self._lane, is_closing=True, rescued=tuple(rescued))

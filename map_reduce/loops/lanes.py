@@ -106,6 +106,7 @@ class _OpenLane(msgspec.Struct, eq=False):
     started: int = 0
     retried: int = 0
     answers_per_s: float = 0.0
+    store_s: float = 0.0
     tokens: ObjectTokens = ()
 
     @property
@@ -319,7 +320,8 @@ class LaneScheduler(LoopScheduler):
         return 1 if is_single else 2 * max(1, lane.calls) + self._count_ahead(lane)
 
     def _count_ahead(self, lane: _OpenLane) -> int:
-        in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * self.round_trip_s)
+        round_trip_s = self.round_trip_s + lane.store_s
+        in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * round_trip_s)
         return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))
 
     def _find_waiting(self) -> MapTask | None:
@@ -397,6 +399,7 @@ class LaneScheduler(LoopScheduler):
 
     def _on_answers(self, lane: _OpenLane, event: LaneAnswers) -> None:
         lane.has_begun, lane.takes_items = True, not event.is_closing
+        lane.store_s = event.store_s
         lane.answered += len(event.answers)
         self.ledger.count(event.tally)
         self.metrics.add_lane_time(event.counts)

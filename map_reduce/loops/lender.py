@@ -175,10 +175,10 @@ class Lender:
         if isinstance(message, AttendLoop):
             return message.job_id in self._over
         loop = self._find(message.job_id, message.link, message.ordered)
-        if isinstance(loop, Message) or loop.cleared is not None:
+        if isinstance(loop, Message):
             return True
         with self._lock:
-            return loop.received + len(loop.events) > message.received
+            return loop.ready > message.received or (loop.cleared is not None and not loop.unstored)
 
     def end(self, job_id: str, reason: str = CANCELLED, *, notifies_others: bool = False) -> None:
         """Stop a loop and forget it, if the node has one with this id.
@@ -370,12 +370,11 @@ class Lender:
         id_, work, link, split = order.attempt, order.work, None, None
         if id_.job_id != loop.job_id or order.functions.ref is None:
             raise Refused(f"{id_} does not belong to this loop")
-        journals, journal = None, None
+        journal = None
         if isinstance(work, LaneWork):
             loop.has_lanes = True
             if work.calls.limits.cache_key:
-                journals = self._get_journals(loop, work.calls)
-                journal = journals.open_lane(id_)
+                journal = self._get_journals(loop, work.calls).open_lane(id_)
             link = LaneLink(
                 work.calls.allowance,
                 time.monotonic,
@@ -393,8 +392,9 @@ class Lender:
         task = Assignment(order, local, partial(self._on_end, loop, id_), calls=link)
         task.wrote = partial(self._hooks.wrote, loop.job_id)
         task.made_entry = partial(self._on_entry, loop, id_, journal)
-        if journals is not None:
-            task.supervised = journals.expecting
+        if journal is not None:
+            answer = partial(self._on_answers, loop, journal)
+            task.supervised = partial(journal.supervising, lambda: id_ not in loop.attempts, answer)
         if isinstance(work, LaneWork) and work.has_answers and link is not None:
             task.look_up = partial(self._get_lookups(loop, work.calls).look_up, link)
         task.gave_back = lambda rest: self._add_event(loop, BatchShortened(id_, rest))
@@ -443,8 +443,8 @@ class Lender:
             discard_file(path)
         elif journal is None or name.isdigit():
             self._keep(loop, f"item-{id_.task}-{name}", path)
-        elif (event := journal.take(name, path, is_stopped=id_ not in loop.attempts)) is not None:
-            self._add_event(loop, event)
+        else:
+            journal.take(name, path)
 
     def _keep(self, loop: LentLoop, name: str, path: Path) -> None:
         with self._lock:
@@ -454,14 +454,15 @@ class Lender:
         discard_file(path)
 
     def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, event: LaneAnswers) -> None:
-        if journal is not None:
-            journal.note(event)
         answers, kept = [*event.answers], []
         for place, answer in enumerate(answers):
             if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
                 kept.append(f"item-{event.lane.task}-{answer.number}")
                 answers[place] = replace(answer, outcome=_with_name(output, kept[-1]))
-        self._add_event(loop, replace(event, answers=tuple(answers)) if kept else event, kept)
+        store_s = 0.0 if (journals := loop.journals) is None else journals.store_s
+        self._add_event(
+            loop, replace(event, answers=tuple(answers), store_s=store_s), kept, journal
+        )
 
     def _on_end(self, loop: LentLoop, id_: AttemptId, outcome: Outcome, data: OutputData) -> None:
         kept = []
@@ -474,12 +475,30 @@ class Lender:
         with self._lock:  # last, or a link that is cleared now would report nothing of this lane
             loop.attempts.pop(id_, None)
 
-    def _add_event(self, loop: LentLoop, event: LoopEvent, kept: Sequence[str] = ()) -> None:
+    def _add_event(
+        self,
+        loop: LentLoop,
+        event: LoopEvent,
+        kept: Sequence[str] = (),
+        journal: LaneJournal | None = None,
+    ) -> None:
+        """With a ``journal``, this event and all later ones wait until its rows are stored."""
         with self._lock:
+            number = loop.received + len(loop.events)
+            if journal is not None:
+                loop.unstored.add(number)
             is_outdated = len(loop.events) > LOOPS_MAX and isinstance(event, LaneStatus)
             # Statuses would pile up while the script is cut off.
             if not is_outdated and loop.cleared is None:
                 loop.events.append((event, [*kept]))
+        if journal is None:
+            self._hooks.on_events(loop.job_id)
+        else:
+            journal.store(partial(self._on_stored, loop, number))
+
+    def _on_stored(self, loop: LentLoop, number: int) -> None:
+        with self._lock:
+            loop.unstored.discard(number)
         self._hooks.on_events(loop.job_id)
 
     def _get_events(self, message: GetLoopEvents) -> Message:
@@ -491,8 +510,8 @@ class Lender:
             while loop.events and loop.received < message.received:
                 fetched += (loop.files.pop(name, None) for name in loop.events.popleft()[1])
                 loop.received += 1
-            waiting = [event for event, _ in loop.events]
-            if loop.cleared is not None and not waiting:
+            waiting = [event for event, _ in loop.events][: loop.ready - loop.received]
+            if loop.cleared is not None and not loop.events:
                 return loop.cleared
         for path in filter(None, fetched):
             discard_file(path)

@@ -29,6 +29,7 @@ class LentLoop:
 
     Attributes:
         last_seen_s: when its script was last known to be there; infinite while it is absent.
+        unstored: the numbers of the events whose answers are on their way into the cache.
         cleared: the answer after the last event, once the node has cleared the link.
         results: those of the events of a cleared link, by their names.
         kept_bytes: the size of these events and results.
@@ -48,9 +49,15 @@ class LentLoop:
         self.lookups: LoopLookups | None = None  # if that cache has answers
         self.received = 0
         self.events: deque[tuple[LoopEvent, list[str]]] = deque()  # with the names of their results
+        self.unstored: set[int] = set()
         self.cleared: LinkCleared | None = None
         self.results: dict[str, bytes] = {}
         self.kept_bytes = 0
+
+    @property
+    def ready(self) -> int:
+        """The number of the first event that the script cannot get yet."""
+        return min(self.unstored, default=self.received + len(self.events))
 
     def drop_events(self) -> None:
         """Keep nothing for the script's return. It then has to repeat these calls."""

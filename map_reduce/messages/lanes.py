@@ -76,6 +76,7 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
         counts: the time since its previous message, and all its calls so far. A loop can end before
             its lanes do.
         rescued: what its node has found after its death. The end of the lane follows.
+        store_s: how long its node has lately taken to store answers in the cache.
     """
 
     lane: AttemptId
@@ -85,3 +86,4 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
     is_closing: bool = False
     counts: Counts = Counts()
     rescued: tuple[RescuedAnswer, ...] = ()
+    store_s: float = 0.0

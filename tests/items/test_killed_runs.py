@@ -112,7 +112,7 @@ def test_a_killed_run_goes_on_and_gives_the_answers_of_one_run(kind, kills, tmp_
         else:
             # A call that is logged but has not returned is still in flight.
             assert len(repeated) <= CONCURRENCY, f"run {number} has lost answers at {how.name}"
-            assert run.printed == last.printed[: len(run.printed)]
+        assert run.printed == last.printed[: len(run.printed)]
     for run in (*killed, last):
         assert len({call.item for call in run.calls}) == len(run.calls)
 

@@ -96,9 +96,6 @@ class FakeWriter:
         self.can_store.wait()
         self.stored += (row.number for row in rows)
 
-    def add_journal(self, path):
-        self.stored.append(path.read_bytes())
-
     def close(self):
         pass
 
@@ -398,29 +395,60 @@ def leave_open_journal(node, task, *sizes):
     task.made_entry(OPEN_JOURNAL_FILE, node.folder / "left")
 
 
+def answer_item(node, task, number):
+    journal = JournalWriter(node.folder / "journal", (), task.made_entry)
+    journal.add(JournalRow(number, b"", b"", False, False, b"sent", {}, []))
+    journal.flush()
+    task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(number, b"sent"),)))
+
+
+def test_the_script_gets_an_answer_only_when_it_is_stored(node):
+    node.order(0, PUT_CODE, start(0, CACHED_LANE))
+    node.writer.can_store.clear()
+    answer_item(node, node.pool.tasks[0], 7)
+    assert not node.lender.has_events(GetLoopEvents(JOB, 1, 0, 1))
+    assert node.events().events == ()
+    node.writer.can_store.set()
+    eventually(lambda: node.events().events)
+    assert node.writer.stored == [7]
+    node.lender.stop_calls()
+
+
+def test_the_script_gets_its_answers_even_if_storing_fails(node, caplog):
+    node.writer.add = lambda tokens, rows: 1 / 0
+    node.order(0, PUT_CODE, start(0, CACHED_LANE))
+    for number in range(2):
+        answer_item(node, node.pool.tasks[0], number)
+        eventually(lambda number=number: node.events(received=number).events)
+    assert "were not stored" in caplog.text
+    node.lender.stop_calls()
+
+
 def test_the_end_of_a_loop_is_confirmed_when_its_last_answers_are_stored(node, monkeypatch):
     monkeypatch.setattr(lender_module, "STORE_HOLD_S", 0.01)
     node.order(0, PUT_CODE, start(0, CACHED_LANE))
     [task] = node.pool.tasks
     node.writer.can_store.clear()
     with task.supervised():
-        task.made_entry("0-1-name", node.write_results())
+        answer_item(node, task, 7)
         assert node.ask(AwaitLoopAnswers(JOB)) == Busy()
         leave_open_journal(node, task, 1, 2 * RESCUED_BYTES_MAX)
     assert node.ask(AwaitLoopAnswers(JOB)) == Busy()
     node.writer.can_store.set()
     eventually(lambda: node.ask(AwaitLoopAnswers(JOB)) == Done())
-    assert node.writer.stored == [b"results", 0, 1]
+    assert node.writer.stored == [7, 0, 1]
 
 
 def test_unsent_answers_of_a_dead_worker_reach_the_script_or_are_not_stored(node):
     node.order(0, PUT_CODE, start(0, CACHED_LANE))
     [task] = node.pool.tasks
-    task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, b"sent"),)))
-    leave_open_journal(node, task, 1, 2 * RESCUED_BYTES_MAX, 1)
-    assert [answer.number for answer in node.events().events[1].rescued] == [2]
+    with task.supervised():
+        answer_item(node, task, 7)
+        leave_open_journal(node, task, 2 * RESCUED_BYTES_MAX, 1)
+    eventually(lambda: len(node.events().events) == 2)
+    assert [answer.number for answer in node.events().events[1].rescued] == [1]
     node.lender.stop_calls()
-    assert (node.writer.stored, node.tasks) == ([0, 2], [])
+    assert (node.writer.stored, node.tasks) == ([7, 1], [])
     assert "closing" in node.order(0, PUT_CODE, start(1, CACHED_LANE), link=2).reason
 
 

@@ -108,7 +108,9 @@ class AttemptCalls:
         assert order.work.calls is not None
         self._order, self._work, self._calls = order, order.work, order.work.calls
         self._local = local
-        self._journal_path = output.with_name("journal")
+        self._journal = JournalWriter(
+            output.with_name("journal"), self._calls.tokens, tracker.on_entry, tracker.open_journal
+        )
         self._tracker = tracker
         self._managed = managed
         self._is_serial = is_in_script() or not self._calls.limits.concurrency
@@ -186,14 +188,8 @@ class AttemptCalls:
             journal_s=JOURNAL_S_SOON if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
         )
-        journal = JournalWriter(
-            self._journal_path,
-            self._calls.tokens,
-            self._tracker.on_entry,
-            self._tracker.open_journal,
-        )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
-        parts = invoker, _state.pacer, journal, self._buffer
+        parts = invoker, _state.pacer, self._journal, self._buffer
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
     def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
@@ -346,7 +342,9 @@ class AttemptCalls:
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
 
     def add_to(self, output: MapOutput) -> MapOutput:
-        """Return an output with the metrics of the calls since the last piece."""
+        """Return an output with the metrics of the calls since the last piece. Raises OSError."""
+        if self._calls.limits.cache_key:
+            self._journal.flush()  # a result that a loop has got must outlast a kill
         status = self._tracker.call_status()
         assert status is not None
         counts = replace(

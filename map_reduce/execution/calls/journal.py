@@ -7,6 +7,7 @@ calls into the cache, where a later run finds them (``stored_answers.py``).
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import BinaryIO
@@ -59,7 +60,7 @@ class _JournalFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JournalWriter:
-    """Collects rows, and hands them to the node as files.
+    """Collects rows, and hands them to the node as files. Safe to use from many threads.
 
     Until then they are also in the *open* journal, a file that grows with each row. The node takes
     that if the process is stopped or dies. It has frames: the tokens, and then each row.
@@ -76,6 +77,7 @@ class JournalWriter:
         open_path: Path | None = None,
     ) -> None:
         self.size_bytes = 0
+        self._lock = threading.Lock()
         self._path = path
         self._tokens = tokens
         self._hand_over = hand_over
@@ -85,24 +87,26 @@ class JournalWriter:
 
     def add(self, row: JournalRow) -> None:
         """Add a row. Raises OSError."""
-        self._rows.append(row)
-        self.size_bytes += len(row.pickled)
-        if self._open is None and self._open_path is not None:
-            self._open = open(self._open_path, "wb", opener=DELETABLE)  # noqa: SIM115
-            self._open.write(_frame(self._tokens))
-        if self._open is not None:
-            self._open.write(_frame(row))
-            self._open.flush()
+        with self._lock:
+            self._rows.append(row)
+            self.size_bytes += len(row.pickled)
+            if self._open is None and self._open_path is not None:
+                self._open = open(self._open_path, "wb", opener=DELETABLE)  # noqa: SIM115
+                self._open.write(_frame(self._tokens))
+            if self._open is not None:
+                self._open.write(_frame(row))
+                self._open.flush()
 
     def flush(self) -> None:
         """Hand over the rows that have come since the last call. Raises OSError."""
-        rows, self._rows, self.size_bytes = self._rows, [], 0
-        if rows:
-            self._hand_over(_write(self._path, _JournalFile(self._tokens, rows)), self._path)
-        if self._open is not None and self._open_path is not None:
-            file, self._open = self._open, None
-            discard_file(self._open_path)
-            file.close()
+        with self._lock:
+            rows, self._rows, self.size_bytes = self._rows, [], 0
+            if rows:
+                self._hand_over(_write(self._path, _JournalFile(self._tokens, rows)), self._path)
+            if self._open is not None and self._open_path is not None:
+                file, self._open = self._open, None
+                discard_file(self._open_path)
+                file.close()
 
 
 def close_journal(path: Path) -> str:
@@ -118,6 +122,12 @@ def close_journal(path: Path) -> str:
     replace_file(path, written := path.with_name(f"{path.name}.{os.urandom(4).hex()}"))
     discard_file(written)
     return _write(path, _JournalFile(tokens, rows))
+
+
+def read_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
+    """Return the tokens and the rows of a journal. Raises as :func:`close_journal`."""
+    journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
+    return journal.tokens, journal.rows
 
 
 def read_open_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
@@ -194,10 +204,10 @@ class JournalIndex:
 
 def _read(path: Path) -> Iterable[tuple[object, ...]]:
     try:
-        journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
+        _, rows = read_journal(path)
     except (OSError, *NOT_DECODABLE):  # its records are called again
         return
-    for index, row in enumerate(sorted(journal.rows, key=lambda row: row.number)):
+    for index, row in enumerate(sorted(rows, key=lambda row: row.number)):
         is_free = not (row.has_failed or row.needs_origin)
         answer_id = row.answer_id or make_answer_id(f"{path.name} {index}".encode())
         try:

@@ -257,7 +257,7 @@ class _LaneCaller(CallRunner):
         finally:
             self.abort()
             self._cancel_calls()
-            self._outside_calls.run(self._outbox.flush)
+            self._outside_calls.run(self._outbox.send)
         if self._error is not None:
             raise self._error
 

@@ -1,8 +1,8 @@
 """Collects what a lane has to tell its node, and sends the answers of quick calls in groups.
 
-With a cache, a successful call is in the journal before it is sent. So whatever the script has
-received is also stored. And a journal is handed over only when its answers were sent, so after a
-crash the node finds all others in the open journal (``loops/journals.py``).
+With a cache, each message follows a journal with its successful calls, which the node stores before
+it passes the message on. After a crash, it finds the others in the open journal
+(``loops/journals.py``).
 """
 
 from __future__ import annotations
@@ -29,9 +29,6 @@ GROUP_S = 0.01
 
 GROUP_BYTES = 256 << 10
 """A message ends with the result that exceeds this."""
-
-JOURNAL_S, JOURNAL_BYTES_MAX = 1.5, 16 << 20
-"""A journal is handed over after this time, so that no answer stays unstored for two seconds."""
 
 
 class LaneOutbox:
@@ -63,7 +60,6 @@ class LaneOutbox:
         self._send = send
         self._journal: JournalWriter | None = None  # while it has rows
         self._journal_tokens: ObjectTokens = ()
-        self._journal_due_s = math.inf
         self._has_ended: OrderedDict[RecordCall, bool] = OrderedDict()  # until they have printed
         self._answers: list[ItemAnswer] = []
         self._given_back: list[int] = []
@@ -81,7 +77,7 @@ class LaneOutbox:
         if self._is_urgent or self.is_closing != self._was_closing:
             return 0.0
         due_s = self._sent_s + GROUP_S if self._answers else math.inf
-        return min(due_s, self._journal_due_s) - time.monotonic()
+        return due_s - time.monotonic()
 
     def expect(self, call: RecordCall) -> None:
         """Let the lines of this call be printed after those of all earlier ones."""
@@ -97,15 +93,12 @@ class LaneOutbox:
             return
         for row in call.to_rows():
             if self._journal_tokens != self.tokens:
-                self.flush()
+                self._hand_over_journal()
             if self._journal is None:
                 files = self._tracker.on_entry, self._tracker.open_journal
                 self._journal = JournalWriter(self._journal_path, self.tokens, *files)
                 self._journal_tokens = self.tokens
-                self._journal_due_s = time.monotonic() + JOURNAL_S
             self._journal.add(row)
-            if self._journal.size_bytes >= JOURNAL_BYTES_MAX:
-                self._journal_due_s = -math.inf
 
     def note_end(self, call: RecordCall, *, has_result: bool) -> None:
         """Take the printed lines of a call that was expected, and the counters of its result."""
@@ -124,21 +117,18 @@ class LaneOutbox:
         self.is_closing |= isinstance(outcome, Failed)
 
     def send_if_due(self) -> None:
-        """Send the news and hand over the journal, each if its time has come. Raises OSError."""
+        """Send the news if their time has come. Raises OSError."""
         if self.wait_s <= 0:
             self.send()
-            if time.monotonic() >= self._journal_due_s:
-                self.flush()
 
-    def flush(self) -> None:
-        """Send the news, and hand over the journal. Raises OSError."""
-        self.send()
-        journal, self._journal, self._journal_due_s = self._journal, None, math.inf
-        if journal is not None:
+    def _hand_over_journal(self) -> None:
+        if (journal := self._journal) is not None:
+            self._journal = None
             journal.flush()
 
     def send(self) -> None:
-        """Send the news, if there are any."""
+        """Send the news, if there are any. Raises OSError."""
+        self._hand_over_journal()
         if not (self._answers or self._given_back or self.is_closing != self._was_closing):
             return
         while next(iter(self._has_ended.values()), False):

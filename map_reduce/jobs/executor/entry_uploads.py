@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -23,17 +24,40 @@ class EntryUploads:
         self._store = put
         self._lock = threading.Condition()
         self._pending = 0
+        self._unstored: set[Path] = set()
+        self._waiting: deque[tuple[set[Path], Steps[object]]] = deque()
         self._then: Callable[[], None] | None = None
 
     def add(self, name: str, path: Path) -> None:
         """Store a file in another thread."""
-        self.start(as_steps(partial(self._store, name, path)))
-
-    def start(self, steps: Steps[object]) -> None:
-        """Run steps that store something, in another thread."""
         with self._lock:
             self._pending += 1
-        self._driver.start(ThreadGroup.STORERS, self._run(steps))
+            self._unstored.add(path)
+        self._driver.start(ThreadGroup.STORERS, self._run(as_steps(partial(self._put, name, path))))
+
+    def start(self, steps: Steps[object]) -> None:
+        """Run steps that store a piece, in another thread. They wait for the files so far, so that
+        a loop gets no result whose answer is missing from the cache."""
+        with self._lock:
+            self._pending += 1
+            self._waiting.append(({*self._unstored}, steps))
+        self._start_ready()
+
+    def _put(self, name: str, path: Path) -> None:
+        try:
+            self._store(name, path)
+        finally:
+            with self._lock:
+                self._unstored.discard(path)
+            self._start_ready()
+
+    def _start_ready(self) -> None:
+        ready = []
+        with self._lock:
+            while self._waiting and self._unstored.isdisjoint(self._waiting[0][0]):
+                ready.append(self._waiting.popleft()[1])
+        for steps in ready:
+            self._driver.start(ThreadGroup.STORERS, self._run(steps))
 
     @contextmanager
     def expecting(self) -> Iterator[None]:

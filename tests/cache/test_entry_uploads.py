@@ -1,0 +1,22 @@
+"""A piece is stored after the journals that have its answers."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+from map_reduce.jobs.effects import as_steps
+from map_reduce.jobs.executor.entry_uploads import EntryUploads
+
+
+def test_a_piece_waits_for_earlier_journals_but_not_for_later_ones():
+    started = []
+    stored = []
+    driver = SimpleNamespace(start=lambda group, steps: started.append(steps))
+    uploads = EntryUploads(driver, lambda name, path: stored.append(name))
+    uploads.add("earlier", Path("earlier"))
+    uploads.start(as_steps(lambda: stored.append("piece")))
+    uploads.add("later", Path("later"))
+    [earlier, _] = started
+    list(earlier)
+    [_, _, piece] = started
+    list(piece)
+    assert stored == ["earlier", "piece"]
