@@ -10,7 +10,7 @@ from decimal import Decimal
 import pytest
 
 from map_reduce import Cache, Options, counter, origin
-from map_reduce.client.items import equal_items, map_loop
+from map_reduce.client.items import equal_items, loop_cache, map_loop
 from map_reduce.client.items.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
 from map_reduce.execution.calls.stored_answers import AnswerLookup, Question
@@ -90,6 +90,42 @@ def test_equal_objects_that_share_an_answer_cause_a_warning(server, cached):
     for _ in ("found by a lane", "found by the script"):
         with pytest.warns(MapReduceWarning, match="copies of the same answer"):
             assert [*server.map(ask, [Decimal(1)] * 2, retry=1, options=cached)] == stored * 2
+
+
+def test_a_second_loop_finds_the_results_of_one_that_is_still_open(server, cached):
+    results = server.map(ask, "abc", retry=1, options=cached)
+    first = [*itertools.islice(results, 3)]
+    assert [*server.map(ask, "abc", retry=1, options=cached)] == first
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("error:.* cannot use the results")
+@pytest.mark.parametrize("is_loop", [True, False])
+@pytest.mark.parametrize(
+    ("before", "after", "advice"),
+    [({}, {"retry": 3}, "remove them"), ({"retry": 3}, {}, "pass one")],
+)
+def test_changed_limits_warn_once_before_any_call(server, cached, is_loop, before, after, advice):
+    def run(limits, items="abc"):
+        if is_loop:
+            return [*server.map(ask, [*items], options=cached, **limits)]
+        return server.read([*items], options=cached).map(ask, **limits).collect()
+
+    first = run(before)
+    with pytest.raises(MapReduceWarning, match=advice):
+        run(after)
+    with pytest.warns(MapReduceWarning, match=advice):  # so nothing was called and stored
+        run(after)
+    run(after, "abcd")
+    assert run(before) == first
+
+
+def test_a_long_loop_warns_once_that_it_calls_equal_items(server, cached, monkeypatch):
+    monkeypatch.setattr(loop_cache, "WATCHED_ITEMS", 4)
+    with pytest.warns(MapReduceWarning) as caught:
+        assert len({*server.map(ask, iter("ababcabab"), retry=1, options=cached)}) == 9
+    [text] = (str(one.message) for one in caught if "dedupe=True" in str(one.message))
+    assert "item 5 equals" in text
 
 
 def test_links_to_lost_answers_are_passed_over():

@@ -16,6 +16,7 @@ from map_reduce import reducers
 from map_reduce.client.cache.combiners import Combining, describe_combining
 from map_reduce.client.cache.feeds import with_part
 from map_reduce.client.cache.forms import PlanPart, describe_form
+from map_reduce.client.cache.last_run import STEPS_PART
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.seeding import SeededReduce
@@ -122,8 +123,7 @@ class Fingerprinter:
         if identities not in self._known:
             self._known[identities] = self.take_functions(functions)
         code, old = (
-            with_part(self._known[identities], "the series of steps", ascii(form))
-            for form in (typed, untyped)
+            with_part(self._known[identities], STEPS_PART, ascii(form)) for form in (typed, untyped)
         )
         return code if code == old else code._replace(released=(code.digest, old.digest))
 

@@ -22,8 +22,14 @@ from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.entry_names import LAST_RUN_NOTE
 from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal, reveal
+from map_reduce.util.user_warnings import warn
 
 log = logging.getLogger(__name__)
+
+_READING_PART = "the way the input is read"
+
+STEPS_PART = "the series of steps"
+"""The fingerprint of a pipeline's feed has this part, and that of managed calls does not."""
 
 Note = TypeVar("Note", bound=msgspec.Struct)
 
@@ -31,15 +37,17 @@ Note = TypeVar("Note", bound=msgspec.Struct)
 class FeedRun(msgspec.Struct, frozen=True, array_like=True):
     """A feed in one run: the parts of its fingerprint, and the digests of each file's splits.
     Other data than files counts as one file without a name. ``keys`` has some keys of its
-    results, unless 0.5.0 or an earlier release has noted the run."""
+    results, unless 0.5.0 or an earlier release has noted the run. ``is_passed_over`` says that a
+    later run has warned of not using these results."""
 
     parts: dict[str, bytes]
     files: dict[bytes, list[bytes]]
     keys: list[str] = []
+    is_passed_over: bool = False
 
     @classmethod
     def of(cls, feed: CachedFeed, keys: Sequence[str] = ()) -> FeedRun:
-        parts = {**feed.fingerprint.parts, "the way the input is read": feed.reading}
+        parts = {**feed.fingerprint.parts, _READING_PART: feed.reading}
         files: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for content in filter(None, feed.contents):
             for name in content.files or ("",):
@@ -60,6 +68,29 @@ def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun
 def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRun) -> None:
     """Make this the last run of the job's feed."""
     save_note(store, owner, _key(owner.label, feed), LAST_RUN_NOTE, run)
+
+
+def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFeed) -> None:
+    """Warn once if a feed that lacks results cannot use those of its function, because limits for
+    calls were added or removed. The cache keeps single answers with limits, and chunks without."""
+    parts = feed.fingerprint.parts
+    has_limits = STEPS_PART not in parts
+    # Limits move a step into a stage of its own, after the one that reads its items.
+    other = feed._replace(stage=feed.stage + (-1 if has_limits else 1))
+    last = load_last_run(store, owner.label, other)
+    if last is None or last.is_passed_over or (STEPS_PART in last.parts) != has_limits:
+        return
+    names = (parts if has_limits else last.parts).keys() - {_READING_PART}
+    is_same_function = all(parts.get(name) == last.parts.get(name) for name in names)
+    if is_same_function and (not last.keys or store.find(last.keys)):
+        had, remedy = ("no", "remove them") if has_limits else ("such", "pass one, such as retry=1")
+        warn(
+            f"{owner.label} cannot use the results of an earlier run, and calls those items again. "
+            "The cache keeps separate results for runs with call limits (retry, concurrency, rate "
+            f"and so on), and that run had {had} limits. To use its results, stop this run and "
+            f"{remedy}"
+        )
+        save_run(store, owner, other, msgspec.structs.replace(last, is_passed_over=True))
 
 
 def load_note(store: CacheStore, key: str, kind: type[Note]) -> Note | None:

@@ -9,12 +9,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
+from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.calls import CachedCalls, describe_steps
 from map_reduce.client.cache.code import FeedCode, describe_stages
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.feeds import CachedFeed, with_part
 from map_reduce.client.cache.forms import PlanPart
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
+from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, CacheUse, FoundFeed
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
@@ -126,6 +128,8 @@ class PipelineCache:
         lineage = self._choose_stages(sources, restore)
         feeds = self._look_up(lineage, sources)
         use = CacheUse(tuple(feed.found for feed in feeds))
+        for feed in self._list_unanswered(use):
+            warn_of_changed_limits(self._lookup.store, EntryOwner(job_id, self._job_name), feed)
         self._lookup.note_run(use, job_id, self._list_code(lineage))
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
@@ -173,6 +177,16 @@ class PipelineCache:
         # These include the stages of which only the manifest is stored.
         known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
         return of_steps, len(known.reused) / max(1, len(known.stages))
+
+    def _list_unanswered(self, use: CacheUse) -> Iterator[CachedFeed]:
+        """Yield the feeds with a split that has no results, and the calls without any answer."""
+        for found in use.feeds:
+            is_missing = not all(split and split.ranges for split in found.cached.splits)
+            if is_missing and found.feed.stage + 1 not in self._calls:  # which use their answers
+                yield found.feed
+        for calls in self._calls.values():
+            if not self._lookup.store.find([calls.key]):
+                yield calls.feed
 
     def _split_sources(self, slots: int) -> list[SourceSplits]:
         return _by_source(split_without_storing(self._session, self._inputs, slots))

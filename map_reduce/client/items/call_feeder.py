@@ -80,6 +80,8 @@ class CallFeeder:
             elif answer is not None:
                 reused.append((number, first, answer))
             else:
+                if self._cache is not None and question is not None:
+                    self._cache.note_call(number, question)
                 calls.append(CallItem(number, item, self._digest_to_store(question)))
                 if self._equal_items is not None:
                     self._equal_items.note_call(first, number)

@@ -8,13 +8,16 @@ link to the result (``execution/loops/linked_calls.py``).
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from map_reduce.cache.answers.reader import AnswerReader
+from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
 from map_reduce.client.cache.calls import describe_loop
 from map_reduce.client.cache.evictions import EvictionWatch
+from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.outcomes import digest_origin
@@ -28,6 +31,10 @@ from map_reduce.messages.base import ObjectTokens
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle
 from map_reduce.util.user_warnings import warn
+
+WATCHED_ITEMS = 4096
+"""A loop warns if a later item repeats one of this many first ones. Release 0.5.0 gave such items
+of an iterator copies of the first answer, which is cheaper, but wrong if they are samples."""
 
 
 class LoopCache:
@@ -49,8 +56,13 @@ class LoopCache:
         lookup.note_run(lookup.look_up([]), run_id, [calls.code])
         calls.warn_if_starting_over(store, job.name)
         calls.note_run(store, job.name, run_id)
+        self.evictions.check()
         self.key = calls.key
         self._loop = loop
+        self._before_first_call: Callable[[], None] | None = partial(
+            warn_of_changed_limits, store, EntryOwner(run_id, job.name), calls.feed
+        )
+        self._first_digests: set[bytes] = set()
         self._function_tokens = calls.fingerprint.tokens
         self._used = None if policy.dedupe else UsedAnswers()
         self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
@@ -87,6 +99,21 @@ class LoopCache:
         found = self._answers.look_up(questions)
         self.note_used(answer.stored.id for answer in found if answer is not None)
         return found
+
+    def note_call(self, number: int, question: Question) -> None:
+        """Warn if an item that is about to be called may have been paid for already."""
+        if self._before_first_call is not None:
+            self._before_first_call()
+            self._before_first_call = None
+        if number < WATCHED_ITEMS:
+            self._first_digests.add(question.key.digest)
+        elif question.key.digest in self._first_digests:
+            self._first_digests.clear()
+            warn(
+                f"{self._loop.label.text}: item {number:,} equals an earlier one, and each of them "
+                "costs a call. If equal items can share an answer, pass dedupe=True. If they are "
+                "samples, no change is needed"
+            )
 
     def note_used(self, ids: Iterable[int]) -> None:
         """Note that items received these stored answers, and warn if two received the same."""
