@@ -12,6 +12,7 @@ from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.describe import describe_input, list_inputs, pin_inputs
 from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.items.chunking import stable_items
+from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import recognise_inputs
 from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
@@ -83,7 +84,7 @@ def _converting(records: Iterator[InputRecord], converters: Converters) -> Itera
 
 
 def _read_items(source: ItemInput, keep: bool) -> Iterator[InputRecord]:
-    items = stable_items(source.records) if keep and not source.is_stable else source.records
+    items = restore([*stable_items(source.records)]) if keep else source.records
     for index, item in enumerate(items):
         key, value = item if source.keyed else (index, item)
         yield InputRecord(key, value, Origin("", index))

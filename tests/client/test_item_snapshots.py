@@ -3,17 +3,20 @@
 import io
 import itertools
 import pickle
+import threading
 import xml.etree.ElementTree as ElementTree
+from types import SimpleNamespace
 
 import pytest
 
+from map_reduce import Options, ServerInterface
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.items import snapshots
 from map_reduce.client.inputs.items.chunking import item_chunks, stable_items
-from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
+from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.sampling.key_ranges import sample_for_sorting
 from map_reduce.client.inputs.sampling.reservoir import with_reservoir
-from map_reduce.errors import InputTypeError
+from map_reduce.errors import MapReduceWarning
 
 COUNT = 100
 
@@ -43,8 +46,21 @@ def cleared_once_handled():
 def never_a_difference_at_first():
     row = [0]
     for number in range(COUNT):
-        row[0] = number // (2 * PROBED_ITEMS)
+        row[0] = number // 32
         yield row
+
+
+def sweep(**settings):
+    for number in range(COUNT):
+        settings["level"] = number // 30
+        yield number, settings
+
+
+def large_part_changed_late():
+    model = SimpleNamespace(weights=[*range(3000)])
+    for number in range(COUNT):
+        model.weights[0] = number // 30
+        yield number, model, model.weights
 
 
 def elements_cleared_once_handled():
@@ -101,6 +117,8 @@ def as_seen(item):
     [
         *(filled_again, filled_again_in_pairs, cleared_once_handled, never_a_difference_at_first),
         *(elements_cleared_once_handled, pieces_of_a_file, Counting, Sized),
+        *(sweep, large_part_changed_late),
+        lambda: itertools.chain(range(40), filled_again(), pieces_of_a_file()),
         lambda: itertools.groupby(range(COUNT), lambda number: number // 7),
     ],
 )
@@ -120,26 +138,56 @@ def test_a_sample_for_sorting_is_of_what_items_were():
     assert all(len(value) == 2 for _, value, _, _ in pickle.loads(sample.data))
 
 
-def test_items_that_stay_as_they_are_are_not_copied():
-    rows = [[number] for number in range(COUNT)]
-    assert all(map(lambda a, b: a is b, stable_items(iter(rows)), rows))
-    large = bytearray(snapshots.SHARED_BYTES_MAX)
-    yielded = [*stable_items((number, large) for number in range(COUNT))]
-    assert all(same is large for _, same in yielded)
-    assert all(same is large for same in stable_items(itertools.repeat(large, COUNT)))
+def read(*inputs):
+    return restore([*stable_items(*inputs)])
 
 
-def test_a_change_that_comes_late_is_an_error():
-    def late():
-        yield from ([number] for number in range(PROBED_ITEMS))
-        yield from filled_again()
-
-    with pytest.raises(InputTypeError, match=r"changed an item of type list .* yield list\(row\)"):
-        list(stable_items(late()))
+def test_objects_that_stay_as_they_are_are_not_copied():
+    large = bytearray(snapshots.REPEATED_BYTES_MAX)
+    items = [Counting(), object(), [[0]], lambda: 0, ElementTree, (1, large), large, large, large]
+    items += [[Counting().__next__], [threading.Lock()]]
+    assert [*map(id, read(iter(items)))] == [*map(id, items)]
 
 
-def test_items_that_do_not_pickle_are_passed_on_unchanged():
-    [function] = stable_items(iter([lambda: 0]))
-    assert function() == 0
-    [lock] = stable_items(iter([ElementTree]))
-    assert lock is ElementTree
+def test_each_call_has_its_own_copy_of_a_small_repeated_item():
+    rows = read(range(5), itertools.repeat([[]]))
+    assert rows == [(number, [[]]) for number in range(5)]
+    assert len({id(value[0]) for _, value in rows}) == 5
+
+
+def test_a_large_object_is_kept_once_beside_settings_that_change(monkeypatch):
+    monkeypatch.setattr(snapshots, "COMPARED_BYTES_MAX", 0)
+    table = [*range(10_000)]
+    marker = object()
+    taken = [*stable_items(sweep(table=table, marker=marker))]
+    assert sum(len(item.data) for item in taken) < 2 * len(pickle.dumps(table))
+    for number, settings in restore(taken)[1:]:
+        assert settings["level"] == number // 30
+        assert settings["table"] is table
+        assert settings["marker"] is marker
+
+
+def test_a_change_of_a_large_object_after_the_last_comparison_warns(monkeypatch):
+    monkeypatch.setattr(snapshots, "COMPARED_BYTES_MAX", 0)
+    with pytest.warns(MapReduceWarning, match="share a large SimpleNamespace"):
+        read(large_part_changed_late())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("address", ["embedded", "inline"])
+def test_every_kind_of_run_sees_the_settings_of_each_item(address):
+    def level(item, *_):
+        return item[1]["level"]
+
+    expected = [*map(level, sweep())]
+    cached = {"options": Options(cache=True)}
+    with ServerInterface(address, quiet=True) as server:
+        for arguments in ({}, {"read_in_thread": True}, cached, {"dedupe": True, "concurrency": 8}):
+            assert [*server.map(level, sweep(), range(COUNT), **arguments)] == expected
+        with server.executor() as executor:
+            assert [*executor.map(level, sweep())] == expected
+        levels = server.read(sweep()).map(level)
+        assert levels.take(40) == expected[:40]
+        assert levels.collect() == expected
+        job = server.startup(sweep(), lambda n, item: [(n, level(item))], lambda _, got: max(got))
+        assert job.result() == dict(enumerate(expected))

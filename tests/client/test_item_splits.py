@@ -131,7 +131,7 @@ def test_an_item_that_does_not_pickle_is_named():
     with pytest.raises(
         InputTypeError, match=r"^item 40 cannot be sent to workers: it is a generator"
     ):
-        list(item_chunks(describe_input(iter(data)), 2, 16))
+        list(item_chunks(describe_input(data), 2, 16))
     with pytest.raises(
         InputTypeError, match=r"^the value of key 'k' cannot be sent to workers: it has"
     ):

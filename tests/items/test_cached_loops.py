@@ -222,7 +222,7 @@ def test_an_answer_is_stored_for_the_contents_that_its_call_has_seen(server, cac
     def rows():
         yield from ([number] for number in range(-40, 0))
         row = [0]
-        for row[0] in range(200):  # it begins to change its items after they were probed
+        for row[0] in range(200):
             yield row
 
     [*server.map(sum, rows(), concurrency=8, options=cached)]

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.items.feeding import READ_BYTES_MAX, LoopInput, Outcomes, ReusedResults
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import CallItem, LoopRun
@@ -116,18 +117,20 @@ class CallFeeder:
         size = min(max(self._count_free_capacity(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
         if items.must_go_singly or (items.can_change and not (cache or equal_items)):
             size = 1
-        group: list[_ReadItem] = []
+        group: list[Any] = []
         deadline_s, meter, due = time.monotonic() + GROUP_S_MAX, SizeMeter(), 1
         while len(group) < size and (read := items.read(1)):
-            [item], number = read, items.count - 1
-            first = number if equal_items is None else equal_items.find(item, number)
-            group.append((number, item, first, None if cache is None else cache.ask(item, first)))
+            group += read
             if len(group) == due < size:
-                meter.add(item)
+                meter.add(group[-1])
                 due += meter.stride
             if time.monotonic() > deadline_s or meter.size_bytes > READ_BYTES_MAX:
                 break
-        return group
+        asked: list[_ReadItem] = []
+        for number, item in enumerate(restore(group), items.count - len(group)):
+            first = number if equal_items is None else equal_items.find(item, number)
+            asked.append((number, item, first, None if cache is None else cache.ask(item, first)))
+        return asked
 
     def _digest_to_store(self, question: Question | None) -> bytes:
         if self._cache is None or question is None:

@@ -12,13 +12,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple, Protocol
 
-from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
 from map_reduce.loops.ledger import OUTCOMES_BYTES, RESULT_BYTES, ItemOutcomes
 from map_reduce.messages.tally import BadRecord
 from map_reduce.util.size_meter import STRIDE_MAX, SizeMeter
 
 READ_BYTES_MAX, READ_S_MAX = 16 << 20, 0.3
 """A batch is sized by the earlier items. It ends early if its own take this much memory or time."""
+
+SINGLE_ITEMS = 16
+"""If a loop starts singly, each of this many items is a batch."""
 
 COLLECTION_STRIDE_MAX = 1021
 """Few items of a collection are measured, because they are in memory anyway."""
@@ -31,6 +33,7 @@ class LoopInput:
     """The items of a loop. An error ends them, and is kept until the earlier results are out.
 
     Args:
+        items: can be snapshots, which need ``restore`` (``inputs/items/snapshots.py``).
         start_singly: whether each of the first items must be pickled before the next is read.
 
     Attributes:
@@ -39,6 +42,7 @@ class LoopInput:
         count: the number of items that were read.
         is_awaited: whether :meth:`can_read` has said no, and ``on_arrival`` is still to be called.
         on_arrival: is called, in any thread, when it is worth asking again.
+        on_end: is called with ``count`` after the last result, unless there is an error.
     """
 
     def __init__(
@@ -51,6 +55,7 @@ class LoopInput:
         self.error: BaseException | None = None
         self.is_awaited = False
         self.on_arrival: Callable[[], None] = lambda: None
+        self.on_end: Callable[[int], None] = lambda _: None
         self._items = chain(items)  # it asks for no item after the end
         self._start_singly = start_singly
         self._batch: list[Any] = []  # the items that the next or current read returns
@@ -60,7 +65,7 @@ class LoopInput:
     @property
     def must_go_singly(self) -> bool:
         """Whether the next item must be sent before another one is read."""
-        return self._start_singly and self.count < PROBED_ITEMS
+        return self._start_singly and self.count < SINGLE_ITEMS
 
     def is_empty(self) -> bool:
         """Whether there is no item at all. Call this before the first :meth:`read`."""

@@ -93,6 +93,7 @@ class MapLoop:
                     self._context.report_end(state, warned)
         if self._input.error is not None:
             raise self._input.error
+        self._input.on_end(self._input.count)
 
     def _watch_input(self) -> None:
         self._input.on_arrival = self._run.wake

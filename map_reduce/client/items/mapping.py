@@ -16,13 +16,13 @@ from map_reduce import maps
 from map_reduce.calls import CallPolicy, is_async
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
 from map_reduce.client.inputs.items.lengths import count_items
-from map_reduce.client.inputs.items.snapshots import PROBED_ITEMS
 from map_reduce.client.items import map_loop
 from map_reduce.client.items.batch_feeder import BatchFeeder
 from map_reduce.client.items.call_feeder import CallFeeder
+from map_reduce.client.items.changed_inputs import read_ahead, watch_for_loss
 from map_reduce.client.items.code import pickle_code
 from map_reduce.client.items.context import LoopContext, without_time_limit
-from map_reduce.client.items.feeding import LoopInput
+from map_reduce.client.items.feeding import SINGLE_ITEMS, LoopInput
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.run import LoopRun
 from map_reduce.client.items.threaded_input import ThreadedInput
@@ -80,14 +80,13 @@ def map_items(
 
         loop.seeder = create_first_seeder(options.seed, name)
     job = Job(loop, loop, None, name, options)
-    iterators = [stable_items(iterable, singly=True) for iterable in iterables]
-    items = iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
     given = (ThreadedInput if read_in_thread else LoopInput)(
-        items,
+        stable_items(*iterables, read=read_ahead if options.cache or dedupes else iter),
         length,
         start_singly=_must_start_singly(iterables, length),
         can_change=not all(map(keeps_its_items, iterables)),
     )
+    given.on_end = watch_for_loss(name, iterables)
     start = partial(_start, context.session, job, loop, policy, given)
     return map_loop.MapLoop(context, job, given, start).results(ordered)
 
@@ -107,10 +106,10 @@ def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engi
 
 def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
     """Whether batches could change the first results. The calls of a batch share an object that is
-    in several of its items or results, and an iterator can change an item that it has yielded."""
-    if length is None or length <= PROBED_ITEMS + 1 or not all(map(keeps_its_items, iterables)):
+    in several of its items or results."""
+    if length is None or length <= SINGLE_ITEMS + 1 or not all(map(keeps_its_items, iterables)):
         return True
-    first = chain.from_iterable(islice(iterable, PROBED_ITEMS) for iterable in iterables)
+    first = chain.from_iterable(islice(iterable, SINGLE_ITEMS) for iterable in iterables)
     return not PLAIN_TYPES.issuperset(map(type, first))
 
 

@@ -14,6 +14,7 @@ from itertools import islice
 from queue import SimpleQueue
 from typing import Any
 
+from map_reduce.client.inputs.items.snapshots import has_snapshot
 from map_reduce.client.items.feeding import READ_BYTES_MAX, LoopInput
 from map_reduce.system import signals
 from map_reduce.util.size_meter import SizeMeter
@@ -87,7 +88,7 @@ class ThreadedInput(LoopInput):
             with self._lock:
                 self._arrived.append(item)
                 self._announce()
-            if self._is_closed or meter.size_bytes > READ_BYTES_MAX:
+            if self._is_closed or meter.size_bytes > READ_BYTES_MAX or has_snapshot(item):
                 return True
         return len(items) == size
 

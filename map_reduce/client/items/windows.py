@@ -164,8 +164,7 @@ class WindowLoop:
             one if type(one) in (list, tuple, range) else self._until_error(one)
             for one in iterables
         )
-        iterators = [stable_items(source, singly=items_per_chunk == 1) for source in sources]
-        items = iterators[0] if len(iterators) == 1 else zip(*iterators, strict=False)
+        items = stable_items(*sources)
         data = ItemInput(items, keyed=False, length=self._length, is_stable=True)
         return self._until_error(stable_chunks(data, items_per_chunk))
 

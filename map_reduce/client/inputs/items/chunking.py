@@ -13,6 +13,7 @@ begin. If not, it gives items back, and others map them (``jobs/scheduling/sched
 from __future__ import annotations
 
 import itertools
+import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from itertools import islice
@@ -75,19 +76,17 @@ def keeps_its_items(items: Iterable[Any]) -> bool:
     return isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections")
 
 
-def stable_items(items: Iterable[Any], *, singly: bool = False) -> Iterator[Any]:
-    """Yield the same items, none of which changes later. ``singly``: see ``snapshots.py``.
+def stable_items(
+    *inputs: Iterable[Any], read: Callable[[Any], Iterator[Any]] = iter
+) -> Iterator[Any]:
+    """Return the items, zipped if there are several inputs, in a form from which ``restore`` gets
+    them as they were yielded."""
+    if all(map(keeps_its_items, inputs)):
+        return read(inputs[0]) if len(inputs) == 1 else zip(*map(read, inputs), strict=False)
+    from map_reduce.client.inputs.items.snapshots import Row, take_snapshots
 
-    Raises:
-        InputTypeError: an item has changed, although the first items had not.
-        Exception: any exception that ``items`` raises.
-    """
-    source = iter(items)
-    if keeps_its_items(items):
-        return source
-    from map_reduce.client.inputs.items import snapshots
-
-    return snapshots.snapshot_if_mutated(source, singly=singly)
+    each = [read(one) if keeps_its_items(one) else take_snapshots(read(one)) for one in inputs]
+    return each[0] if len(each) == 1 else map(Row, zip(*each, strict=False))
 
 
 def tapered_shares(pieces: int, slots: int) -> list[int]:
@@ -176,14 +175,15 @@ def _extend_if_small(
     first: Sequence[Any], take: Callable[[int], Sequence[Any]], single_task_items: int, keyed: bool
 ) -> Sequence[Any]:
     """If the first items are small, return them with the next ones, up to the size of one task."""
-    if len(pickle_items(first, 0, keyed)) * single_task_items > SINGLE_TASK_BYTES_MAX * len(first):
+    size_bytes = len(_pickle_restored(first, 0, keyed))
+    if size_bytes * single_task_items > SINGLE_TASK_BYTES_MAX * len(first):
         return first
     more = take(single_task_items - len(first))
     return first.extended_by(more) if isinstance(first, DataFrameRows) else [*first, *more]
 
 
 def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
-    """Return a function that takes the next ``count`` records."""
+    """Return a function that takes the next ``count`` records, for :func:`pickle_chunks`."""
     if isinstance(items.records, DataFrameRows):  # it is sent by columns
         rows, starts = items.records, [0]
 
@@ -199,7 +199,7 @@ def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
 
 def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
     """Yield the items as one chunk, or as several if they are too large for one."""
-    data = pickle_items(batch, first_index, keyed)
+    data = _pickle_restored(batch, first_index, keyed)
     if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
         yield InlineItems(data, len(batch), first_index, keyed)
         return
@@ -207,3 +207,11 @@ def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterat
     half = len(batch) // 2
     yield from pickle_chunks(batch[:half], first_index, keyed)
     yield from pickle_chunks(batch[half:], first_index + half, keyed)
+
+
+def _pickle_restored(batch: Sequence[Any], first_index: int, keyed: bool) -> bytes:
+    if f"{__package__}.snapshots" in sys.modules:  # a job over a list does not load it
+        from map_reduce.client.inputs.items.snapshots import restore
+
+        batch = restore(batch)
+    return pickle_items(batch, first_index, keyed)

@@ -1,183 +1,264 @@
-"""Copies the items of an iterator that changes them after it has yielded them.
+"""Keeps each item of an iterator as it was when it was yielded.
 
-A ``for`` loop is done with an item before it asks for the next one. So
-an iterator can fill the same list again and again, clear an XML element after each step, or give
-groups that end when the next one begins (``itertools.groupby``). Here many items are taken before
-they are pickled together, so all of them would look like the last one.
+A ``for`` loop is done with an item before it asks for the next one. So an iterator can fill the
+same list again and again, change settings that its items share, or give groups that end when the
+next one begins (``itertools.groupby``). Here many items are taken before they are pickled together.
 
-Pickling each item by itself would cost more than everything else that a client does, and most
-iterators never change their items. So the first items decide (:func:`snapshot_if_mutated`)::
+:func:`take_snapshots` therefore wraps mutable items as they come, and :func:`restore` unwraps them
+just before they are sent. Only an item that differs from its snapshot is replaced with a copy,
+because a copy runs the user's unpickling code, and lacks the identity of markers::
 
-    first items     pickled as they come, and once more when all of them are there
-    no difference   the others are taken as they are; one in a few thousand is checked again
-    a difference    a copy of each item is taken as it comes
+    immutable                         passes as it is
+    a short list or dict of these     is copied at once
+    with an iterator inside           is copied at once, which reads that iterator
+    any other                         is pickled at once, and compared when it is sent
 
-Iterators inside such items are read when the item comes, and arrive as iterators.
+An object that several large items share is a *part*. It has one snapshot for as long as it stays
+the same, so that it takes memory only once.
 """
 
 from __future__ import annotations
 
 import io
 import pickle
-import types
-from collections.abc import Iterator
-from itertools import islice
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, lru_cache
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any
+from weakref import WeakValueDictionary
 
-from map_reduce.errors import InputTypeError
+from map_reduce.pickling.markers import ATOMS, get_token
 from map_reduce.pickling.objects import is_pickled_as_list
-from map_reduce.pickling.pickler import is_writable_memmap, reduce_memmap
-from map_reduce.pickling.special_types import is_manager_proxy
+from map_reduce.pickling.pickler import is_writable_memmap
+from map_reduce.pickling.special_types import find_cloudpickle_reducer, is_manager_proxy
+from map_reduce.util.native import kinds_of
+from map_reduce.util.user_warnings import warn
 
-PROBED_ITEMS = 16
-"""The first items are compared with their copies: as many as the smallest chunk has."""
+SHORT_LENGTH_MAX = 64
+"""A longer list, tuple or dict can be a part."""
 
-PROBED_BYTES_MAX = 16 << 20
-"""Fewer items are compared if they are large, but at least two."""
+SMALL_BYTES_MAX = 4 << 10
+"""An item with a larger pickle can have parts."""
 
-SHARED_BYTES_MAX = 64 << 10
-"""If the same object is given several times, unchanged, it could still change later, so it is
-copied each time, unless it is larger than this."""
+COMPARED_BYTES_MAX = 32 << 20
+"""Comparing a large table for each of a million items would take days. So a large part that has
+never changed is compared only once for each batch after this many bytes. A change then warns."""
 
-SPOT_CHECK_EVERY = 4096
-"""The number of items between two spot checks."""
+REPEATED_BYTES_MAX = 64 << 10
+"""If a batch has the same item several times, each call gets its own copy, up to this size."""
 
-_IMMUTABLE = frozenset((str, bytes, int, float, complex, bool, type(None)))
-_REFERRED_TO = (
-    *(type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.MethodType),
-)
-_END: Any = object()
-
-
-class _Copy(NamedTuple):
-    """A pickle of an item, for this process."""
-
-    data: bytes
-    referred_to: list[Any]
-    has_iterators: bool
-    has_memmaps: bool
-    """Workers can change these, too."""
-
-    def load(self) -> Any:
-        return _Loader(self).load()
-
-    def matches(self, item: Any) -> bool:
-        now = _try_copy(item)
-        return now is not None and now.data == self.data
+_CONTAINERS = (tuple, dict, list)
+_VALUE_MODULES = ("datetime", "decimal", "fractions", "pathlib", "uuid")
+_DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType)
 
 
-def snapshot_if_mutated(source: Iterator[Any], *, singly: bool = False) -> Iterator[Any]:
-    """Yield the items, as copies if the iterator changes them after it has yielded them.
+class Row(tuple[Any, ...]):
+    """One item or snapshot from each of several inputs."""
+
+    __slots__ = ()
+
+
+class Snapshot:
+    """An object and its pickle, for this process.
 
     Args:
-        singly: the caller pickles each of the first ``PROBED_ITEMS`` before it takes the next one,
-            so that none has to be read ahead.
+        find_part: returns the snapshot of the part that contains an object, if there is one.
+
+    Attributes:
+        data: the pickle; empty if the object does not pickle.
+        referred_to: the objects that the pickle only names, by their ids.
+        parts: for those of them that are in a part, its snapshot.
+        contents: the pickler's memo, if the pickle is large.
     """
-    items: list[Any] = []
-    copies: list[_Copy | None] = []
-    size = 0
-    for item in islice(source, PROBED_ITEMS):
-        items.append(item)
-        copies.append(copy := _try_copy(item))
-        if singly:
-            yield copy.load() if copy is not None and copy.has_iterators else item
-        size += 0 if copy is None else len(copy.data)
-        if size > PROBED_BYTES_MAX and len(items) > 1:
-            break
-    if _changes_items(items, copies):
-        yield from () if singly else map(_snapshot, items, copies)
-        yield from map(_snapshot, source)
-    else:
-        yield from () if singly else items
-        del items, copies
-        yield from _spot_check(source)
 
+    is_part = False
+    has_iterators = False
+    compared_bytes = 0.0
 
-def _changes_items(items: list[Any], copies: list[_Copy | None]) -> bool:
-    """Whether the iterator changes items that it gave. It had no time yet to change the last
-    one."""
-    seen_ids: set[int] = set()
-    for item, copy in zip(items, copies, strict=True):
-        if copy is None:
-            continue
-        if copy.has_iterators or (item is not items[-1] and not copy.matches(item)):
-            return True
-        if id(item) in seen_ids and len(copy.data) <= SHARED_BYTES_MAX:
-            return True
-        seen_ids.add(id(item))
-    return False
-
-
-def _spot_check(source: Iterator[Any]) -> Iterator[Any]:
-    for item in source:
-        copy = _try_copy(item)
-        yield item
-        following = next(source, _END)
-        if following is _END:
-            return
-        if copy is not None and not copy.has_memmaps and not copy.matches(item):
-            raise InputTypeError(
-                f"the iterator changed an item of type {type(item).__name__} after it had yielded "
-                "it; yield a new object each time, as in yield list(row)"
-            )
-        yield following
-        yield from islice(source, SPOT_CHECK_EVERY)
-
-
-def _snapshot(item: Any, copy: _Copy | None = None) -> Any:
-    """Return a copy of the item. An item that does not pickle stays, and fails when it is sent."""
-    copy = copy or _try_copy(item)
-    return item if copy is None else copy.load()
-
-
-def _try_copy(item: Any) -> _Copy | None:
-    """Return a copy, or None if the item needs none or does not pickle."""
-    if type(item) in _IMMUTABLE:
-        return None
-    with io.BytesIO() as file:
+    def __init__(self, value: Any, find_part: Callable[[Any], Snapshot | None]) -> None:
+        self.value = value
+        self.parts: dict[int, Snapshot] = {}
+        self.referred_to: dict[int, Any] = {}
+        self.contents: dict[int, tuple[int, Any]] = {}
+        file = io.BytesIO()
         pickler = _Pickler(file, pickle.HIGHEST_PROTOCOL)
+        pickler.snapshot = self
+        pickler.find_part = find_part
         try:
-            pickler.dump(item)
+            pickler.dump(value)
         except MemoryError:
             raise
-        except Exception:  # noqa: BLE001  a user's __reduce__ may raise anything
-            return None
-        return _Copy(
-            file.getvalue(), pickler.referred_to, pickler.has_iterators, pickler.has_memmaps
+        except Exception:  # noqa: BLE001  the error is reported when the item is sent
+            file.truncate(0)
+        self.data = file.getvalue()
+        if len(self.data) > SMALL_BYTES_MAX:
+            self.contents = pickler.memo.copy()
+
+    def has_changed(self) -> bool:
+        """Whether the object differs from its pickle, apart from the contents of its parts."""
+        now = Snapshot(self.value, lambda value: self.parts.get(id(value)))
+        return bool(self.data) and now.data != self.data
+
+    def load(self, load_part: Callable[[Snapshot], dict[int, Any]]) -> tuple[Any, Any]:
+        """Return a copy, and the unpickler's memo."""
+        loader = _Loader(io.BytesIO(self.data))
+        copies = {key: copy[key] for key, part in self.parts.items() if (copy := load_part(part))}
+        loader.referred_to = self.referred_to | copies
+        return loader.load(), loader.memo
+
+
+def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
+    """Yield each item, a copy of it, or its :class:`Snapshot`."""
+    recorder = _Recorder()
+    constants = {Snapshot, *ATOMS}
+    for item in source:
+        if (kind := type(item)) in constants:
+            yield item
+        elif (
+            kind in _CONTAINERS
+            and len(item) <= SHORT_LENGTH_MAX
+            and constants.issuperset(map(type, [*item, *item.values()] if kind is dict else item))
+        ):
+            yield item if kind is tuple else item.copy()
+        elif _is_immutable(item, constants):
+            yield item
+        else:
+            snapshot = recorder.take(item)
+            is_used_up = snapshot.has_iterators and snapshot.data
+            yield snapshot.load(_load_part)[0] if is_used_up else snapshot
+
+
+def _is_immutable(value: Any, constants: set[Any]) -> bool:
+    """Also adds to ``constants`` the types whose objects are all immutable."""
+    kind = type(value)
+    if issubclass(kind, tuple) and not kind.__dictoffset__ and len(value) <= SHORT_LENGTH_MAX:
+        return all(type(part) in constants or _is_immutable(part, constants) for part in value)
+    package = str(kind.__module__).partition(".")[0]
+    is_scalar = package == "numpy" and kind.__name__ not in ("void", "record")  # these are views
+    if (is_scalar or package in _VALUE_MODULES) and kind.__hash__ not in (None, object.__hash__):
+        constants.add(kind)
+    return kind in constants
+
+
+def has_snapshot(item: Any) -> bool:
+    """Whether the iterator must stand still while this item is restored and sent."""
+    return Snapshot in map(type, item if type(item) is Row else [item])
+
+
+def restore(items: Sequence[Any]) -> Sequence[Any]:
+    """Return the items as they were yielded. They stay so until their iterator goes on."""
+    kinds = kinds_of(items) if type(items) is list else ()
+    if Row in kinds:
+        return [*zip(*(restore([*column]) for column in zip(*items, strict=True)), strict=True)]
+    if Snapshot not in kinds:
+        return items
+    load_part = cache(_load_part)
+    seen_ids = set()
+
+    def unwrap(item: Snapshot) -> Any:
+        is_repeated = id(item.value) in seen_ids and get_token(item.value) is None
+        seen_ids.add(id(item.value))
+        whole = item.parts.get(id(item.value), item)
+        if is_repeated and 0 < len(whole.data) <= REPEATED_BYTES_MAX and not load_part(whole):
+            return whole.load(load_part)[0]
+        has_changed = any(map(load_part, item.parts.values())) or item.has_changed()
+        return item.load(load_part)[0] if has_changed and item.data else item.value
+
+    return [unwrap(item) if type(item) is Snapshot else item for item in items]
+
+
+def _load_part(part: Snapshot) -> dict[int, Any]:
+    """Return copies of a part's objects by the ids of these, or nothing if it needs no copy."""
+    if not (part.is_part and part.has_changed()):
+        return {}
+    if part.compared_bytes > COMPARED_BYTES_MAX:
+        warn(
+            f"the input's items share a large {type(part.value).__name__}, which has changed after "
+            "some of them were yielded, so their calls can see its later contents. Yield a new "
+            "object after each change"
         )
+        return {}
+    copies = part.load(_load_part)[1].copy()
+    return {key: copies[number] for key, (number, _) in part.contents.items()}
+
+
+class _Recorder:
+    """Takes the snapshots of one iterator, and finds the parts that its items share."""
+
+    def __init__(self) -> None:
+        self._owners: WeakValueDictionary[int, Snapshot] = WeakValueDictionary()
+        self._current: set[Snapshot] = set()  # the parts that were compared for this item
+
+    def take(self, item: Any) -> Snapshot:
+        self._current.clear()
+        return self._note(Snapshot(item, self._find_part))
+
+    def _note(self, snapshot: Snapshot) -> Snapshot:
+        for key, (_, value) in snapshot.contents.items():
+            if _can_be_part(value) and not snapshot.has_iterators:
+                self._owners[key] = snapshot
+        return snapshot
+
+    def _find_part(self, value: Any) -> Snapshot | None:
+        owner = self._owners.get(id(value))
+        if owner is None or owner in self._current or owner.compared_bytes > COMPARED_BYTES_MAX:
+            return owner
+        if owner.is_part and not owner.has_changed():
+            part = owner
+            part.compared_bytes += len(part.data)
+        else:
+            part = self._note(Snapshot(value, lambda _: None))
+            part.is_part = True
+            # A part that has changed once is compared for every item.
+            part.compared_bytes = float("-inf") if owner.is_part else 0
+        self._current.add(part)
+        return part if id(value) in part.contents else None
+
+
+def _can_be_part(value: Any) -> bool:
+    """Short containers are none, so that settings beside a large object are always compared."""
+    kind = type(value)
+    if kind is str or kind is bytes:
+        return len(value) > SMALL_BYTES_MAX
+    return len(value) > SHORT_LENGTH_MAX if kind in _CONTAINERS else kind not in ATOMS
+
+
+@lru_cache(maxsize=1024)
+def _is_referred_to(kind: Any) -> bool:
+    """Whether objects of this type need no copy, or pickle alone cannot make one."""
+    if is_pickled_as_list(kind):
+        return False
+    is_special = is_manager_proxy(kind) or find_cloudpickle_reducer(kind) is not None
+    return is_special or kind is object or issubclass(kind, _DEFINITIONS)
 
 
 class _Pickler(pickle.Pickler):
-    """Pickles for this process: classes, functions and modules are stored as references."""
-
-    def __init__(self, file: io.BytesIO, protocol: int) -> None:
-        super().__init__(file, protocol)
-        self.referred_to: list[Any] = []
-        self.has_iterators = self.has_memmaps = False
+    snapshot: Snapshot
+    find_part: Callable[[Any], Snapshot | None]
 
     def persistent_id(self, value: Any) -> int | None:
-        if type(value) in _IMMUTABLE:  # pickle asks about every string and number
+        kind: Any = type(value)
+        if kind is int or kind is float or not _can_be_part(value):  # pickle asks for each number
             return None
-        if not (isinstance(value, _REFERRED_TO) or is_manager_proxy(type(value))):
-            return None
-        self.referred_to.append(value)
-        return len(self.referred_to) - 1
+        if not (_is_referred_to(kind) or is_writable_memmap(value)):  # workers write to these
+            if (part := self.find_part(value)) is None:
+                return None
+            self.snapshot.parts[id(value)] = part
+        # Each access makes a new bound method, but with the same hash.
+        key = hash(value) if kind in (MethodType, BuiltinFunctionType) else id(value)
+        self.snapshot.referred_to[key] = value
+        return key
 
     def reducer_override(self, value: Any) -> Any:
-        if is_writable_memmap(value):
-            self.has_memmaps = True
-            return reduce_memmap(value)
         if not is_pickled_as_list(type(value)):
             return NotImplemented
-        self.has_iterators = True
+        self.snapshot.has_iterators = True
         elements = list(value)
         return (iter, (elements,)) if hasattr(value, "__next__") else (list, (elements,))
 
 
 class _Loader(pickle.Unpickler):
-    def __init__(self, copy: _Copy) -> None:
-        super().__init__(io.BytesIO(copy.data))
-        self._referred_to = copy.referred_to
+    referred_to: dict[int, Any]
 
-    def persistent_load(self, number: int) -> Any:
-        return self._referred_to[number]
+    def persistent_load(self, key: int) -> Any:
+        return self.referred_to[key]

@@ -22,6 +22,7 @@ from map_reduce.client.inputs.items.chunking import (
     find_length,
     stable_items,
 )
+from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.kinds import AnyInput, Converters, FileInput, ItemInput, RingInput
 from map_reduce.errors import InputTypeError
 from map_reduce.messages import FileText, InlineItems, Split, get_split_bytes
@@ -205,4 +206,4 @@ def _read_runs(records: Any, starts: list[int], size: int) -> Iterator[tuple[int
         length = min(end - start, size)
         run = list(itertools.islice(source, start - position, start - position + length))
         position = start + len(run)
-        yield start, run
+        yield start, restore(run)

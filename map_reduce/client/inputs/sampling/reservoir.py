@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.inputs.items.chunking import stable_items
+from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.readers.frames import DataFrameRows
 
@@ -35,7 +36,7 @@ class ItemReservoir:
 
     def __init__(self, source: ItemInput) -> None:
         self._source = source
-        self._kept: list[tuple[SampledRecord, int]] = []  # with their sizes
+        self._kept: list[tuple[Any, int, int]] = []  # with their numbers and sizes
         self._kept_bytes = 0
         self._every = 1
 
@@ -43,8 +44,7 @@ class ItemReservoir:
         records = stable_items(self._source.records)
         index = 0
         for record in records:
-            key, value = record if self._source.keyed else (index, record)
-            self._keep((key, value, "", index))
+            self._keep(record, index)
             yield record
             every = self._every
             yield from islice(records, every - 1)
@@ -52,17 +52,22 @@ class ItemReservoir:
 
     def sample(self) -> list[SampledRecord]:
         """Return the records that were kept so far."""
-        return [record for record, _ in self._kept]
+        return [self._as_sampled(record, index) for record, index, _ in self._kept]
 
-    def _keep(self, record: SampledRecord) -> None:
-        size = pickled_size(record)
-        self._kept.append((record, size))
+    def _as_sampled(self, record: Any, index: int) -> SampledRecord:
+        [record] = restore([record])
+        key, value = record if self._source.keyed else (index, record)
+        return key, value, "", index
+
+    def _keep(self, record: Any, index: int) -> None:
+        size = pickled_size(self._as_sampled(record, index))
+        self._kept.append((record, index, size))
         self._kept_bytes += size
         while len(self._kept) > RECORDS_MAX or self._kept_bytes > BYTES_MAX:
             if len(self._kept) == 1:
                 break
             del self._kept[1::2]
-            self._kept_bytes = sum(size for _, size in self._kept)
+            self._kept_bytes = sum(size for *_, size in self._kept)
             self._every *= 2
 
 

@@ -1,0 +1,45 @@
+"""A loop whose body changes its input gets all items, or a warning."""
+
+import sqlite3
+from collections import deque
+from contextlib import closing
+
+import pytest
+
+from map_reduce.errors import MapReduceWarning
+
+COUNT = 60
+
+
+@pytest.mark.parametrize("kind", [list, set, deque, dict.fromkeys])
+def test_answered_items_can_be_removed(server, kind):
+    todo = kind(range(COUNT))
+    remove = todo.pop if isinstance(todo, dict) else todo.remove
+    for number in server.map(abs, todo, concurrency=2, dedupe=True):
+        remove(number)
+    assert not todo
+
+
+def test_appended_items_are_called(server):
+    todo = [*range(COUNT)]
+    results = server.map(abs, todo, concurrency=1, dedupe=True)
+    next(results)
+    todo.append(COUNT)
+    with pytest.warns(MapReduceWarning, match="has grown"):
+        assert [*results] == todo[1:]
+
+
+def test_a_loop_that_misses_items_warns(server):
+    todo = [*range(COUNT)]
+    with pytest.warns(MapReduceWarning, match="may have missed others"):
+        [todo.remove(number) for number in server.map(abs, todo, concurrency=1)]
+
+
+def test_a_cursor_can_run_other_statements(server):
+    with closing(sqlite3.connect(":memory:")) as database:
+        cursor = database.execute("create table todo (number)")
+        cursor.executemany("insert into todo values (?)", zip(range(COUNT)))
+        rows = server.map(tuple, cursor.execute("select * from todo"), concurrency=1, dedupe=True)
+        with pytest.warns(MapReduceWarning, match=f"ended after {COUNT} items"):
+            [cursor.execute("delete from todo where number = ?", row) for row in rows]
+        assert not cursor.execute("select * from todo").fetchall()
