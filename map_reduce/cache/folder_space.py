@@ -96,7 +96,7 @@ class FolderSpace:
     ) -> None:
         self._usage = folder / "usage"
         self._measured = folder / "measured"  # locked during an eviction, and touched after it
-        self._evictions = folder / "answer-evictions"  # has one byte for each
+        self._evictions = folder / "answer-evictions"  # has one byte for each file
         self._keys = keys
         self._limit_bytes = limit_bytes
         self._measure = measure
@@ -174,14 +174,13 @@ class FolderSpace:
 
     def _delete(self, keys: Iterable[StoredKey], wanted_bytes: int, used_bytes: int) -> int:
         """Delete at least ``wanted_bytes``, and return the number of bytes freed."""
-        freed_bytes, has_counted = 0, False
+        freed_bytes = 0
         for (key, name), kind, size_bytes in _list_units(keys).sort(time.time(), used_bytes):
             if freed_bytes >= wanted_bytes:
                 break
             freed_bytes += size_bytes
             _delete_entries(key, [name] if name else key.files)
-            if kind == "answers" and not has_counted:
-                has_counted = True
+            if kind == "answers":
                 with open(self._evictions, "ab", opener=open_descriptor) as evictions:
                     evictions.write(b"\0")
         return freed_bytes

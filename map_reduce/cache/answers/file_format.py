@@ -72,13 +72,6 @@ class FileIndex(NamedTuple):
     offsets: array[int]
     token_sets: dict[int, ObjectTokens]
 
-    @classmethod
-    def of(
-        cls, rows: Sequence[IndexRow], start: int, token_sets: dict[int, ObjectTokens]
-    ) -> FileIndex:
-        """Return the index of rows that follow each other from the offset ``start``."""
-        return _complete(_to_columns(rows), start, token_sets)
-
     def rows(self) -> Iterator[IndexRow]:
         return map(
             IndexRow, self.origin_hashes, self.item_hashes, self.ids, self.numbers, self.sizes
@@ -147,7 +140,7 @@ def is_intact(data: bytes | memoryview) -> bool:
 
 def encode_index(rows: Sequence[IndexRow], token_sets: Mapping[int, ObjectTokens]) -> bytes:
     """Return the index for rows that follow it in this order."""
-    columns = [_swap_if_big_endian(column).tobytes() for column in _to_columns(rows)]
+    columns = [_swap_if_big_endian(column).tobytes() for column in to_columns(rows)]
     return _add_checksum(_encode((columns, token_sets)))
 
 
@@ -160,19 +153,12 @@ def decode_index(data: bytes) -> FileIndex | None:
     except NOT_DECODABLE:
         return None
     columns = [*map(_swap_if_big_endian, map(array, _COLUMN_TYPES, stored.columns))]
-    return _complete(columns, len(data), stored.token_sets)
+    offsets = array("I", accumulate(columns[-1], initial=len(data)))[:-1]
+    return FileIndex._make([*columns, offsets, stored.token_sets])
 
 
-def _complete(
-    columns: Sequence[array[int]], start: int, token_sets: dict[int, ObjectTokens]
-) -> FileIndex:
-    origin_hashes, item_hashes, ids, numbers, sizes = columns
-    offsets = array("I", accumulate(sizes, initial=start))
-    offsets.pop()
-    return FileIndex(origin_hashes, item_hashes, ids, numbers, sizes, offsets, token_sets)
-
-
-def _to_columns(rows: Sequence[IndexRow]) -> list[array[int]]:
+def to_columns(rows: Sequence[IndexRow]) -> list[array[int]]:
+    """Return the first fields of a :class:`FileIndex`."""
     return [array(kind, [row[at] for row in rows]) for at, kind in enumerate(_COLUMN_TYPES)]
 
 

@@ -78,7 +78,7 @@ class Merger:
                         ids.add(described.id)
                         builder.add(described, data)
             parts.append(file.entry)
-        if len(parts) < min(2, len(entries)):
+        if len(parts) < 2:
             return False
         try:
             path, index_bytes = builder.write(self._scratch)

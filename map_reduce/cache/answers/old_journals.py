@@ -20,6 +20,7 @@ from map_reduce.cache.answers.file_format import (
     FileIndex,
     describe_row,
     identify_tokens,
+    to_columns,
     to_row,
 )
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
@@ -66,5 +67,5 @@ def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | 
             kept_offsets.append(offset)
     token_set = identify_tokens(journal.tokens)
     decoder = JournalDecoder(token_set, array("I", sorted(map(crc32, journal.rows))))
-    index = FileIndex.of(described, 0, {token_set: journal.tokens})
-    return decoder, index._replace(offsets=kept_offsets)
+    index = FileIndex._make([*to_columns(described), kept_offsets, {token_set: journal.tokens}])
+    return decoder, index
