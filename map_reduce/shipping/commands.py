@@ -5,12 +5,13 @@ lines that call its ``main``. Such a *command* is a package whose code is runnin
 this library. Tools that merely run the user's code, such as pytest, do not import it.
 
 Nodes import the package like any installed one, so its data files, its compiled parts and its keys
-in the cache stay as they are. Of the variables that a job's functions can reach by name:
+in the cache stay as they are. Its *state* is the data that a job's functions can reach by name.
 
-- Those that the command has certainly changed are sent, and count for the cache. The command's code
-  assigns to them, and their source gives them another constant.
-- All others are compared in the worker, which warns of differences (``pickling/comparison.py``).
-  A run with a cache may need no worker, so the script compares them too (``fresh_import.py``).
+- If the command has reassigned a constant of the state, all state that differs from a new import
+  (``fresh_import.py``) is sent, and counts for the cache. Otherwise none is sent.
+- Workers make their own values of what cannot travel, and so keep the flags that go with these.
+- What is not sent is compared in the worker, which warns of differences
+  (``pickling/comparison.py``). A run with a cache may need no worker, so the script compares too.
 """
 
 from __future__ import annotations
@@ -20,19 +21,25 @@ import contextlib
 import functools
 import importlib
 import inspect
+import io
 import itertools
 import os
 import sys
 import types
+import zlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from map_reduce.pickling.comparison import ENTRIES_MAX, digest_state, warn_of_difference
 from map_reduce.pickling.ownership import THIS_LIBRARY
+from map_reduce.pickling.pickler import Pickler
 from map_reduce.shipping.fresh_import import call_in_new_process
 from map_reduce.shipping.used_names import AttributePath, names_and_strings_in
 from map_reduce.util.bytecode import find_filled_on_demand, find_rebound_names
+
+_Variables = dict[AttributePath, Any]
+_Digests = dict[AttributePath, tuple[int, int | None]]
 
 _CONSTANT_TYPES = (type(None), bool, int, float, str, bytes, tuple)
 
@@ -55,17 +62,56 @@ class Command:
             for path, value in _iter_variables(module):
                 self._variables[path[-1]].append((path, value))
 
-    def find_changes(self, names: Iterable[str]) -> dict[AttributePath, Any]:
-        """Return the variables that code with these names can reach, and that the command has
-        certainly changed."""
+    def find_changes(self, names: Iterable[str]) -> _Variables:
+        """Return the variables that workers get for code with these names."""
         reached, codes = self._reach(names)
+        on_demand = {name for code in codes for name in _filled_on_demand(code)}
         assigned = {name for code in self._list_own_code() for name in _rebound_names(code)}
-        assigned -= {name for code in codes for name in _filled_on_demand(code)}
-        return {
+        assigned -= on_demand
+        constants = {
             path: value
             for path, value in reached.items()
             if path[-1] in assigned and _differs_from_source(path, value)
         }
+        if not constants:
+            return {}
+        rest = self._select_changed(_select_data(reached, constants), _list_homes(reached))
+        whole = constants | rest
+        unpicklable = {path for path, value in whole.items() if _digest_pickle(value) is None}
+        if not unpicklable and any(path[-1] not in on_demand for path in rest):
+            return whole
+        # Workers have to make the rest. A flag of the program would tell them that it is there.
+        called = {path[-1] for path in reached}
+        flags = {
+            name
+            for code in codes
+            if code.co_name in called and _rebound_names(code)
+            if self._reach(code.co_names)[0].keys() & {*rest, *unpicklable}
+            for name in _rebound_names(code)
+        }
+        return {path: value for path, value in constants.items() if path[-1] not in flags}
+
+    def _select_changed(self, data: _Variables, modules: tuple[str, ...]) -> _Variables:
+        """Return the data that the program has changed since the import."""
+        codes = self._reach(self._variables)[1] if data else ()
+        assigned = {name for code in codes for name in _rebound_names(code)}
+        changed = {
+            path: value
+            for path, value in data.items()
+            # A value with a hash of its own, such as a text, changes only by an assignment.
+            if type(value).__hash__ in (None, object.__hash__)
+            or path[-1] in assigned
+            or _differs_from_source(path, value)
+        }
+        first = _import_afresh(self._package, modules) if changed else {}
+        changed = {
+            path: value
+            for path, value in changed.items()
+            if first and first.get(path) != _digest(value, self._package)
+        }
+        # What differs in every import, such as a random generator, belongs to its process.
+        second = _import_afresh(self._package, modules, number=2) if changed else {}
+        return {path: changed[path] for path in changed if first.get(path) == second.get(path)}
 
     def digest_variables(self, names: Iterable[str]) -> dict[AttributePath, int]:
         """Return digests of the data that code with these names can reach."""
@@ -75,7 +121,7 @@ class Command:
             if not issubclass(type(value), types.ModuleType)
         }
 
-    def find_unsent(self, names: Iterable[str], *, is_inline: bool) -> dict[AttributePath, Any]:
+    def find_unsent(self, names: Iterable[str], *, is_inline: bool) -> _Variables:
         """Return the data that code with these names can reach, that differs from what an import
         makes, and that workers do not get. Warn of each, unless the run is inline.
 
@@ -83,32 +129,24 @@ class Command:
         """
         names = {*names}
         sent, reached = self.find_changes(names), self._reach(names)[0]
-        modules = {
-            path[0] for path, value in reached.items() if type(value) is not types.ModuleType
-        }
-        in_doubt = {
-            path: value
-            for path, value in reached.items()
-            if not (path in sent or callable(value) or issubclass(type(value), types.ModuleType))
-            if path[1:] not in _read_constants(sys.modules[path[0]])
-            or _differs_from_source(path, value)
-        }
-        imported = _import_afresh(self._package, tuple(sorted(modules))) if in_doubt else None
-        if imported is None:
+        data = _select_data(reached, sent)
+        in_doubt = {path: value for path, value in data.items() if not callable(value)}
+        imported = _import_afresh(self._package, _list_homes(reached)) if in_doubt else {}
+        if not imported:
             return in_doubt
         unsent = {
             path: value
             for path, value in in_doubt.items()
-            if imported.get(path) != digest_state(value, self._package)
+            if path not in imported or imported[path][0] != digest_state(value, self._package)
         }
         for path in () if is_inline else sorted(unsent):
             warn_of_difference(path)
         return unsent
 
-    def _reach(self, names: Iterable[str]) -> tuple[dict[AttributePath, Any], set[types.CodeType]]:
+    def _reach(self, names: Iterable[str]) -> tuple[_Variables, set[types.CodeType]]:
         """Return the variables and the code of the package that these names lead to."""
         todo, seen = [*names], set()
-        reached: dict[AttributePath, Any] = {}
+        reached: _Variables = {}
         codes: set[types.CodeType] = set()
         while todo:
             name = todo.pop()
@@ -147,21 +185,68 @@ def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]
     ]
 
 
+def _select_data(reached: _Variables, sent: _Variables) -> _Variables:
+    """Return the data that is not sent, and that can differ from what an import makes."""
+    return {
+        path: value
+        for path, value in reached.items()
+        if not (path in sent or issubclass(type(value), types.ModuleType))
+        if _differs_from_source(path, value)
+        or not (_is_definition(value) or path[1:] in _read_constants(sys.modules[path[0]]))
+    }
+
+
+def _is_definition(value: Any) -> bool:
+    return issubclass(type(value), type) or hasattr(type(value), "__get__")
+
+
+def _list_homes(reached: _Variables) -> tuple[str, ...]:
+    return tuple(
+        sorted({path[0] for path in reached if type(reached[path]) is not types.ModuleType})
+    )
+
+
+def _digest(value: Any, package: str) -> tuple[int, int | None]:
+    return digest_state(value, package), _digest_pickle(value)
+
+
+class _OrderedPickler(Pickler):
+    """Writes the same bytes in every process, however it orders sets and shares texts."""
+
+    def persistent_id(self, value: Any) -> int | list[int] | None:
+        if type(value) is str:
+            return zlib.crc32(value.encode("utf-8", "surrogatepass"))
+        if type(value) is types.FunctionType:
+            return digest_state(value, "")
+        is_set = type(value) in (set, frozenset)
+        return sorted(digest_state(member, "") for member in value) if is_set else None
+
+
+def _digest_pickle(value: Any) -> int | None:
+    """Return a digest that also covers objects of other packages; None if there is no pickle."""
+    file = io.BytesIO()
+    try:
+        _OrderedPickler(file).dump(value)
+    except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
+        return None
+    return zlib.crc32(file.getbuffer())
+
+
 @functools.cache
-def _import_afresh(package: str, modules: tuple[str, ...]) -> dict[AttributePath, int] | None:
+def _import_afresh(package: str, modules: tuple[str, ...], number: int = 1) -> _Digests:
+    """Return digests of the modules' variables, from one new process for each ``number``. They are
+    empty if the import fails."""
     apps = getattr(sys.modules.get("django.apps"), "apps", None)
     needs_django = getattr(apps, "ready", False) and "DJANGO_SETTINGS_MODULE" in os.environ
     digest = functools.partial(_digest_imported, package, modules, needs_django)
-    return call_in_new_process(digest, package, *modules)
+    return call_in_new_process(digest, package, *modules) or {}
 
 
-def _digest_imported(
-    package: str, modules: tuple[str, ...], needs_django: bool
-) -> dict[AttributePath, int]:
+def _digest_imported(package: str, modules: tuple[str, ...], needs_django: bool) -> _Digests:
     if needs_django:  # models cannot be imported before that
         importlib.import_module("django").setup()
     return {
-        path: digest_state(value, package)
+        path: _digest(value, package)
         for module in [*map(importlib.import_module, modules)]
         for path, value in _iter_variables(module)
     }
@@ -257,7 +342,7 @@ def _differs_from_source(path: AttributePath, value: Any) -> bool:
 
 
 @functools.cache
-def _read_constants(module: types.ModuleType) -> dict[AttributePath, Any]:
+def _read_constants(module: types.ModuleType) -> _Variables:
     try:
         return dict(_iter_constants(ast.parse(inspect.getsource(module)).body))
     except (OSError, TypeError, SyntaxError):  # it has no source

@@ -56,7 +56,7 @@ def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
             last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
             reason = last_line or f"exit status {done.returncode}"
     warn(
-        f"the cache cannot tell whether your program has changed variables of {modules[0]}, "
+        f"it is not known whether your program has changed variables of {modules[0]}, "
         f"because a new process cannot import it ({reason}). If your function reads such a "
         "variable, pass its value as an argument, for example with functools.partial"
     )

@@ -98,6 +98,48 @@ def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
     assert "shop.config.options has a different value in the workers" in done.stderr
 
 
+def test_other_state_is_sent_with_an_option_and_counts_for_the_cache(tmp_path):
+    write(tmp_path, SHOP)
+    assert run(tmp_path, "bin/shop", "5", "7", "0").stdout == "(3, 1, 3)\n"
+    assert run(tmp_path, "bin/shop", "5", "0", "0").stdout == "(10, 1, 3)\n"
+
+
+LOADING = """
+import collections, random, sqlite3, time
+from map_reduce.shipping.script import running_commands
+RATE = 1
+is_loaded = False
+table = {empty}
+STARTED, GENERATOR, RULES = time.time(), random.Random(), [{{*"abcdef"}}, lambda: "text"]
+def load():
+    global is_loaded, table
+    {fill}
+    is_loaded = True
+def price():
+    is_loaded or load()
+    return RATE, table, STARTED, GENERATOR, RULES
+def main():
+    global RATE
+    RATE = 5
+    load()
+    print(*sorted(name for _, name in running_commands()[0].find_changes(["price"])))
+"""
+
+
+@pytest.mark.parametrize(
+    ("empty", "fill", "sent"),
+    [
+        ("set()", "table.add('a')", "RATE is_loaded table"),
+        ("collections.deque()", "table.append('a')", "RATE is_loaded table"),
+        ("{}", "table['db'] = sqlite3.connect(':memory:')", "RATE"),
+        ("None", "if table is None: table = [1]", "RATE"),
+    ],
+)
+def test_a_flag_is_sent_only_with_its_table(empty, fill, sent, tmp_path):
+    write(tmp_path, SHOP | {"lib/shop/cli.py": LOADING.format(empty=empty, fill=fill)})
+    assert run(tmp_path, "bin/shop").stdout.strip() == sent
+
+
 TABLE = SHOP | {
     "lib/shop/prices.py": """
 RATES = {"eur": 1}
