@@ -315,7 +315,8 @@ class EnginePool:
         elif local.sources:
             passed = tuple(s.path.read_bytes() if s.path.name else b"" for s in local.sources)
         if order.skipping is not None:
-            skipping = replace(order.skipping, has_other_nodes=True)
+            # A probe would not visit every site, as the search after a failure does.
+            skipping = replace(order.skipping, has_other_nodes=True, keeps_output=False)
             order = replace(order, skipping=skipping)
         hosted = host.HostedAttempt(
             order,

@@ -1,9 +1,10 @@
 """Collects the records of one attempt whose errors need confirmation by other attempts.
 
 If a record raises an OSError, for example, the cause can be the record, the process or the node.
-If there is no other node, a second try of the record confirms the error. Otherwise the attempt
-continues without the record, so that one pass finds all such records, and reports their
-identifiers: with its output if probes can confirm them (``map/probe.py``), and else as a failure.
+If there is no other node, a second try of the record confirms the error, provided that the process
+still works afterwards. Otherwise the attempt continues without the record, so that one pass finds
+all such records, and reports their identifiers: with its output if probes can confirm them
+(``map/probe.py``), and else as a failure.
 The master decides which of them can be skipped (``jobs/scheduling/evidence.py``).
 """
 
@@ -14,6 +15,7 @@ from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.execution.faults import Fault
 from map_reduce.messages.tally import DOUBTFUL_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest, Unconfirmed
+from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
 
 STREAK_MAX = 4
@@ -66,18 +68,41 @@ class DoubtfulRecords:
         self._first: UserCodeFailure | MapReduceError | None = None
         self._is_local = False
         self._streak = range(0)  # the latest neighbouring records that have failed twice
+        # By phase, the first records that have failed twice since the last result.
+        self._trailing: dict[str, list[tuple[int | str, UserCodeFailure, int]]] = {}
+        self._has_results = False
+        self._has_failed = False
         self.has_bad_file = False
         self.keeps_output = skipping.keeps_output
 
     def needs_second_try(self, record: tuple[str, int | str], fault: Fault) -> bool:
         """Whether a second try in this attempt can confirm the error of a record."""
-        is_open = fault.is_temporary and hash(record) not in self._confirmed
-        return is_open and not (self._has_other_nodes or is_in_script())
+        is_first = not self._has_failed
+        self._has_failed = True
+        if is_in_script() or hash(record) in self._confirmed:
+            return False
+        if self._is_blamed_on_record(fault):
+            # Any error can be a passing one, but many errors must not double the calls.
+            return is_first
+        return fault.is_temporary and not self._has_other_nodes
 
-    def confirms(self, number: int, fault: Fault) -> bool:
+    def _is_blamed_on_record(self, fault: Fault) -> bool:
+        return fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes)
+
+    def note_result(self, phase: str) -> None:
+        """Note that the process still works, so that it has not caused the failures so far."""
+        self._has_results = True
+        self._trailing.pop(phase, None)
+
+    def confirms(
+        self, phase: str, record: int | str, failure: UserCodeFailure, number: int
+    ) -> bool:
         """Whether it is proof enough that the record or key of this number has failed twice."""
+        fault = failure.fault
         if self._has_other_nodes or fault is not Fault.ENVIRONMENT:
             return fault is Fault.TEMPORARY and not self._has_other_nodes
+        if len(trailing := self._trailing.setdefault(phase, [])) < STREAK_MAX:
+            trailing.append((record, failure, number))
         first = self._streak.start if number == self._streak.stop else number
         self._streak = range(first, number + 1)
         return len(self._streak) <= STREAK_MAX
@@ -101,9 +126,7 @@ class DoubtfulRecords:
         """
         if fault is Fault.NODE:
             raise error
-        if is_in_script():  # there is no other process to try
-            return True
-        if fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes):
+        if is_in_script() or self._is_blamed_on_record(fault):  # a script has no other process
             return True
         identifier = hash(record)  # all worker processes have the same hash seed
         self._doubtful[identifier] = None
@@ -135,6 +158,14 @@ class DoubtfulRecords:
         Raises:
             UnconfirmedRecords: probes cannot confirm it.
         """
+        for phase, trailing in self._trailing.items():
+            can_probe = self.keeps_output and phase == "map"
+            # Without probes, good records run again. Only a value that can break is worth that.
+            if can_probe or not self._has_results or PROCESS.holds_values:
+                for record, failure, number in trailing:
+                    self.is_bad(
+                        (phase, record), failure.fault, failure, number if can_probe else None
+                    )
         try:
             self.check()
         except UnconfirmedRecords as doubts:

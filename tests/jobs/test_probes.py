@@ -145,6 +145,6 @@ def test_an_unconfirmed_output_is_dropped_if_another_attempt_is_in_flight():
     assert winner(cluster) != first.attempt
 
 
-def test_a_single_node_is_not_asked_to_keep_an_unconfirmed_output():
-    assert not starts(cluster_of(nodes=NODES[:1]))[0].skipping.keeps_output
+def test_a_single_node_is_also_asked_to_keep_an_unconfirmed_output():
+    assert starts(cluster_of(nodes=NODES[:1]))[0].skipping.keeps_output
     assert starts(cluster_of())[0].skipping.keeps_output

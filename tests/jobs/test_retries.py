@@ -326,11 +326,11 @@ def end_map(cluster, task, skipped):
 
 def test_attempts_get_how_many_may_still_be_left_out():
     cluster = cluster_of(splits=8, rules=TaskRules(True, 5), nodes=(A,))
-    assert {start.skipping for start in cluster.all_starts} == {Skipping(5)}
+    assert {start.skipping for start in cluster.all_starts} == {Skipping(5, keeps_output=True)}
     end_map(cluster, 0, 3)
-    assert cluster.all_starts[-1].skipping == Skipping(2)
+    assert cluster.all_starts[-1].skipping == Skipping(2, keeps_output=True)
     none = cluster_of(splits=1, rules=TaskRules(True, 0), nodes=(A,))
-    assert none.all_starts[0].skipping == Skipping(0)
+    assert none.all_starts[0].skipping == Skipping(0, keeps_output=True)
 
 
 def test_up_to_so_many_in_all_tasks():

@@ -159,6 +159,7 @@ class GoodRecords:
         failure = yield from self._map(cursor, inputs, run, rehearses)
         self.is_exhausted = run.is_exhausted
         if run.items:
+            bad_records.doubts.note_result("map")
             if not is_alone and (enough is None or self._length < enough):
                 self._length = choose_length(run.items, start_s)
             yield run.items
@@ -242,17 +243,24 @@ class GoodRecords:
             cursor, batches = self._rereader.read(cursor.number, cursor.number + 1)
             inputs = self.inputs(cursor, *next(batches))
         self._context.tracker.is_alive = True
+        counted = [(count, count.items_out) for count in self._steps.counts]
         failure = yield from self._map(cursor, inputs, run, rehearses)
         if failure is None:
+            self._bad_records.doubts.note_result("map")
             yield run.items
         else:
+            for count, items_out in counted:  # the first try has counted these items
+                count.items_out = items_out
             self._note(cursor, failure, is_repeated=has_failed)
 
     def _note(self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool) -> None:
         bad_records, given = self._bad_records, cursor.task_input()
-        is_confirmed = is_repeated and bad_records.doubts.confirms(cursor.number, failure.fault)
+        record = identify_record(cursor)
+        is_confirmed = is_repeated and bad_records.doubts.confirms(
+            "map", record, failure, cursor.number
+        )
         bad_records.expect(failure)
-        details = identify_record(cursor), failure, given, is_confirmed, cursor.number
+        details = record, failure, given, is_confirmed, cursor.number
         self._report(partial(bad_records.failed, "map", *details))
 
 

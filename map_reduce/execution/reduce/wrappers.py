@@ -107,6 +107,7 @@ class SkippingReduce:
         original = values[:] if type(values) is list else None
         result, failure = self._try(key, values)
         if failure is None:
+            bad_records.doubts.note_result("reduce")
             return result
         position, is_confirmed = key_position(key), False
         is_doubtful = bad_records.needs_second_try(("reduce", position), failure)
@@ -114,7 +115,13 @@ class SkippingReduce:
             result, failure = self._try(key, original)
             if failure is None:
                 return result
-            is_confirmed = bad_records.doubts.confirms(self._keys, failure.fault)
+            is_confirmed = bad_records.doubts.confirms("reduce", position, failure, self._keys)
+        elif is_doubtful and not failure.fault.is_temporary and bad_records.caution < Caution.ALL:
+            # The first call can have changed the values, so a result only shows that the key
+            # can succeed. The failure makes the attempt start over.
+            _, second_failure = self._try(key, values if original is None else original)
+            if second_failure is None:
+                raise failure
         bad_records.failed("reduce", position, failure, _task_input(key, values), is_confirmed)
         return SKIPPED
 

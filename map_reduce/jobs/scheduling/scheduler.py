@@ -619,7 +619,7 @@ class JobScheduler:
             return Skipping(has_other_nodes=True, probe=task.held.unconfirmed.numbers)
         # Managed calls have retries of their own, and a group does not number its records.
         can_probe = self.calls is None and not isinstance(self.spec.splits[task.index], SplitGroup)
-        return replace(skipping, keeps_output=can_probe and skipping.has_other_nodes)
+        return replace(skipping, keeps_output=can_probe)
 
     def _on_given_back(self, event: GivenBack) -> None:
         attempt = self._running.find(event.attempt, event.node)
