@@ -330,3 +330,12 @@ def test_the_items_ahead_are_recalled_when_results_become_large():
     assert not any(feed.recalls for feed in lane.feeds)
     lane.answer(101, bytes(1 << 20))
     assert lane.feeds[-1].recalls
+
+
+def test_a_lane_has_more_items_in_reserve_if_its_node_stores_slowly():
+    story, lane = begin({A: 1}, 100, 2)
+    lane.answer(0)
+    story.tick(0.1)
+    before = len(lane.fed)
+    lane.say(store_s=1.0)
+    assert len(lane.fed) >= before + 5
