@@ -83,10 +83,10 @@ def stable_items(
     them as they were yielded."""
     if all(map(keeps_its_items, inputs)):
         return read(inputs[0]) if len(inputs) == 1 else zip(*map(read, inputs), strict=False)
-    from map_reduce.client.inputs.items.snapshots import Row, take_snapshots
+    from map_reduce.client.inputs.items.snapshots import ZippedItems, take_snapshots
 
     each = [read(one) if keeps_its_items(one) else take_snapshots(read(one)) for one in inputs]
-    return each[0] if len(each) == 1 else map(Row, zip(*each, strict=False))
+    return each[0] if len(each) == 1 else map(ZippedItems, zip(*each, strict=False))
 
 
 def tapered_shares(pieces: int, slots: int) -> list[int]:

@@ -52,13 +52,13 @@ _VALUE_MODULES = ("datetime", "decimal", "fractions", "pathlib", "uuid")
 _DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType)
 
 
-class Row(tuple[Any, ...]):
+class ZippedItems(tuple[Any, ...]):
     """One item or snapshot from each of several inputs."""
 
     __slots__ = ()
 
 
-class Snapshot:
+class ItemSnapshot:
     """An object and its pickle, for this process.
 
     Args:
@@ -75,9 +75,9 @@ class Snapshot:
     has_iterators = False
     compared_bytes = 0.0
 
-    def __init__(self, value: Any, find_part: Callable[[Any], Snapshot | None]) -> None:
+    def __init__(self, value: Any, find_part: Callable[[Any], ItemSnapshot | None]) -> None:
         self.value = value
-        self.parts: dict[int, Snapshot] = {}
+        self.parts: dict[int, ItemSnapshot] = {}
         self.referred_to: dict[int, Any] = {}
         self.contents: dict[int, tuple[int, Any]] = {}
         file = io.BytesIO()
@@ -96,10 +96,10 @@ class Snapshot:
 
     def has_changed(self) -> bool:
         """Whether the object differs from its pickle, apart from the contents of its parts."""
-        now = Snapshot(self.value, lambda value: self.parts.get(id(value)))
+        now = ItemSnapshot(self.value, lambda value: self.parts.get(id(value)))
         return bool(self.data) and now.data != self.data
 
-    def load(self, load_part: Callable[[Snapshot], dict[int, Any]]) -> tuple[Any, Any]:
+    def load(self, load_part: Callable[[ItemSnapshot], dict[int, Any]]) -> tuple[Any, Any]:
         """Return a copy, and the unpickler's memo."""
         loader = _Loader(io.BytesIO(self.data))
         copies = {key: copy[key] for key, part in self.parts.items() if (copy := load_part(part))}
@@ -108,9 +108,9 @@ class Snapshot:
 
 
 def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
-    """Yield each item, a copy of it, or its :class:`Snapshot`."""
+    """Yield each item, a copy of it, or its :class:`ItemSnapshot`."""
     recorder = _Recorder()
-    constants = {Snapshot, *ATOMS}
+    constants = {ItemSnapshot, *ATOMS}
     for item in source:
         if (kind := type(item)) in constants:
             yield item
@@ -130,7 +130,7 @@ def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
 
 def _is_immutable(value: Any, constants: set[Any]) -> bool:
     """Also adds to ``constants`` the types whose objects are all immutable."""
-    kind = type(value)
+    kind: Any = type(value)
     if issubclass(kind, tuple) and not kind.__dictoffset__ and len(value) <= SHORT_LENGTH_MAX:
         return all(type(part) in constants or _is_immutable(part, constants) for part in value)
     package = str(kind.__module__).partition(".")[0]
@@ -142,20 +142,20 @@ def _is_immutable(value: Any, constants: set[Any]) -> bool:
 
 def has_snapshot(item: Any) -> bool:
     """Whether the iterator must stand still while this item is restored and sent."""
-    return Snapshot in map(type, item if type(item) is Row else [item])
+    return ItemSnapshot in map(type, item if type(item) is ZippedItems else [item])
 
 
 def restore(items: Sequence[Any]) -> Sequence[Any]:
     """Return the items as they were yielded. They stay so until their iterator goes on."""
     kinds = kinds_of(items) if type(items) is list else ()
-    if Row in kinds:
+    if ZippedItems in kinds:
         return [*zip(*(restore([*column]) for column in zip(*items, strict=True)), strict=True)]
-    if Snapshot not in kinds:
+    if ItemSnapshot not in kinds:
         return items
     load_part = cache(_load_part)
     seen_ids = set()
 
-    def unwrap(item: Snapshot) -> Any:
+    def unwrap(item: ItemSnapshot) -> Any:
         is_repeated = id(item.value) in seen_ids and get_token(item.value) is None
         seen_ids.add(id(item.value))
         whole = item.parts.get(id(item.value), item)
@@ -164,10 +164,10 @@ def restore(items: Sequence[Any]) -> Sequence[Any]:
         has_changed = any(map(load_part, item.parts.values())) or item.has_changed()
         return item.load(load_part)[0] if has_changed and item.data else item.value
 
-    return [unwrap(item) if type(item) is Snapshot else item for item in items]
+    return [unwrap(item) if type(item) is ItemSnapshot else item for item in items]
 
 
-def _load_part(part: Snapshot) -> dict[int, Any]:
+def _load_part(part: ItemSnapshot) -> dict[int, Any]:
     """Return copies of a part's objects by the ids of these, or nothing if it needs no copy."""
     if not (part.is_part and part.has_changed()):
         return {}
@@ -186,20 +186,20 @@ class _Recorder:
     """Takes the snapshots of one iterator, and finds the parts that its items share."""
 
     def __init__(self) -> None:
-        self._owners: WeakValueDictionary[int, Snapshot] = WeakValueDictionary()
-        self._current: set[Snapshot] = set()  # the parts that were compared for this item
+        self._owners: WeakValueDictionary[int, ItemSnapshot] = WeakValueDictionary()
+        self._current: set[ItemSnapshot] = set()  # the parts that were compared for this item
 
-    def take(self, item: Any) -> Snapshot:
+    def take(self, item: Any) -> ItemSnapshot:
         self._current.clear()
-        return self._note(Snapshot(item, self._find_part))
+        return self._note(ItemSnapshot(item, self._find_part))
 
-    def _note(self, snapshot: Snapshot) -> Snapshot:
+    def _note(self, snapshot: ItemSnapshot) -> ItemSnapshot:
         for key, (_, value) in snapshot.contents.items():
             if _can_be_part(value) and not snapshot.has_iterators:
                 self._owners[key] = snapshot
         return snapshot
 
-    def _find_part(self, value: Any) -> Snapshot | None:
+    def _find_part(self, value: Any) -> ItemSnapshot | None:
         owner = self._owners.get(id(value))
         if owner is None or owner in self._current or owner.compared_bytes > COMPARED_BYTES_MAX:
             return owner
@@ -207,7 +207,7 @@ class _Recorder:
             part = owner
             part.compared_bytes += len(part.data)
         else:
-            part = self._note(Snapshot(value, lambda _: None))
+            part = self._note(ItemSnapshot(value, lambda _: None))
             part.is_part = True
             # A part that has changed once is compared for every item.
             part.compared_bytes = float("-inf") if owner.is_part else 0
@@ -217,7 +217,7 @@ class _Recorder:
 
 def _can_be_part(value: Any) -> bool:
     """Short containers are none, so that settings beside a large object are always compared."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind is str or kind is bytes:
         return len(value) > SMALL_BYTES_MAX
     return len(value) > SHORT_LENGTH_MAX if kind in _CONTAINERS else kind not in ATOMS
@@ -233,8 +233,8 @@ def _is_referred_to(kind: Any) -> bool:
 
 
 class _Pickler(pickle.Pickler):
-    snapshot: Snapshot
-    find_part: Callable[[Any], Snapshot | None]
+    snapshot: ItemSnapshot
+    find_part: Callable[[Any], ItemSnapshot | None]
 
     def persistent_id(self, value: Any) -> int | None:
         kind: Any = type(value)
