@@ -99,7 +99,7 @@ class Command:
             path: value
             for path, value in data.items()
             # A value with a hash of its own, such as a text, changes only by an assignment.
-            if type(value).__hash__ in (None, object.__hash__)
+            if inspect.getattr_static(type(value), "__hash__") in (None, object.__hash__)
             or path[-1] in assigned
             or _differs_from_source(path, value)
         }
