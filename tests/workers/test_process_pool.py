@@ -381,11 +381,11 @@ def test_processes_without_work_end_when_memory_is_short(
         assert process_of(pool) not in (waiting, *clean)
 
 
-def test_all_processes_start_if_work_is_expected(scratch: Path) -> None:
+def test_expected_work_starts_few_forks_or_all_interpreters(scratch: Path) -> None:
     with process_pool(scratch, slots=3) as pool:
         pool.expect()
         pids = spare_pids(pool)
-        assert len(pids) == 3
+        assert len(pids) == (3 if pool._spawner.is_slow else 2)
         pool.expect()
         assert spare_pids(pool) == pids
         assert process_of(pool) in pids

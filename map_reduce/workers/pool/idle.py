@@ -61,6 +61,9 @@ HOLDING_IDLE_S_MAX = 3600.0
 CLEAN_UP_CHECK_S = 0.005
 """How often to check whether processes that clean up have ended."""
 
+FORKED_SPARES_MAX = 2
+"""Small work needs no more processes, and large work does not notice the time that forks take."""
+
 REFILL_DELAY_S = 0.05
 """After a spare process was taken, the next one is started this much later. So the job has the
 processors for itself, and a short script is over by then."""
@@ -93,7 +96,7 @@ class IdleWorkers:
         lock: the pool's lock.
         slots: how many processes can run attempts at the same time.
         spares: how many processes to have ready from the start. Later there are as many as were in
-            use at the same time.
+            use at the same time, but only a few if they are forks.
         gpus: those of the node.
         holding_idle_s_max: how long a process with values waits for its job.
     """
@@ -236,9 +239,14 @@ class IdleWorkers:
 
     def expect(self, processes: int) -> None:
         """Prepare for this many processes in use soon."""
-        self._spares_wanted = max(self._spares_wanted, processes)
+        self._want_spares(processes)
         self._refill_s = 0.0
         self._changed.notify()
+
+    def _want_spares(self, processes: int) -> None:
+        if not self._spawner.is_slow:
+            processes = min(processes, FORKED_SPARES_MAX)
+        self._spares_wanted = max(self._spares_wanted, processes)
 
     def end_job(self, job_id: str) -> None:
         """End the processes of a job that is over. Those in use end when they are given back."""
@@ -298,7 +306,7 @@ class IdleWorkers:
 
     def _assign(self, worker: WorkerHandle, job: JobKey) -> None:
         self._in_use.add(worker)
-        self._spares_wanted = max(self._spares_wanted, len(self._in_use))
+        self._want_spares(len(self._in_use))
         if worker.job is None:
             worker.job, worker.threads = job, self._shares.threads(job)
             now_s = time.monotonic()

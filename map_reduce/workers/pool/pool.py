@@ -198,7 +198,7 @@ class ProcessWorkerPool:
         """Do nothing: the node keeps the outputs."""
 
     def expect(self, tasks: int | None = None) -> None:
-        """Start the missing processes for ``tasks`` tasks. None means one per slot."""
+        """Start spare processes for ``tasks`` tasks. None means a task for each slot."""
         with self._lock:
             if not self._closed:
                 self._idle.expect(self.slots if tasks is None else min(tasks, self.slots))
