@@ -72,6 +72,9 @@ class Timings:
 
 
 def processors() -> int:
+    """Return the number of workers for a pool: as many as a node would have."""
+    if slots := os.environ.get("MR_SLOTS"):
+        return int(slots)
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1

@@ -15,6 +15,7 @@ Shared = tuple[Any, ...]
 
 # lib.measure has this too, but importing it would add to the time of every contender.
 PROCESSORS = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+WORKERS = int(os.environ.get("MR_SLOTS", 0)) or PROCESSORS
 
 _inherited: list[Any] = []
 
@@ -49,7 +50,7 @@ def with_executor(shared: Shared, chunksize: int) -> Iterator[Map]:
 def with_pool(method: str, shared: Shared, chunksize: int) -> Iterator[Map]:
     import multiprocessing
 
-    with multiprocessing.get_context(method).Pool(PROCESSORS) as pool:
+    with multiprocessing.get_context(method).Pool(WORKERS) as pool:
         if shared:
             yield lambda function, items: pool.starmap(function, [(i, *shared) for i in items])
         else:
@@ -65,7 +66,7 @@ def with_tuned_pool(method: str, shared: Shared, chunksize: int) -> Iterator[Map
         call = partial(call_with_inherited, function) if shared else function
         return list(pool.imap(call, items, chunksize))
 
-    with multiprocessing.get_context(method).Pool(PROCESSORS, inherit, shared) as pool:
+    with multiprocessing.get_context(method).Pool(WORKERS, inherit, shared) as pool:
         yield parallel_map
 
 
@@ -78,7 +79,7 @@ def with_joblib(shared: Shared, chunksize: int) -> Iterator[Map]:
         call = delayed(function)
         return list(parallel(call(item, *shared) for item in items))
 
-    with Parallel(PROCESSORS) as parallel:
+    with Parallel(WORKERS) as parallel:
         yield parallel_map
     get_reusable_executor(reuse=True).shutdown()  # so that the workers' processor time counts
 

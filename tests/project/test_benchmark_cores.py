@@ -1,0 +1,31 @@
+"""The model of ``speed/cores``, and its programs at a tiny size."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lib import best_time
+
+RUN = Path(__file__).parents[2] / "benchmarks/run.py"
+pytestmark = pytest.mark.linux
+
+
+def test_an_interval_lasts_as_long_as_its_busiest_process(tmp_path, monkeypatch):
+    processor_s = {1: 0.5, 2: 0.0, 3: 0.0}
+    monkeypatch.setattr(best_time, "read_processor_s", processor_s.get)
+    seen = best_time.Observation()
+    assert seen.add_interval([1, 2, 3], tmp_path) == 0.5
+    processor_s.update({1: 1.5, 2: 0.25, 3: 0.01})
+    (tmp_path / "2").write_bytes(b"." * 100)  # a second of sleep
+    assert seen.add_interval([1, 2, 3], tmp_path) == 1.25
+    assert seen.count_workers() == 1
+
+
+@pytest.mark.slow
+def test_the_shapes_have_the_same_answers_with_a_pool():
+    shapes = "gzip row_group frames after_sort after_aggregate to_pandas iterations calls"
+    flags = f"--slots 3 --scale 0.05 --programs {shapes}".split()
+    output = subprocess.check_output([sys.executable, RUN, "speed/cores", *flags], text=True)
+    assert set(shapes.split()) <= set(output.split())
