@@ -71,23 +71,14 @@ class DoubtfulRecords:
         # By phase, the first records that have failed twice since the last result.
         self._trailing: dict[str, list[tuple[int | str, UserCodeFailure, int]]] = {}
         self._has_results = False
-        self._has_failed = False
         self.has_bad_file = False
         self.keeps_output = skipping.keeps_output
 
     def needs_second_try(self, record: tuple[str, int | str], fault: Fault) -> bool:
         """Whether a second try in this attempt can confirm the error of a record."""
-        is_first = not self._has_failed
-        self._has_failed = True
-        if is_in_script() or hash(record) in self._confirmed:
-            return False
-        if self._is_blamed_on_record(fault):
-            # Any error can be a passing one, but many errors must not double the calls.
-            return is_first
-        return fault.is_temporary and not self._has_other_nodes
-
-    def _is_blamed_on_record(self, fault: Fault) -> bool:
-        return fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes)
+        # Other errors get none: it would repeat the bill and the side effects of a bad record.
+        is_open = fault.is_temporary and hash(record) not in self._confirmed
+        return is_open and not (self._has_other_nodes or is_in_script())
 
     def note_result(self, phase: str) -> None:
         """Note that the process still works, so that it has not caused the failures so far."""
@@ -126,7 +117,9 @@ class DoubtfulRecords:
         """
         if fault is Fault.NODE:
             raise error
-        if is_in_script() or self._is_blamed_on_record(fault):  # a script has no other process
+        if is_in_script():  # there is no other process to try
+            return True
+        if fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes):
             return True
         identifier = hash(record)  # all worker processes have the same hash seed
         self._doubtful[identifier] = None

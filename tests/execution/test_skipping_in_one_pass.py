@@ -117,8 +117,7 @@ def test_good_items_are_called_once_and_batches_stay_full(copies, error, tries):
     results, tally = run(Steps(members, (decode, 0), (model, 16)), [*range(300)])
     assert len(results[None]) == sum(sizes) == 294 * copies
     assert set(sizes[:-1]) == {16}
-    expected = dict.fromkeys(range(7, 300, 50), tries) | {7: 2}
-    assert all(count == expected.get(item[0], 1) for item, count in calls.items())
+    assert all(count == (tries if item[0] % 50 == 7 else 1) for item, count in calls.items())
     assert (tally.records_skipped, tally.items_lost) == (6, 6 * (copies - 1))
 
 
@@ -130,7 +129,7 @@ def test_only_the_batch_that_fails_is_searched():
         return [1 // (number - 13) for number in batch]
 
     _, tally = run(Steps((lambda _: [origin().number], 0), (model, 10)), [[]] * 30)
-    alone = [[number] for number in sorted([*range(10, 20), 13])]
+    alone = [[number] for number in range(10, 20)]
     assert batches == [[*range(10)], [*range(10, 20)], *alone, [*range(20, 30)]]
     assert [(bad.where, bad.record) for bad in tally.skipped] == [("item 13, in step 1", "[]")]
 
@@ -159,9 +158,8 @@ def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
     assert most < 5 * fusion.ITEMS_AT_A_TIME < 30_000
 
 
-@pytest.mark.parametrize("error", [ConnectionResetError, FileNotFoundError, RuntimeError])
-def test_a_second_try_gets_the_record_as_it_was_read(error):
-    errors = [error()]
+def test_a_second_try_gets_the_record_as_it_was_read():
+    errors = [ConnectionResetError()]
 
     def fetch(_, row):
         name = row.pop("name")
@@ -207,20 +205,6 @@ def test_failures_at_the_end_can_come_from_a_broken_value(
     assert len(outcome.doubtful if isinstance(outcome, Failed) else ()) == doubtful
 
 
-@pytest.mark.parametrize("kind", [tuple, list])
-def test_a_key_survives_one_passing_error_with_its_values_unchanged(kind):
-    errors = [RuntimeError()]
-
-    def reduce(key, values):
-        values[0] += kind("y")
-        if errors:
-            raise errors.pop()
-        return "".join(values[0])
-
-    results, _ = run(lambda _, item: [(item, kind("x"))], [*"ab"], reduce)
-    assert results == {"a": "xy", "b": "xy"}
-
-
 def test_a_bad_key_costs_only_itself():
     calls = Counter()
 
@@ -232,4 +216,4 @@ def test_a_bad_key_costs_only_itself():
 
     results, tally = run(lambda _, item: [(item, 1)], [*"abcd"], reduce)
     assert (results, tally.keys_skipped) == ({"a": 1, "d": 1}, 2)
-    assert calls == {"a": 1, "b": 2, "c": 2, "d": 1}
+    assert calls == {"a": 1, "b": 1, "c": 2, "d": 1}

@@ -116,12 +116,6 @@ class SkippingReduce:
             if failure is None:
                 return result
             is_confirmed = bad_records.doubts.confirms("reduce", position, failure, self._keys)
-        elif is_doubtful and not failure.fault.is_temporary and bad_records.caution < Caution.ALL:
-            # The first call can have changed the values, so a result only shows that the key
-            # can succeed. The failure makes the attempt start over.
-            _, second_failure = self._try(key, values if original is None else original)
-            if second_failure is None:
-                raise failure
         bad_records.failed("reduce", position, failure, _task_input(key, values), is_confirmed)
         return SKIPPED
 
