@@ -6,7 +6,7 @@ the workers run:
 - The script's own workers send their records to the script. Each logger with handlers gets a
   stand-in for them (``log_records.py``), which runs their filters and formatters in the context of
   the call. A handler that a module has added on import has a *twin* in the worker. The stand-in
-  replaces the twin, unless a call can depend on what the twin does (:func:`_serves_calls`).
+  replaces the twin, because nobody can tell what a handler would lose or write twice there.
 - Other workers get copies of the plain handlers for standard output and standard error, unless a
   module has given the logger handlers on import.
 
@@ -49,6 +49,7 @@ class _ScriptHandler(NamedTuple):
         kind: is equal for a handler and its twin.
         format_kind: see :func:`_describe_format`.
         formatter: its pickled formatter, if the class of that is the user's.
+        format_state: the digest of its formatter's state (``log_state.py``).
     """
 
     stream: str
@@ -62,6 +63,7 @@ class _ScriptHandler(NamedTuple):
     format_kind: str = ""
     formatter: Mapping[str, bytes] = {}
     record_factory: str = ""
+    format_state: int = 0
 
 
 def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dict[str, Any]:
@@ -134,6 +136,10 @@ def _describe_handler(
     if not forwards:
         return described
     format_kind = _describe_format(handler)
+    if format_kind and formatter is not None:
+        from map_reduce.pickling.log_state import FormatterState
+
+        described = described._replace(format_state=FormatterState(formatter).digest())
     is_sent = format_kind and not _installed_package_of(formatter)
     return described._replace(
         id=id(handler) if len(filters) == len(handler.filters) else None,
@@ -146,8 +152,13 @@ def _describe_handler(
 
 
 def _describe_kind(handler: logging.Handler) -> str:
-    stream = type(getattr(handler, "stream", None)) is io.StringIO
-    return repr((type(handler), getattr(handler, "baseFilename", stream)))
+    return repr((type(handler), getattr(handler, "baseFilename", _writes_to_memory(handler))))
+
+
+def _writes_to_memory(handler: logging.Handler) -> bool:
+    import logging
+
+    return type(handler) is logging.StreamHandler and type(handler.stream) is io.StringIO
 
 
 def _describe_format(handler: logging.Handler) -> str:
@@ -258,74 +269,37 @@ def _make_stand_ins(
     for handler in handlers:
         twin = next((one for one in imported if _describe_kind(one) == handler.kind), None)
         imported = [one for one in imported if one is not twin]
+        if twin is not None and _writes_to_memory(twin):
+            kept.append(twin)  # a call can read its text, and nothing else sees it
         filters = [] if handler.id is None else [*decode_options(handler.filters).values()]
         if handler.id is None or len(filters) < len(handler.filters):
             others.append((handler._replace(id=None), twin))  # the script filters and formats
-            continue
-        receivers = Receivers(logger, only=handler.id)
-        if twin is not None and _serves_calls(twin):
-            _keep_twin(twin, handler, filters, _make_stand_in(receivers, [(handler, twin)]))
-            kept.append(twin)
         elif filters:
-            stand_ins.append(_make_stand_in(receivers, [(handler, twin)]))
+            stand_ins.append(_make_stand_in(Receivers(logger, only=handler.id), [(handler, twin)]))
             stand_ins[-1].filters = filters
+            separate += (handler.id,)
         else:
             others.append((handler, twin))
-            continue
-        separate += (handler.id,)
     if others:
         stand_ins.append(_make_stand_in(Receivers(logger, without=separate), others))
-    return stand_ins + kept  # if a twin raises, the script has got the record
-
-
-def _serves_calls(handler: logging.Handler) -> bool:
-    """Whether a handler keeps a text for the function to read, or runs the user's code, which can
-    raise or need its thread. Files are left to the script, which can rotate them."""
-    import logging
-
-    if isinstance(handler, logging.FileHandler):
-        return False
-    return (
-        is_user_module(sys.modules.get(type(handler).emit.__module__))
-        or type(getattr(handler, "stream", None)) is io.StringIO
-    )
-
-
-def _keep_twin(
-    twin: logging.Handler, described: _ScriptHandler, filters: list[Any], stand_in: logging.Handler
-) -> None:
-    """Give a twin the script's settings, and let it pass on the records that it collects."""
-    from map_reduce.pickling.log_state import forward_collected
-
-    forward_collected(twin, stand_in)
-    twin.setLevel(described.level)
-    if len(twin.filters) != len(filters):
-        twin.filters = filters
-    if described.line_format not in (None, getattr(twin.formatter, "_fmt", None)):
-        twin.setFormatter(_make_formatter(described))
-    elif _describe_format(twin) != described.format_kind:
-        twin.setFormatter(decode_options(described.formatter).get(_FORMATTER, twin.formatter))
+    return stand_ins + kept
 
 
 def _find_format(
     handler: _ScriptHandler, twin: logging.Handler | None
 ) -> Callable[[logging.LogRecord], str | None] | None:
     """Return a function that formats as this handler does, if the worker can have one."""
-    from map_reduce.pickling.log_state import StateWatcher
+    from map_reduce.pickling.log_state import WorkerFormatter
 
     if not handler.format_kind or handler.record_factory != _name_record_factory():
         return None  # another factory adds other fields
-    if twin is not None and _describe_format(twin) == handler.format_kind:
-        return twin.format
-    if (formatter := decode_options(handler.formatter).get(_FORMATTER)) is None:
-        return None
-    watcher = StateWatcher(formatter, "format")
-
-    def format_record(record: logging.LogRecord) -> str | None:
-        text = watcher.call(formatter.format, record)
-        return None if watcher.has_collected else text  # only the script can number all lines
-
-    return format_record
+    imported = None
+    if twin is not None and twin.formatter and _describe_format(twin) == handler.format_kind:
+        imported = WorkerFormatter(twin.formatter, handler.format_state)
+        if imported.has_matched:
+            return imported
+    sent = decode_options(handler.formatter).get(_FORMATTER)
+    return imported if sent is None else WorkerFormatter(sent, handler.format_state)
 
 
 def _make_stand_in(

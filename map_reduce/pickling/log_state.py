@@ -1,80 +1,75 @@
-"""Notices that a log handler or a formatter collects or counts records in memory.
+"""Decides whether a worker's copy of a log formatter can stand in for the script's.
 
-The script can read what such an object has collected, so its own copy needs the records too. An
-object that only writes them somewhere must not get them in both processes.
+Only the copy sees the context of a call. But only the script's formatter can number all lines, and
+it can have settings that the worker lacks, such as the words to hide.
 """
 
 from __future__ import annotations
 
-import inspect
-import io
-import itertools
-from collections import deque
-from collections.abc import Callable
-from contextlib import nullcontext
-from functools import partial
-from logging import Handler, LogRecord
-from queue import Queue, SimpleQueue
+import sys
+from itertools import count
+from logging import Formatter, LogRecord
+from types import FunctionType, ModuleType
 from typing import Any
 
-_usual_handle = Handler.handle
-
-_watched: dict[int, tuple[StateWatcher, Handler]] = {}
-"""The watcher and the stand-in of a handler, by its ``id``."""
-
-
-def forward_collected(handler: Handler, stand_in: Handler) -> None:
-    """Give the stand-in the records of this handler, if that collects them."""
-    _watched[id(handler)] = StateWatcher(handler, "emit"), stand_in
-    # The script's state arrives later, and would undo a change of the handler or of its class.
-    Handler.handle = _handle  # type: ignore[method-assign]
+from map_reduce.pickling.comparison import digest_state
+from map_reduce.pickling.ownership import is_user_module
+from map_reduce.util.bytecode import inner_code
 
 
-def _handle(self: Handler, record: LogRecord) -> Any:
-    if id(self) not in _watched:
-        return _usual_handle(self, record)
-    watcher, stand_in = _watched[id(self)]
-    with self.lock or nullcontext():
-        passed = watcher.call(partial(_usual_handle, self), record)
-    if passed and watcher.has_collected:
-        stand_in.emit(passed if isinstance(passed, LogRecord) else record)
-    return passed
+class FormatterState:
+    """A formatter's attributes, and the variables that the user's code in it names."""
+
+    def __init__(self, formatter: Formatter) -> None:
+        self._formatter = formatter
+        self._variables: dict[tuple[int, str], Any] = {}  # their namespaces
+        for kind in type(formatter).__mro__:
+            if is_user_module(sys.modules.get(kind.__module__)):
+                self._add(vars(kind), [name for name in vars(kind) if not name.startswith("__")])
+
+    def _add(self, namespace: Any, names: list[str]) -> None:
+        for name in names:
+            if name not in namespace or (id(namespace), name) in self._variables:
+                continue
+            self._variables[id(namespace), name] = namespace
+            value = namespace[name]
+            if type(value) is ModuleType and is_user_module(value):
+                self._add(vars(value), names)
+            elif type(value) is FunctionType and is_user_module(sys.modules.get(value.__module__)):
+                codes = inner_code(value.__code__)
+                self._add(value.__globals__, [used for code in codes for used in code.co_names])
+
+    def digest(self) -> int:
+        """Return a number that is equal in all processes for equal values."""
+        values = [(name, namespace.get(name)) for (_, name), namespace in self._variables.items()]
+        return sum(
+            digest_state((name, repr(value) if type(value) is count else value), _package_of(value))
+            for name, value in [*values, *vars(self._formatter).items()]
+        )
 
 
-class StateWatcher:
-    """Watches an object's attributes, and the global variables that one of its methods names.
-
-    Attributes:
-        has_collected: whether any call has changed a number or the size of a collection.
-    """
-
-    def __init__(self, owner: object, name: str) -> None:
-        self.has_collected = False
-        self._owner = owner
-        self._name = name
-
-    def call(self, function: Callable[[LogRecord], Any], record: LogRecord) -> Any:
-        """Call the function, and note whether it has collected something."""
-        before = set() if self.has_collected else self._measure()
-        result = function(record)
-        self.has_collected = self.has_collected or not before <= self._measure()
-        return result
-
-    def _measure(self) -> set[tuple[str, object]]:
-        function = inspect.unwrap(getattr(type(self._owner), self._name))
-        names = function.__code__.co_names if inspect.isfunction(function) else ()
-        values = {name: function.__globals__.get(name) for name in names}
-        values |= {**vars(type(self._owner)), **vars(self._owner)}
-        return {(name, size) for name in values if (size := _size_of(values[name])) is not None}
+def _package_of(value: object) -> str:
+    """Return the user's package that defines this object's class, or ""."""
+    module = type(value).__module__
+    return module.partition(".")[0] if is_user_module(sys.modules.get(module)) else ""
 
 
-def _size_of(value: object, *, is_nested: bool = False) -> object:
-    if isinstance(value, dict) and not is_nested:  # such as a count for each level
-        return tuple(_size_of(entry, is_nested=True) for entry in [*value.values()])
-    if isinstance(value, list | set | dict | deque):
-        return len(value)
-    if isinstance(value, Queue | SimpleQueue):
-        return value.qsize()
-    if isinstance(value, io.StringIO) and not value.closed:
-        return value.tell()
-    return repr(value) if isinstance(value, int | itertools.count) else None
+class WorkerFormatter:
+    """Formats records once the formatter has the script's state, and until it changes that."""
+
+    def __init__(self, formatter: Formatter, script_digest: int) -> None:
+        self._formatter = formatter
+        self._state = FormatterState(formatter)
+        self._script_digest = script_digest
+        self._has_counted = False
+        self.has_matched = self._state.digest() == script_digest
+
+    def __call__(self, record: LogRecord) -> str | None:
+        """Return the record's text, or None if the script has to format it."""
+        before = self._state.digest()
+        self.has_matched |= before == self._script_digest  # a job's variables arrive late
+        if self._has_counted or not self.has_matched:
+            return None
+        text = self._formatter.format(record)
+        self._has_counted = self._state.digest() != before
+        return None if self._has_counted else text

@@ -133,7 +133,7 @@ def test_items_of_one_origin_are_no_repetitions(server, caplog):
     assert caplog.messages.count("refunded") == 100
 
 
-def test_skipping_a_bad_record_logs_only_its_second_try_again(server, caplog):
+def test_skipping_a_bad_record_logs_nothing_twice(server, caplog):
     def invert(number):
         log.info("sees %d", number)
         return 1 / number
@@ -142,7 +142,7 @@ def test_skipping_a_bad_record_logs_only_its_second_try_again(server, caplog):
     with pytest.warns(UserWarning, match="skipped"):
         assert len(items.map(invert).collect()) == 3
     assert [m for m in caplog.messages if m.startswith("sees")] == [
-        f"sees {n}" for n in (2, 1, 0, 0, 4)
+        f"sees {n}" for n in (2, 1, 0, 4)
     ]
 
 
@@ -352,59 +352,57 @@ def test_handlers_that_are_added_in_the_worker_emit_each_line_once(tmp_path: Pat
 
 
 SHOP = """
-import io, logging, sqlite3, threading
+import io, logging, threading
 
 call = threading.local()
 text = io.StringIO()
+run = "no run"
+seen = []
 
 class WithOrder(logging.Formatter):
     def format(self, record):
-        return call.order
+        return " ".join([call.order, *self.tags])
 
-class Collecting(logging.Handler):
-    def __init__(self):
-        super().__init__()
-        self.seen = []
+class WithRun(logging.Formatter):
+    def format(self, record):
+        return run
+
+class Calling(logging.Handler):
+    def emit(self, record):
+        self.callback(self.format(record))
+
+class Counting(logging.Handler):
+    lines = 0
 
     def emit(self, record):
-        self.seen.append(record.getMessage())
-
-class Storing(logging.Handler):
-    def __init__(self):
-        super().__init__()
-        self.database = sqlite3.connect("log.db", isolation_level=None, timeout=60)
-        self.database.execute("CREATE TABLE IF NOT EXISTS log (message)")
-
-    def emit(self, record):
-        self.database.execute("INSERT INTO log VALUES (?)", [record.getMessage()])
-
-class Strict(logging.Handler):
-    def emit(self, record):
-        raise ValueError("strict")
+        self.lines += 1
+        with open("counted", "a") as file:
+            file.write(record.getMessage())
 
 log = logging.getLogger("shop")
-file, storing = logging.FileHandler("log"), Storing()
+file = logging.FileHandler("log")
 file.setFormatter(WithOrder())
-collecting = Collecting()
-log.handlers = [file, collecting, logging.StreamHandler(text), storing, Strict()]
+file.formatter.tags = []
+calling = Calling()
+calling.callback = seen.append
+calling.setFormatter(WithRun())
+log.handlers = [file, calling, logging.StreamHandler(text), Counting()]
 
 def ship(order):
     call.order = order
-    try:
-        log.warning(order.lower())
-    except ValueError as error:
-        return collecting.seen[-1], text.getvalue().split()[-1], str(error)
+    log.warning(order.lower())
+    return text.getvalue().split()[-1]
 """
 
 SHIPPING = """
 import shop
 from map_reduce import ServerInterface
 
+shop.run = "monday"
+shop.file.formatter.tags.append("urgent")
 with ServerInterface(quiet=True, slots=1) as server:
-    for result in server.map(shop.ship, ["A", "B"]):
-        print(*result)
-print(*shop.collecting.seen, *shop.text.getvalue().split())
-print(*(message for message, in shop.storing.database.execute("SELECT * FROM log")))
+    print(*server.map(shop.ship, ["A", "B"]))
+print(*shop.seen, *shop.text.getvalue().split())
 """
 
 
@@ -414,9 +412,10 @@ def test_the_handlers_of_a_module_work_as_in_a_plain_loop(tmp_path: Path):
     done = subprocess.run(
         [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S
     )
-    assert done.stdout.splitlines() == ["a a strict", "b b strict", "a b a b", "a b"], done.stderr
+    assert done.stdout.splitlines() == ["a b", "monday monday a b"], done.stderr
     assert "Logging error" not in done.stderr
-    assert (tmp_path / "log").read_text() == "A\nB\n"
+    assert (tmp_path / "log").read_text() == "A urgent\nB urgent\n"
+    assert (tmp_path / "counted").read_text() == "ab"
 
 
 NESTED = """
