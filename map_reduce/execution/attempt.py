@@ -67,6 +67,7 @@ from map_reduce.execution.map.task import MappedSplit, MapPhase
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.reduce.formatting import create_result_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.reduce.partition_window import PartitionWindow
 from map_reduce.execution.reduce.reducer import ReducePhase
 from map_reduce.execution.shuffle.key_errors import to_key_failure
 from map_reduce.execution.shuffle.memory import MemoryGauge, SpillGauge, spill_threshold
@@ -150,6 +151,8 @@ def run_attempt(
     """
     attempt = order.shown_attempt
     tracker.window = create_window(order.work)
+    if isinstance(order.work, MapWork | WholeWork) and order.work.has_idle_slots:
+        tracker.has_idle_slots = True
     if order.search is not None:
         tracker.window.rest = order.search.rest
     advice = memory_advice(order.rules.memory_mb_max)
@@ -514,12 +517,16 @@ class _Attempt:
         partitions = range(work.first_partition, work.last_partition)
         names = source_names(work)
         sources = ShuffleReader(self._local.sources, names, partitions)
+        tracker = self._tracker
+        if not tracker.partitions.last:  # a later pass must leave out what the first has given back
+            tracker.partitions = PartitionWindow(
+                sources.filled, work.last_partition, is_divisible=work.is_divisible
+            )
         with self._reduce_task() as task:
-            self._tracker.partitions_left = sources.filled
-            for partition in partitions:
-                self._tracker.partitions_left -= sources.has(partition)
+            for partition in tracker.partitions:
                 task.add(sources.segments(partition))
-            return self._finish_reduce(task, task.values_in, task.bytes_in, 0)
+            output, path = self._finish_reduce(task, task.values_in, task.bytes_in, 0)
+        return replace(output, last_partition=tracker.partitions.last), path
 
     def _map_and_reduce(self, work: WholeWork) -> tuple[MapOutput | ReduceOutput, Path | None]:
         with self._spiller(work.partitions) as spiller:

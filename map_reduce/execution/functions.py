@@ -5,13 +5,13 @@ Every process does this, so all that it needs is imported here, and thus in the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from map_reduce import reducers
-from map_reduce.counters import PlainSum
+from map_reduce.counters import PerTask, PlainSum
 from map_reduce.errors import FunctionError
 from map_reduce.execution.error_text import memory_advice
 from map_reduce.execution.failures import release_frames
@@ -28,7 +28,9 @@ from map_reduce.pickling.module_loader import find_endless_import
 from map_reduce.util.environment import known_secrets, receive_secrets
 
 if TYPE_CHECKING:
+    from map_reduce.execution.batches import Batch
     from map_reduce.execution.calls.function import ManagedFunction
+    from map_reduce.execution.record_steps import ItemSkipper
     from map_reduce.readers.columns.cells import FigureFields
     from map_reduce.util.text_traps import GroupKeys
 
@@ -56,8 +58,11 @@ class LoadedFunctions(NamedTuple):
         group_keys: gets the keys that are reduced, for a warning.
         unread: columns that the rows for ``map`` can lack, unless a bad one has to be shown.
         has_steps: whether a reduce that flattens runs functions of the user.
+        skipper: that of the borders among these functions, if there are any.
         batch_records: how many records fill the first batch of ``map``; 1 if that is unknown.
         has_batches: whether ``map`` calls a function of the user with batches.
+        shows_borders: whether results can depend on where map tasks end.
+        recut: turns the records that are read into those that ``map`` takes and a task counts.
     """
 
     map: Callable[[Any, Any], Any]
@@ -76,8 +81,11 @@ class LoadedFunctions(NamedTuple):
     group_keys: GroupKeys | None = None
     unread: tuple[str, ...] = ()
     has_steps: bool = False
+    skipper: ItemSkipper | None = None
     batch_records: int = 1
     has_batches: bool = False
+    shows_borders: bool = False
+    recut: Callable[[Iterator[Batch]], Iterator[Batch]] | None = None
 
 
 def load_functions(
@@ -173,10 +181,23 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
 def assemble_functions(given: JobFunctions) -> LoadedFunctions:
     """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
     asks for it, values are sorted for reduce, and its results are formatted as text."""
-    functions = _add_combiner(given)._replace(converters=given.converters)
+    shows_borders = isinstance(given.map, PerTask) or reducers_show_borders(
+        given.reduce, given.combine
+    )
+    functions = _add_combiner(given)._replace(
+        converters=given.converters, shows_borders=shows_borders
+    )
     if given.save_as:
         return functions._replace(reduce=FormattingReduce(functions.reduce, given.save_as))
     return functions
+
+
+def reducers_show_borders(reduce: Any, combine: Any) -> bool:
+    """Whether results can depend on which values are combined first, as a sum of floats does.
+    The combiners that ready-made reducers add are exact."""
+    if isinstance(reduce, reducers.Reducer) and combine in (None, reduce):
+        return reduce.combines and reduce.has_user_code
+    return combine is not None
 
 
 def _add_combiner(given: JobFunctions) -> LoadedFunctions:

@@ -17,6 +17,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import Origin, OriginSource
+from map_reduce.execution.reduce.partition_window import SPLIT_REDUCE_S_MIN, PartitionWindow
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.work import Rest
@@ -24,9 +25,6 @@ from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
-
-SPLIT_REDUCE_S_MIN = 0.2
-"""Keys that take less time together are not worth several tasks."""
 
 SPLIT_GAIN_MIN = 2
 """The remaining keys must take at least this multiple of the time that the attempt has run."""
@@ -99,9 +97,10 @@ class ProgressTracker:
         inbox: gets the items of a lane with their files; in the script, also its calls.
         reply_parts: gets the parts of the reply to a lookup.
         is_stopped: whether the process only cleans up before its end, so no call may begin.
+        has_idle_slots: whether other slots could take over some of its work.
         is_preempted: whether another job needs the slot, so that records are to be given back.
         has_told_origin: whether the job's functions have asked where a record comes from.
-        partitions_left: how many partitions with keys follow the one that is being reduced.
+        partitions: those that a reduce task has; the watcher can give some back.
         is_alive: whether the job's functions have given a sign of life since the last report.
         steps: measures the steps, if the task is one of a pipeline.
     """
@@ -122,9 +121,10 @@ class ProgressTracker:
         self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.reply_parts: SimpleQueue[bytes] = SimpleQueue()
         self.is_stopped = False
+        self.has_idle_slots = False
         self.is_preempted = False
         self.has_told_origin = False
-        self.partitions_left = 0
+        self.partitions = PartitionWindow([], 0)
         self.is_alive = False
         self.steps: StepMeter | None = None
         self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
@@ -169,13 +169,13 @@ class ProgressTracker:
         It must take far longer than the time that this would lose.
         """
         batch = self._batch
-        if batch.since_s is None or self._has_proposed_split:
+        if batch.since_s is None or self._has_proposed_split or self.partitions.is_divisible:
             return None
         started = batch.position() + 1
         spent_s = now_s - max(batch.since_s, self.window.paused_until_s)
         if not started or spent_s < FIRST_CHECK_S:
             return None
-        left_s = spent_s / started * (batch.length - started + self.partitions_left)
+        left_s = spent_s / started * (batch.length - started + self.partitions.left)
         if left_s < max(SPLIT_REDUCE_S_MIN, SPLIT_GAIN_MIN * (now_s - self._start_s)):
             return None
         self._has_proposed_split = True

@@ -1,6 +1,6 @@
 """Lets a map task give its remaining records to other workers.
 
-The mapping thread takes records from an iterator in C. If the records are slow
+The mapping thread takes records from an iterator in C. If slots are idle or the records are slow
 (``jobs/scheduling/scheduler.py``), or another job needs the slot (``workers/pool/fair_queue.py``),
 the watching thread can *give back* those that have not begun: it takes all that are left from the
 same iterator, in one call into C code that nothing can interrupt. So each record is taken by
@@ -24,10 +24,13 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.shuffle.memory import BatchSizer
-from map_reduce.messages.work import Rest
+from map_reduce.messages.work import SHARED_S_MIN, Rest
 
 FIRST_CHECK_S = 0.02
 """An attempt that has mapped for less time cannot be judged yet."""
+
+PACE_KNOWN_S = 0.1
+"""After this time, the pace of quick records is known well enough to predict the time left."""
 
 STUCK_S = 0.1
 """A record that takes longer is heavy, even after many light ones."""
@@ -54,6 +57,7 @@ class _BatchPosition(NamedTuple):
     records: int
     bytes_before: int
     bytes_in: int
+    buffered: int  # how many records have come since ``bytes_in`` last grew
 
     def bytes_at(self, index: int) -> int:
         """The bytes of the split before this record. All records count as equally long."""
@@ -118,6 +122,18 @@ def should_give_back(
     return record_s > patience_s and left * record_s >= REST_S_MIN
 
 
+def is_worth_sharing(spent_s: float, started: int, left: float, reading_s: float) -> bool:
+    """Whether idle slots should take over the records that an attempt has not begun.
+
+    Each of them has to repeat the reading so far, which has taken ``reading_s``. So work that is
+    mostly reading gains nothing, and half of the rest must take longer than that. The other
+    arguments are those of :func:`should_give_back`.
+    """
+    if not started or spent_s < max(PACE_KNOWN_S, reading_s):
+        return False
+    return left * spent_s / started >= SHARED_S_MIN + 2 * reading_s
+
+
 def _is_record_batch(batch: Batch) -> bool:
     values = batch.values
     return type(values) is list and len(values) == 1 and type(values[0]).__name__ == "RecordBatch"
@@ -135,6 +151,8 @@ class RecordWindow:
 
     Attributes:
         batch_records: how many records fill a batch of the task's steps.
+        shows_borders: whether results can depend on where tasks end. Idle slots are then no
+            reason to give records back.
     """
 
     def __init__(
@@ -147,6 +165,7 @@ class RecordWindow:
         self.rest: Rest | None = None  # what was given back
         self.has_ended_early = False
         self.batch_records = 1
+        self.shows_borders = False
         self._kept_before: float = 0  # no record before this one is given back
         self._first = first
         self._last = last
@@ -194,11 +213,12 @@ class RecordWindow:
         """
         self.close()
         self.has_ended_early = self._is_cut = False
-        number = bytes_in = 0
+        number = bytes_in = buffered = 0
         for batch in self._timed(batches):
             if self._last is not None and number >= self._last:
                 return  # one batch late, so that the reader of the batches also sees their end
-            read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in)
+            buffered = 0 if batch.bytes_in > bytes_in else buffered + len(batch.values)
+            read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in, buffered)
             number, bytes_in = number + read.records, batch.bytes_in
             start = max(0, self._first - read.number)
             end = (
@@ -339,7 +359,12 @@ class RecordWindow:
             self._part = self._since_s = None
 
     def give_back(
-        self, now_s: float, *, is_preempted: bool = False, is_full: bool = False
+        self,
+        now_s: float,
+        *,
+        is_preempted: bool = False,
+        is_full: bool = False,
+        has_idle_slots: bool = False,
     ) -> Rest | None:
         """Give back the records that have not begun, if that is worthwhile. Returns them.
 
@@ -348,6 +373,7 @@ class RecordWindow:
         Args:
             is_preempted: give them back however fast they are, unless the window must keep them.
             is_full: do so even if they are very little work, because the output is large enough.
+            has_idle_slots: give back quick records too, if they take long together.
         """
         with self._lock:
             part = self._part
@@ -359,6 +385,7 @@ class RecordWindow:
             started = read.number + taken - self._first
             end = part.end if self._last is None else min(part.end, self._last - read.number)
             left = end - taken + self._estimate_unread(read)
+            expected = read.number + taken + round(left)
             if self._last_check[0] != started:
                 self._last_check = started, now_s
             spent_s, current_record_s = (
@@ -378,8 +405,12 @@ class RecordWindow:
                 filling, together = 0, 1
             left = max(0, left - filling)
             is_due = is_full and started and left and math.isfinite(patience_s)
+            is_due = is_due or should_give_back(
+                spent_s, started, left, patience_s, current_record_s
+            )
+            may_share = has_idle_slots and math.isfinite(patience_s) and not self.shows_borders
             if not (
-                is_due or should_give_back(spent_s, started, left, patience_s, current_record_s)
+                is_due or (may_share and is_worth_sharing(spent_s, started, left, self._reading_s))
             ):
                 return None
             last, taken = self._last, self._take_unbegun(part)
@@ -394,6 +425,8 @@ class RecordWindow:
                 kept_bytes=self._bytes_before + read.bytes_at(taken) - self._first_bytes,
                 record_s=spent_s / started,
                 read_s=max(0.0, self._start_s - self._created_s),
+                expected=expected,
+                is_for_idle_slots=not is_due,
             )
             return self.rest
 
@@ -402,6 +435,7 @@ class RecordWindow:
         if self._last is not None:
             return max(0, self._last - read.number - read.records)
         if not read.bytes_in:
-            return 0.0
+            return read.buffered
         each_bytes = read.bytes_in / (read.number + read.records)
-        return max(0, self._size_bytes - read.bytes_in) / each_bytes
+        # A decompressor reads ahead, perhaps all of the file. On average, half of that is used up.
+        return read.buffered + max(0, self._size_bytes - read.bytes_in) / each_bytes

@@ -40,7 +40,14 @@ class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):
     allowance: Allowance
 
 
-Order = StartAttempt | StopAttempt | AllowCalls
+class ShareAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Tell a map attempt that slots are idle, so that it shares a long rest. -> Done, No"""
+
+    attempt: AttemptId
+    epoch: int
+
+
+Order = StartAttempt | StopAttempt | AllowCalls | ShareAttempt
 
 
 class OrderAttempts(NodeRequest, frozen=True):

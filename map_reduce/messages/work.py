@@ -15,8 +15,8 @@ from map_reduce.messages.tally import Skipping, Suspect, Tally
 HEAVY_S = 0.001
 """A record that takes less than this on average is not heavy."""
 
-MANY_RECORDS = 256
-"""If a task has this many records, they are assumed to be light until they prove to be heavy."""
+SHARED_S_MIN = 0.5
+"""If slots are idle, an attempt shares its records with them if this much work is left."""
 
 SAMPLE_SPLITS_MAX = 64
 
@@ -95,7 +95,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     ends_with_columns: bool = False  # the last line of a job's CSV is no row, but ``FileColumns``
     is_as_job: bool = False  # a pipeline has written this file as a job would
     is_staged: bool = False  # it only lists files: see ``execution/pipeline/staging.py``
-    span: PartSpan | None = None  # only in a stage that streams
+    span: PartSpan | None = None  # only if its stage streams, or writes files and is divided
 
     @property
     def size_bytes(self) -> int:
@@ -228,6 +228,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     cache: CacheWork | None = None
     calls: CallWork | None = None
     stores_soon: bool = False
+    has_idle_slots: bool = False  # as in WholeWork
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -247,6 +248,8 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     There can be as many sources as map tasks, so their common parts are stored once. For each
     source, ``rows`` has the index of its node in ``nodes``, its name without the ``prefix``, its
     offset and its length. This takes about 20 bytes; a Source takes 100.
+
+    If it ``is_divisible``, a long attempt gives back the partitions that it has not begun.
     """
 
     first_partition: int
@@ -255,6 +258,7 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     prefix: str
     nodes: tuple[Address, ...]
     rows: tuple[tuple[int, str, int, int], ...]
+    is_divisible: bool = False
 
     def __post_init__(self) -> None:
         if not {row[0] for row in self.rows} <= set(range(len(self.nodes))):
@@ -299,6 +303,7 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     patience_s: float = HEAVY_S
     partitions: int = 1
     input: Count = 0  # as in MapWork
+    has_idle_slots: bool = False  # if so, it also gives back quick records that take long together
 
 
 Work = CheckWork | SampleWork | CountWork | MapWork | LaneWork | ReduceWork | WholeWork
@@ -358,10 +363,12 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
 
     Records before ``known`` are known to exist, and more can follow. ``kept_bytes`` is the part of
     the input that the attempt keeps. So far, a record took ``record_s`` on average; reading the
-    split up to ``first`` took ``read_s``, and will take it again.
+    split up to ``first`` took ``read_s``, and will take it again. The attempt's records are
+    ``expected`` to end before that number. ``is_for_idle_slots``: they are given back only because
+    slots are idle.
 
     If ``first`` is 0, the attempt reduces, and keeps all its keys: they are slow, so it would be
-    worthwhile to start over with several tasks.
+    worthwhile to start over with several tasks. Otherwise, a reduce attempt counts in partitions.
     """
 
     first: Count
@@ -369,6 +376,8 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
     kept_bytes: Count
     record_s: Seconds
     read_s: Seconds
+    expected: Count = 0
+    is_for_idle_slots: bool = False
 
 
 class BatchSearch(msgspec.Struct, frozen=True, array_like=True):
@@ -496,6 +505,7 @@ class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     counts: Counts
     tally: Tally = Tally()
     unconfirmed: Unconfirmed | None = None  # as in MapOutput, if the attempt has also mapped
+    last_partition: Count = 0  # before which it has ended; 0 if it has also mapped
 
 
 class Checked(msgspec.Struct, frozen=True, tag=True, array_like=True):

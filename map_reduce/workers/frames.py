@@ -73,6 +73,12 @@ class Preempt(_Frame, frozen=True):
     is_wanted: bool  # False: no longer
 
 
+class SlotsIdle(_Frame, frozen=True):
+    """Other slots could take over the records that this attempt has not begun."""
+
+    number: int
+
+
 class SetAllowance(_Frame, frozen=True):
     """The allowance of an attempt. The first one comes just before its Run."""
 
@@ -207,7 +213,7 @@ class Ended(_Frame, frozen=True):
     written: int = 0
 
 
-ToWorker = Run | Recall | Preempt | SetAllowance | FeedItems | LookupReply | CleanUp
+ToWorker = Run | Recall | Preempt | SlotsIdle | SetAllowance | FeedItems | LookupReply | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
 _AboutAttempt = Report | GaveBack | EntryMade | Answered | LookUp | Recalled | Ended
 FromWorker = _AboutValues | _AboutAttempt | Ready | Imported

@@ -122,6 +122,7 @@ class Assignment(msgspec.Struct, eq=False):
     calls: "CallLink | None" = None
     look_up: Callable[[bytes], None] = lambda request: None
     supervised: Callable[[], AbstractContextManager[None]] = nullcontext
+    has_idle_slots: Callable[[], bool] = lambda: False  # by its master's word since the order
     number: int = -1  # unique in the pool, which sets it
     stopped: bool = False
     is_preempted: bool = False  # another job needs its slot

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import chain
 
-from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect, Start, Stop, Withdraw
+from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect, Share, Start, Stop, Withdraw
 from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
@@ -163,6 +163,7 @@ class FakeCluster:
         self.all_starts: list[Start] = []
         self.stops: list[Stop] = []
         self.withdrawals: list[Withdraw] = []  # to be answered
+        self.shares: list[Share] = []
         self.events: list[Event] = []
         self.ending: JobEnd | None = None
         self.backups = 0
@@ -188,6 +189,8 @@ class FakeCluster:
                     node.running.pop(effect.attempt, None)
             elif isinstance(effect, Withdraw):
                 self.withdrawals.append(effect)
+            elif isinstance(effect, Share):
+                self.shares.append(effect)
             elif isinstance(effect, Commit):
                 self.batches.append(effect)
                 self.all_batches.append(effect)
@@ -228,6 +231,7 @@ class FakeCluster:
         if ledger.ending is not None:
             return  # nothing is left to be taken over
         bounds = {"attempts_max": old.limits.attempts_max, "losses_max": old.limits.losses_max}
+        bounds["backups"] = old.limits.backups
         self.scheduler = scheduler_of(
             old.spec, old.epoch + 1, self.now_s, stage=old.ledger.stage, **bounds
         )
@@ -303,6 +307,21 @@ class FakeCluster:
         """The attempt would leave some of its keys to others; what its node reports."""
         return GivenBack(attempt, attempt.epoch, at, Rest(0, 0, 0, 0.05, 0.0))
 
+    def dividing_reducers(self) -> list[tuple[Member, AttemptId]]:
+        """The attempts that can still give partitions back."""
+        return [
+            (at, attempt)
+            for at, node in self.nodes.items()
+            for attempt, work in node.running.items()
+            if isinstance(work, ReduceWork) and work.is_divisible and not node.ends[attempt]
+        ]
+
+    def give_back_partitions(self, at: Member, attempt: AttemptId, number: int = 0) -> GivenBack:
+        """The attempt keeps one partition, or up to ``number`` more; what its node reports."""
+        work = self.nodes[at].running[attempt]
+        later = range(work.first_partition + 1, work.last_partition)
+        return self.give_back(at, attempt, later[number % len(later)], later.stop)
+
     def records_of(self, at: Member, attempt: AttemptId) -> range:
         """Those that an attempt at a map has."""
         end = self.nodes[at].ends.get(attempt)
@@ -337,6 +356,7 @@ class FakeCluster:
         assert isinstance(work, ReduceWork | WholeWork)
         sizes = enumerate(sizes_of(0, work.partitions))
         pieces = [(0, 0, RECORDS, partition) for partition, size in sizes if size]
+        last = 0
         if isinstance(work, ReduceWork):
             useless = tuple(source for source in work.sources if source.name in self.useless)
             if useless and len(useless) < len(work.sources):
@@ -350,8 +370,11 @@ class FakeCluster:
                 records = self.records.get(source.name, range(RECORDS))
                 split = holders[0].outputs[source.name]
                 pieces += self._cut(split, records, work, source.offset, source.length_bytes)
+            last = node.ends.get(attempt) or work.last_partition
+            pieces = [piece for piece in pieces if piece[-1] < last]
         part = OutputPart(len(pieces), json.dumps(pieces).encode(), None)
-        return ReduceOutput(part, Counts(10, 100), tally_of(attempt, node.skipping[attempt]))
+        tally = tally_of(attempt, node.skipping[attempt])
+        return ReduceOutput(part, Counts(10, 100), tally, last_partition=last)
 
     @staticmethod
     def _cut(
@@ -407,6 +430,8 @@ class FakeCluster:
         stored = [[tuple(piece) for piece in json.loads(part.inline)] for part in self.ending.parts]
         for pieces in stored:
             assert pieces == sorted(pieces), "sources are not in the order of the input"
+        lowest = [min(piece[-1] for piece in pieces) for pieces in stored if pieces]
+        assert lowest == sorted(lowest), "parts are not in the order of the partitions"
         mapped: dict[tuple[int, int], list[int]] = {}
         for split, first, last, partition in sorted(piece for pieces in stored for piece in pieces):
             mapped.setdefault((split, partition), []).extend(range(first, last))

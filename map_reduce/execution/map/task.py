@@ -161,6 +161,8 @@ class MapPhase:
     ) -> MappedSplit:
         note = self._note
         self._tracker.window.batch_records = self._functions.batch_records
+        has_cached_batches = self._reader is not None and self._functions.has_batches
+        self._tracker.window.shows_borders = self._functions.shows_borders or has_cached_batches
         wanted, grouper = self._find_wanted_cells(), None
         if wanted is not None and wanted.scans:
             grouper = self._new_grouper(wanted.function)
@@ -237,7 +239,8 @@ class MapPhase:
         if bad_records is not None:
             read = partial(read, keep_bad=True, is_bad=bad_records.is_bad_file)
         if self._reader is None or not isinstance(work, MapWork):
-            return read()
+            recut = self._functions.recut
+            return read() if recut is None else recut(read())
         return self._reader.read(work.first, (wanted, self._is_narrow), read)
 
     def _new_context(self) -> CollectorContext:

@@ -13,7 +13,11 @@ from typing import Any, TypeVar
 from map_reduce import maps, reducers
 from map_reduce.counters import TaskFunction
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.functions import LoadedFunctions, assemble_functions
+from map_reduce.execution.functions import (
+    LoadedFunctions,
+    assemble_functions,
+    reducers_show_borders,
+)
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
@@ -171,12 +175,20 @@ class _StageProgram:
             functions = functions._replace(
                 unread=feed.unread, batch_records=feed.batch_records, has_batches=bool(batched)
             )
+            first = next(iter(feed.operations), None)
+            if isinstance(first, plan.MapFrames) and first.counts_frames:
+                from map_reduce.execution.pipeline.frames import cut_into_frames
+
+                functions = functions._replace(recut=partial(cut_into_frames, first.size))
             if not (feed.input.stage and self._stages[feed.input.stage - 1].later):
                 functions = functions._replace(ready_made=_find_ready_made(feed.operations, output))
         if task.meter is not None:
             task.meter.has_shortcut = functions.ready_made is not None
         return functions._replace(
-            step=output.label if output.label.text else None, managed=self._managed
+            step=output.label if output.label.text else None,
+            managed=self._managed,
+            # The parts of one stage become the tasks of the next one.
+            shows_borders=any(map(_shows_borders, self._stages[task.stage - 1 :])),
         )
 
     def _shuffle_functions(
@@ -541,6 +553,19 @@ def _traced(
 def _written_key(stage: plan.PlannedStage) -> Any:
     """Return the key under which a stage stores its items, as the user has given it."""
     return as_written(getattr(stage.operations[-1], "key", None))
+
+
+def _shows_borders(stage: plan.PlannedStage) -> bool:
+    """Whether the ends of its map tasks can change its results, or the batches of paid calls."""
+    output = stage.output
+    if isinstance(output, plan.ReduceGroups) and reducers_show_borders(
+        output.reduce, output.combine
+    ):
+        return True
+    return any(
+        isinstance(operation, plan.MapBatches) and operation.function is plan.keep_batch
+        for operation in stage.operations
+    )
 
 
 def _watch_groups(stage: plan.PlannedStage) -> text_traps.GroupKeys | None:

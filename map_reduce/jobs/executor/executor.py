@@ -68,6 +68,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.orders import ShareAttempt
 from map_reduce.system.files import discard_file
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
@@ -181,6 +182,8 @@ class Executor:
     def _handle_order(self, order: Order) -> Answer:
         if isinstance(order, AllowCalls):
             return self.allow(order)
+        if isinstance(order, ShareAttempt):
+            return self.share(order)
         return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
 
     def start(self, order: StartAttempt) -> Answer:
@@ -263,6 +266,15 @@ class Executor:
             return refusal
         if link is not None:
             link.allow(order.allowance)
+        return Done()
+
+    def share(self, order: ShareAttempt) -> Answer:
+        """Note that slots are idle. The attempt learns of it after its next report."""
+        with self._lock:
+            if (refusal := self._state.check_epoch(order)) is not None:
+                return refusal
+            if order.attempt in self._state.orders:
+                self._state.sharing.add(order.attempt)
         return Done()
 
     def end_job(self, job_id: str, *, blocks: bool) -> None:
@@ -391,6 +403,7 @@ class Executor:
             wrote = partial(self._keep_lines, order)
             local = local._replace(digests=self._outputs.digests)
             assignment = Assignment(order, local, ended, gave_back, wrote)
+            assignment.has_idle_slots = lambda: order.attempt in self._state.sharing
             with self._lock:
                 assignment.calls = self._state.call_links.get(order.attempt)
             if answers is not None and assignment.calls is not None:

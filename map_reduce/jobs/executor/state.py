@@ -64,6 +64,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.orders import ShareAttempt
 from map_reduce.messages.timeouts import INQUIRE_S, SLOW_S_MAX, TASKS_SILENT_S
 
 if TYPE_CHECKING:
@@ -125,6 +126,7 @@ class ExecutorState:
         self.orders: dict[AttemptId, StartAttempt] = {}
         self.unreported: dict[AttemptId, Outcome] = {}
         self.unreported_rests: dict[AttemptId, Rest] = {}  # input records to report as returned
+        self.sharing: set[AttemptId] = set()  # whose masters have reported idle slots
         self.call_links: dict[AttemptId, call_link.CallLink] = {}
         self.pieces: dict[AttemptId, kept_pieces.KeptPieces] = {}
         self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
@@ -242,7 +244,7 @@ class ExecutorState:
             return outcome.kept is not None or self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
-    def check_epoch(self, message: StopAttempt | AllowCalls) -> No | None:
+    def check_epoch(self, message: StopAttempt | AllowCalls | ShareAttempt) -> No | None:
         """Return a refusal if the order is from an earlier master."""
         job = self._jobs.get(message.attempt.job_id)
         if job is not None and message.epoch < job.epoch:
@@ -254,6 +256,7 @@ class ExecutorState:
         for known in (self.orders, self.unreported, self.unreported_rests, self._ends):
             known.pop(attempt, None)
         self.call_links.pop(attempt, None)
+        self.sharing.discard(attempt)
         self.pieces.pop(attempt, None)
 
     def end_job(self, job_id: str) -> None:

@@ -57,6 +57,7 @@ from map_reduce.jobs.scheduling.effects import (
     Commit,
     Finish,
     SchedulerEffect,
+    Share,
     Start,
     Stop,
     Withdraw,
@@ -607,6 +608,8 @@ class JobMaster:
             self._orders.stop(effect)
         elif isinstance(effect, Withdraw):
             self._orders.withdraw(effect)
+        elif isinstance(effect, Share):
+            self._orders.share(effect)
         elif isinstance(effect, Allow):
             if not self._may_be_superseded:
                 self._orders.allow(effect)

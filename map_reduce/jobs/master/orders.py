@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.master.context import OrderPost
-from map_reduce.jobs.scheduling.effects import Allow, Start, Stop, Withdraw
+from map_reduce.jobs.scheduling.effects import Allow, Share, Start, Stop, Withdraw
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, AttemptWithdrawn, Event
 from map_reduce.jobs.scheduling.tasks import NO_STAGE, StageTasks
 from map_reduce.messages import (
@@ -27,6 +27,7 @@ from map_reduce.messages import (
     StopAttempt,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.orders import ShareAttempt
 
 log = logging.getLogger(__name__)
 
@@ -101,6 +102,11 @@ class Orders:
         answer does not matter: heartbeats show which one the attempt has."""
         order = AllowCalls(effect.attempt, self._epoch, effect.allowance)
         self._post.put(effect.node.address, (AllowCalls, effect.attempt), order, lambda _: None)
+
+    def share(self, effect: Share) -> None:
+        """Send word of idle slots with the next :meth:`flush`. The answer does not matter."""
+        order = ShareAttempt(effect.attempt, self._epoch)
+        self._post.put(effect.node.address, (ShareAttempt, effect.attempt), order, lambda _: None)
 
     def flush(self) -> None:
         self._post.flush()

@@ -48,6 +48,13 @@ class Allow(msgspec.Struct, frozen=True):
     allowance: Allowance
 
 
+class Share(msgspec.Struct, frozen=True):
+    """Tell a map attempt that slots have become idle. If it is lost, that only costs time."""
+
+    node: Member
+    attempt: AttemptId
+
+
 class Commit(msgspec.Struct, frozen=True):
     """Write this to the ledger, before anything that follows from it.
 
@@ -72,4 +79,4 @@ class Finish(msgspec.Struct, frozen=True):
     ending: JobEnd
 
 
-SchedulerEffect = Start | Stop | Withdraw | Allow | Commit | Finish
+SchedulerEffect = Start | Stop | Withdraw | Allow | Share | Commit | Finish

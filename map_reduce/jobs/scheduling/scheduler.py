@@ -24,16 +24,17 @@ The rules:
     (rule 8), only after their node has confirmed that they have not begun. Jobs do not know each
     other: each starts with its master's node if that has a free slot, otherwise with any node, and
     a node says if other jobs have its slots. Reduce tasks wait until no map output is missing,
-    since each needs all of them. A stage with many small records begins on a few nodes, and gets
-    more if its tasks would wait long (``node_limit.py``).
-3.  **Divide.** If input records are slow, or its node preempts it, an attempt gives back those that
-    it has not begun. Its task keeps the others, and the rest waits as a new task. Of slow records,
+    since each needs all of them.
+3.  **Divide.** An attempt gives back the records that it has not begun if slots are idle and much
+    time is left, if the records are slow, or if its node preempts it. Its task keeps the others.
+    For idle slots, the rest is cut into long parts at once (``task_divider.py``). Of slow records,
     each node is given only as many as let all nodes end at about the same time (``task_sizer.py``).
     Other attempts at the task would do more than it has now, and are stopped. A task that was
     committed once is never divided again, so the ledger's entries for neighbours never overlap. If
     keys are slow and slots are free, the reduce starts over with more tasks, as long as none of
     its tasks has ended. If nothing may start twice (rule 8), there are some for each slot from the
-    start.
+    start; or, if the job begins small, a long attempt gives back the partitions that it has not
+    begun, and these become such tasks.
 4.  **Commit.** Only the first successful attempt of a task counts. Reports of attempts that are not
     in flight (repeated, late or given up) are ignored. Results that count are written to the job's
     ledger in the ring in batches (``commits.py``), before other nodes can
@@ -82,7 +83,6 @@ output).
 
 from __future__ import annotations
 
-import math
 import zlib
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
@@ -92,7 +92,7 @@ from msgspec.structs import replace
 
 from map_reduce.jobs.scheduling import job_failures
 from map_reduce.jobs.scheduling.commits import CommitBatcher
-from map_reduce.jobs.scheduling.effects import Finish, SchedulerEffect, Start, Stop, Withdraw
+from map_reduce.jobs.scheduling.effects import Finish, SchedulerEffect, Share, Start, Stop, Withdraw
 from map_reduce.jobs.scheduling.events import (
     AttemptRefused,
     AttemptTaken,
@@ -107,7 +107,6 @@ from map_reduce.jobs.scheduling.events import (
 )
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.losses import LossTracker
-from map_reduce.jobs.scheduling.node_limit import NodeLimit
 from map_reduce.jobs.scheduling.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.progress import ProgressCounter
@@ -162,6 +161,7 @@ from map_reduce.messages import (
     Running,
     Skipping,
     Source,
+    WholeWork,
     count_split_records,
     get_piece_span,
 )
@@ -251,9 +251,6 @@ class JobScheduler:
         self.final_queue = TaskQueue()
         self.commits = CommitBatcher()
         self.divider = TaskDivider(self.ledger)
-        self.node_limit = NodeLimit(spec.splits)
-        if stage.calls is not None or not stage.records_at_a_time:
-            self.node_limit.lift()  # its attempts would not report slow records
         self.stream = PartStream(self.ledger, self.divider) if stage.streams else None
         self.ending: JobEnd | None = None  # decided, but perhaps not written yet
         self.timeline = timeline or TimelineRecorder(now_s)
@@ -519,12 +516,7 @@ class JobScheduler:
 
     def _assign(self) -> None:
         maps, sources_max = self.ledger.maps_total, self.limits.sources_per_event_max
-        idle_nodes_max = math.inf
-        if self.ledger.maps_missing:
-            idle_nodes_max = self.node_limit.count_openings(
-                self.nodes, self.attempts.values(), len(self.map_queue), self._now_s
-            )
-        assigned = assign_tasks(self._queue, self.nodes, maps, sources_max, idle_nodes_max)
+        assigned = assign_tasks(self._queue, self.nodes, maps, sources_max)
         if self.calls is None or not self.calls.shares.is_limited:
             for task, node in assigned:
                 self.divider.trim(task, self.map_queue, self.nodes.slots_total)
@@ -607,8 +599,18 @@ class JobScheduler:
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
+        if self._offer_slots(self.attempts[id_]) and isinstance(work, MapWork | WholeWork):
+            work = replace(work, has_idle_slots=True)
         careful = bool(task.endings or task.known_bad or task.unfit)
         self._effects.append(Start(node.member, id_, work, careful, self._skipping(task, node)))
+
+    def _offer_slots(self, attempt: Attempt) -> bool:
+        """Rule 3. Note the attempt's share of idle slots. Returns whether it has to be told."""
+        before = attempt.slots_offered
+        slots = self.divider.slots_for(attempt.task, self.nodes.slots_total)
+        # It never shrinks, or the parts of the first attempt would take the slots of the others.
+        attempt.slots_offered = max(before, slots)
+        return slots > 0 and not before
 
     def _skipping(self, task: Task, node: NodeState) -> Skipping | None:
         """What the next attempt can skip, and whether it is a probe: rule 5."""
@@ -625,10 +627,12 @@ class JobScheduler:
         attempt = self._running.find(event.attempt, event.node)
         if attempt is not None:
             self._note_alive(attempt.node)
-            if event.rest.first:
-                self._divide(attempt, event.rest)
-            else:
+            if not event.rest.first:
                 self._repartition_reduce(attempt.task)
+            elif isinstance(attempt.task, ReduceTask):
+                self._divide_reduce(attempt, attempt.task, event.rest.first)
+            else:
+                self._divide(attempt, event.rest)
 
     def _divide(self, attempt: Attempt, rest: Rest) -> bool:
         """Move some of an attempt's input records to a new task. Returns whether it is still of
@@ -643,9 +647,23 @@ class JobScheduler:
         for other in task.attempts:
             if other is not attempt:
                 self._drop(other, stop=True)
-        self.divider.take_back(task, rest, self.map_queue)
-        self.node_limit.lift()
+        self._offer_slots(attempt)
+        self.divider.take_back(task, rest, self.map_queue, attempt.slots_offered)
         attempt.size_bytes = task.size_bytes
+        return True
+
+    def _divide_reduce(self, attempt: Attempt, task: ReduceTask, last: int) -> bool:
+        """Let a task end before the same partition as its attempt. Returns whether the attempt is
+        still of use: one of an earlier master can have partitions that other tasks have by now."""
+        if not task.first < last <= task.last:
+            self._drop(attempt, stop=True)
+            self._back_to_pending(task)
+            return False
+        if last < task.last:
+            for rest in self.ledger.divide_reduce(task, last):
+                self.final_queue.add(rest)
+            self.commits.cut()
+            attempt.size_bytes = self.ledger.size_bytes(task)
         return True
 
     def _repartition_reduce(self, task: Task) -> None:
@@ -675,7 +693,6 @@ class JobScheduler:
         self._note_alive(attempt.node)
         if event.behind_others and not attempt.waits:
             self._running.behind_others(attempt, self._now_s)
-            self.node_limit.lift()  # other nodes may be idle
 
     def _waits_behind_others(self, member: Member) -> bool:
         """Whether the node has just said that an attempt waits behind other jobs."""
@@ -732,6 +749,9 @@ class JobScheduler:
             return
         rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
         if rest is not None and not self._divide(attempt, rest):
+            return
+        last = outcome.last_partition if isinstance(outcome, ReduceOutput) else 0
+        if last and isinstance(task, ReduceTask) and not self._divide_reduce(attempt, task, last):
             return
         if self.calls is not None and isinstance(outcome, MapOutput):
             self.calls.note_output(attempt, outcome, event.pieces, self._now_s)
@@ -819,7 +839,6 @@ class JobScheduler:
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):
-            self.node_limit.note_task(attempt.node, output.counts)
             attempt.node.outputs[done] = None
             self.divider.sizer.mapped(output.counts.records_in, output.counts.wall_s)
             if self.stream is not None:
@@ -876,6 +895,9 @@ class JobScheduler:
             now_s, self._silence_s_max, self.limits.unlisted_s_max
         ):
             self._lose(attempt, why, stop=True)
+        for attempt in self.attempts.values():
+            if attempt.taken and self._offer_slots(attempt):
+                self._effects.append(Share(attempt.node.member, attempt.id))
         # A batch that cannot be written is a problem of the ledger, not of a node.
         at_work = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()
@@ -943,7 +965,6 @@ class JobScheduler:
             return
         task.step(TaskStep.ALL_ATTEMPTS_GONE)
         task.is_repeat = True
-        self.node_limit.lift()  # the task may need a node that has not taken part yet
         queue = self.map_queue if isinstance(task, MapTask) else self.final_queue
         queue.put_back(task, in_order=self.stream is not None)
 

@@ -1,6 +1,13 @@
 """Divides map tasks whose attempts give records back, or whose records are slow.
 
-This is rule 3 of ``scheduler.py``. ``task_sizer.py`` decides how many slow records make a task.
+This is rule 3 of ``scheduler.py``. If slots are idle, the attempts are told so, and those with much
+time left give back their rest. That is cut at once, into one *long part* for each slot::
+
+    one task          |·······································>    the end of a file is not known
+    after 0.1 s       |··|········|········|········|·········>    so the last part stays open
+
+A part can be divided again. So a wrong estimate of the end only costs time: the last part is too
+long, or parts are empty. ``task_sizer.py`` decides how many slow records make a task.
 """
 
 from __future__ import annotations
@@ -9,10 +16,15 @@ import math
 
 from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.task_queue import TaskQueue
-from map_reduce.jobs.scheduling.task_sizer import TaskSizer
+from map_reduce.jobs.scheduling.task_sizer import PARTS_PER_SLOT, TaskSizer
 from map_reduce.jobs.scheduling.tasks import MapTask, Task
 from map_reduce.messages import MapOutput, Rest, get_piece_span
-from map_reduce.messages.work import HEAVY_S
+from map_reduce.messages.work import HEAVY_S, SHARED_S_MIN
+
+SLOTS_PER_TASK_MIN = 1.5
+"""Slots count as idle from this many for each task on. Fewer do not pay for dividing all tasks."""
+
+PART_S_MIN = SHARED_S_MIN / 2
 
 
 class TaskDivider:
@@ -25,18 +37,29 @@ class TaskDivider:
     def patience_s(self, task: Task) -> float:
         """How slow the records of the task's next attempt can be before it gives some back.
         Infinite if it must keep them all."""
+        if not isinstance(task, MapTask) or task.attempts or not self._can_divide(task):
+            return math.inf
+        return task.patience_s or (HEAVY_S if task.end is None else self.sizer.patience_s)
+
+    def _can_divide(self, task: MapTask) -> bool:
         ledger = self._ledger
-        if not isinstance(task, MapTask) or task.settled or task.attempts:
-            return math.inf
-        if not ledger.stage.records_at_a_time:
-            return math.inf
-        if ledger.is_divided and not ledger.room_for_parts(task):
-            return math.inf
-        return HEAVY_S if task.end is None else self.sizer.patience_s
+        if task.settled or not ledger.stage.records_at_a_time:
+            return False
+        return not ledger.is_divided or ledger.room_for_parts(task) > 0
+
+    def slots_for(self, task: Task, slots: int) -> int:
+        """How many of the job's ``slots`` can share the task's records; 0 if too few are idle."""
+        tasks = self._ledger.maps_missing
+        if not isinstance(task, MapTask) or slots < SLOTS_PER_TASK_MIN * tasks:
+            return 0
+        calls = self._ledger.stage.calls
+        if calls is not None and (calls.concurrency or calls.rate_per_s):
+            return 0  # these limits set its pace
+        return max(2, slots // tasks) if self._can_divide(task) else 0
 
     def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
         """Before a task is assigned, split off any excess over its share for one of ``slots``."""
-        if not self.sizer.is_heavy or not isinstance(task, MapTask):
+        if not self.sizer.is_heavy or not isinstance(task, MapTask) or task.patience_s:
             return
         if task.settled or task.held is not None or (end := task.end) is None:
             return
@@ -87,18 +110,48 @@ class TaskDivider:
             return None
         return ledger.part(task, end, task.bytes_before(end))
 
-    def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue) -> None:
-        """Cut off the records that the task's attempt has given back."""
+    def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue, slots: int) -> None:
+        """Cut off the records that the task's attempt has given back, for this many ``slots``."""
         begun = rest.first - task.first
+        stage = self._ledger.stage
         left = self._ledger.part(task, rest.first, rest.kept_bytes)
-        calls = self._ledger.stage.calls
-        if calls is None or not calls.concurrency:  # with one, tasks stay long: call_tasks.py
+        if rest.is_for_idle_slots:
+            # A pause of a new process must not make these records look slow.
+            self._queue_long_parts(left, rest, queue, max(2, slots), SHARED_S_MIN)
+            return
+        if stage.calls is None or not stage.calls.concurrency:  # else they stay long: call_tasks.py
             self.sizer.given_back(rest.record_s, rest.read_s)
-        if left.end is None and rest.known > rest.first:
+        if left.end is not None:
+            self._requeue(left, queue)
+            return
+        unread = left
+        if rest.known > rest.first:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
-            beyond = self._ledger.part(left, rest.known, known_bytes)
-            queue.put_back(beyond, in_order=self._ledger.stage.streams)  # it may be the largest
-        self._requeue(left, queue)
+            unread = self._ledger.part(left, rest.known, known_bytes)
+            self._requeue(left, queue)
+        # Each part reports its slow records again, with the time that it takes to reach them.
+        parts = max(PARTS_PER_SLOT, slots) if rest.record_s > HEAVY_S else 1
+        self._queue_long_parts(unread, rest, queue, parts, HEAVY_S)
+
+    def _queue_long_parts(
+        self, task: MapTask, rest: Rest, queue: TaskQueue, parts_max: int, patience_s: float
+    ) -> None:
+        """Cut a new task into even parts, and queue them ahead of tasks that may be shorter."""
+        ledger = self._ledger
+        end = task.end or rest.expected
+        records = max(1, end - task.first)
+        worthwhile = int(records * rest.record_s / PART_S_MIN)
+        # Half of the room stays for parts that prove too long.
+        parts = max(1, min(parts_max, worthwhile, ledger.room_for_parts(task) // 2))
+        length = math.ceil(records / parts)
+        length += -length % max(1, ledger.stage.records_at_a_time)
+        part_bytes = task.size_bytes * length // records
+        tasks = [task]
+        for at in range(task.first + length, end, length):
+            tasks.append(ledger.part(tasks[-1], at, part_bytes))
+        for part in tasks:
+            part.patience_s = patience_s
+            queue.put_back(part, in_order=ledger.stage.streams)
 
 
 def is_next_output(task: Task, output: MapOutput) -> bool:

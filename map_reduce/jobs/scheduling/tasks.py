@@ -57,7 +57,7 @@ class StageTasks(NamedTuple):
         label: the number under which people see it; 0 if there is none.
         is_intermediate: whether its output can have fewer copies, or stay in an engine. Only later
             stages read such an output.
-        streams, has_loop: as in ``StagePlan``.
+        streams, has_loop, begins_small: as in ``StagePlan``.
         step_items: the number of items of its step, if it gets only the different ones; else 0.
     """
 
@@ -74,6 +74,7 @@ class StageTasks(NamedTuple):
     streams: bool = False
     has_loop: bool = False
     step_items: int = 0
+    begins_small: bool = False
 
     @property
     def can_have_pieces(self) -> bool:
@@ -104,6 +105,7 @@ class Attempt(msgspec.Struct, eq=False):
     bytes_done: int = 0
     progressed_s: float = 0.0  # when bytes_done last grew
     piece_bytes: int = 0  # of the input of its committed pieces
+    slots_offered: int = 0  # how many can share its records; 0 until it is told of idle slots
 
     @property
     def is_queued(self) -> bool:
@@ -158,8 +160,13 @@ class Task(msgspec.Struct, eq=False):
 
     @property
     def place(self) -> tuple[int, int]:
-        """The position of its output among those of its phase."""
+        """Its number and its first record, by which attempts and the ledger name it."""
         return self.index, 0
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """The position of its output among those of its phase."""
+        return self.place
 
 
 class MapTask(Task, eq=False, kw_only=True):
@@ -180,6 +187,7 @@ class MapTask(Task, eq=False, kw_only=True):
     output: StoredOutput | None = None
     lost: LostOutput | None = None  # until it is committed again
     settled: bool = False  # it was committed once, and is no longer divided
+    patience_s: float | None = None  # set if it is a long part, which is given out whole
 
     @property
     def place(self) -> tuple[int, int]:
@@ -248,6 +256,10 @@ class ReduceTask(FinalTask, eq=False, kw_only=True):
 
     first: int
     last: int  # its partitions are first … last - 1
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        return self.first, 0
 
 
 class WholeTask(FinalTask, eq=False):

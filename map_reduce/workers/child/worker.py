@@ -93,6 +93,7 @@ from map_reduce.workers.frames import (
     Report,
     Run,
     SetAllowance,
+    SlotsIdle,
     ToWorker,
     encode_frame,
     worker_frame_reader,
@@ -178,6 +179,7 @@ class WorkerProcess:
         self._trackers: dict[int, ProgressTracker] = {}  # of attempts with allowances, to their end
         self._running: Run | None = None
         self._preempted = -1  # the number of the last attempt that was preempted
+        self._sharing = -1  # and of the last one that was told of idle slots
         self._tracker = ProgressTracker()
         self._watch = TimeSampler()
         self._memory_limit = MemoryBound(0)
@@ -370,7 +372,12 @@ class WorkerProcess:
             if run is not None:
                 self._watch.sample(get_thread_frame(self._main), now_s, tracker.steps)
                 tracker.is_preempted = run.number == self._preempted
-                rest = tracker.window.give_back(now_s, is_preempted=tracker.is_preempted)
+                if run.number == self._sharing:
+                    tracker.has_idle_slots = True
+                rest = tracker.window.give_back(
+                    now_s, is_preempted=tracker.is_preempted, has_idle_slots=tracker.has_idle_slots
+                )
+                rest = rest or tracker.partitions.give_back(now_s)
                 if (rest := rest or self._request_more_reducers(tracker, now_s)) is not None:
                     self._connection.send(GaveBack(run.number, rest))
                 tracker.window.end_piece_if_due(now_s)
@@ -407,6 +414,8 @@ class WorkerProcess:
             self._begin_clean_up()
         elif isinstance(message, Preempt):
             self._preempted = message.number if message.is_wanted else -1
+        elif isinstance(message, SlotsIdle):
+            self._sharing = message.number
         elif isinstance(message, Recall):
             given_back = _claim(self._waiting.get(message.number, [])) is not None
             if given_back:

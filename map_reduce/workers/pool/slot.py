@@ -52,6 +52,7 @@ from map_reduce.workers.frames import (
     Run,
     SetAllowance,
     SetUpFailed,
+    SlotsIdle,
 )
 from map_reduce.workers.interface import (
     Assignment,
@@ -315,6 +316,7 @@ class Slot:
         if not worker.recalling:
             self._send_ahead(task)
         is_preempted = False  # as far as the process knows
+        has_idle_slots = False  # likewise
         while True:
             self._send_allowance(task)
             if isinstance(task.calls, LaneLink):
@@ -324,6 +326,8 @@ class Slot:
             if task.is_preempted != is_preempted:
                 is_preempted = not is_preempted
                 worker.send(Preempt(task.number, is_preempted))
+            if not has_idle_slots and (has_idle_slots := task.has_idle_slots()):
+                worker.send(SlotsIdle(task.number))
             until_s = _deadline_s(worker, task, deadline_s)
             if self._sent_ahead is not None and not worker.recalling:
                 until_s = min(until_s, began_s + SLOW_ATTEMPT_S)
