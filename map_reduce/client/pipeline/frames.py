@@ -90,3 +90,22 @@ def with_batch_sources(
 
     stages = (replace(stage, feeds=tuple(map(rewrite, stage.feeds))) for stage in pipeline.stages)
     return replace(pipeline, stages=tuple(stages)), inputs
+
+
+def with_frames_as_records(pipeline: plan.PipelinePlan) -> plan.PipelinePlan:
+    """Let the tasks that read record batches count frames, so that workers can share these.
+
+    A feed with a second step on batches stays as it is. Dividing it would cut the batches of that
+    step, which can rely on getting all results of a small table at once.
+    """
+
+    def rewrite(feed: plan.Feed) -> plan.Feed:
+        match feed.operations:
+            case (plan.MapFrames(reads_batches=True) as first, *later) if not any(
+                isinstance(operation, plan.MapBatches) for operation in later
+            ):
+                return replace(feed, operations=(replace(first, counts_frames=True), *later))
+        return feed
+
+    stages = (replace(stage, feeds=tuple(map(rewrite, stage.feeds))) for stage in pipeline.stages)
+    return replace(pipeline, stages=tuple(stages))

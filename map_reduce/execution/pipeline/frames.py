@@ -18,6 +18,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from map_reduce.execution.batches import Batch
 from map_reduce.execution.pipeline import fusion
 from map_reduce.execution.pipeline.fusion import ItemChain, ItemFunction
 from map_reduce.execution.pipeline.returned_frames import as_frame_or_items
@@ -58,6 +59,43 @@ async def _await_result(result: Awaitable[Any]) -> Any:
     return as_frame_or_items(await result)
 
 
+class FrameRecord(list[ArrowRows]):
+    """The rows of one frame. They can be from several record batches, and from several files."""
+
+
+def cut_into_frames(size: int, batches: Iterator[Batch]) -> Iterator[Batch]:
+    """Replace records that are record batches by frames of ``size`` rows, and a shorter last one.
+
+    A frame has the place of its last row, as errors speak of "the batch that ends with" a record.
+    """
+    frame = FrameRecord()
+    rows_before = 0
+    for batch in batches:
+        [first_row], [record_batch] = batch.keys, batch.values
+        rows = _to_rows(record_batch)
+        ends = range(size - rows_before % size, len(rows) + 1, size)
+        frames = []
+        start = 0
+        for end in ends:
+            frames.append(FrameRecord([*frame, rows[start:end]]))
+            frame.clear()
+            start = end
+        if start < len(rows):
+            frame.append(rows[start:])
+        if frames:
+            positions = range(rows_before // size, rows_before // size + len(frames))
+            last_rows = [first_row + end - 1 for end in ends]
+            yield batch._replace(positions=positions, keys=last_rows, values=frames)
+        rows_before += len(rows)
+    if frame:
+        last_row = first_row + len(rows) - 1
+        yield batch._replace(positions=[rows_before // size], keys=[last_row], values=[frame])
+
+
+def _to_rows(record_batch: Any) -> ArrowRows:
+    return ArrowRows(simplify(pa.Table.from_batches([record_batch])))
+
+
 def in_frames(
     function: ItemFunction, size: int, label: StepLabel, rest: ItemChain, *, reads_batches: bool
 ) -> ItemChain:
@@ -65,7 +103,7 @@ def in_frames(
 
     Args:
         function: gets a list of items and :class:`ArrowRows`.
-        reads_batches: whether each item is a record batch, whose rows are meant.
+        reads_batches: whether each item is a record batch or a frame, whose rows are meant.
     """
     held: list[Any] = []
     missing, rows_read = size, StepCount(ROWS_READ)
@@ -74,8 +112,12 @@ def in_frames(
         nonlocal held, missing
         missing = missing if held else size  # an incomplete batch can have been taken away
         for item in items:
+            if type(item) is FrameRecord:
+                rows_read.items_out += sum(map(len, item))
+                yield item
+                continue
             if reads_batches and type(item) is not ArrowRows:
-                item = ArrowRows(simplify(pa.Table.from_batches([item])))
+                item = _to_rows(item)
                 rows_read.items_out += len(item)
             rows, start = item if type(item) is ArrowRows else [item], 0
             while start < len(rows):

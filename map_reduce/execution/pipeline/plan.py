@@ -90,9 +90,12 @@ class MapFrames(MapBatches, frozen=True):
 
     Attributes:
         reads_batches: whether its items are record batches of a table, whose rows are meant.
+        counts_frames: whether these are cut into frames at once, each of which is one record. A
+            task can then be divided between any two frames, and the function gets the same ones.
     """
 
     reads_batches: bool = False
+    counts_frames: bool = False
 
 
 class KeepFrames(ItemOperation, frozen=True):
