@@ -45,6 +45,17 @@ def _make_gzip_compressor() -> Compressor:
     return isal_zlib.compressobj(isal_zlib.ISAL_BEST_COMPRESSION, wbits=_GZIP_WBITS)
 
 
+def import_gzip() -> Any:
+    """Return a module that reads gzip files. That of isal is three times as fast."""
+    try:
+        from isal import igzip
+    except ImportError:
+        import gzip
+
+        return gzip
+    return igzip
+
+
 def import_zstd() -> Any:
     """Return the module for Zstandard. Raises ImportError if there is none."""
     try:

@@ -10,6 +10,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from msgspec.structs import replace
+
 from map_reduce.client.inputs.finding.listing import encode_storage_options
 from map_reduce.client.results.destinations import locate_folder
 from map_reduce.client.results.fetch import fetch_ahead, open_parts
@@ -26,7 +28,7 @@ from map_reduce.errors import NoNodeError, Unreachable
 from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_header
 from map_reduce.execution.reduce.output_writer import ResultWriter
-from map_reduce.messages import OutputPart, Storage
+from map_reduce.messages import OutputPart, PartSpan, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
@@ -84,7 +86,7 @@ def save_parts(
     storage_options: Mapping[str, Any] | None = None,
     find_schema: Callable[[], Schema] = Schema,
 ) -> list[Any]:
-    """Fetch each part that has items into its own file, and return the paths or addresses in order.
+    """Fetch the files of the parts that have items, and return the paths or addresses in order.
 
     Without any items there is one file, with the known columns. Raises as ``save.save_task_files``.
     """
@@ -93,7 +95,7 @@ def save_parts(
     if not filled:
         return save_items((), destination, format, header, (), find_schema)
     storage = Storage(options=encode_storage_options(storage_options))
-    files = NewFiles(destination, format, header, JOB if filled[0].is_as_job else PIPELINE)
+    files = _open_files(filled, destination, format, header)
     staging_folders: set[str] = set()
     with files.saving():
         for part in fetch_ahead(filled, session):
@@ -104,14 +106,30 @@ def save_parts(
                 output, _ = next(outputs)
                 if part.is_staged:
                     staged = msgpack_decoder(list[StagedFile]).decode(output.read())
-                    _add_staged(files, staged, storage)
+                    _add_staged(files, staged, storage, part.span)
                     staging_folders.update(file.folder for file in staged)
                 else:
-                    _add_partitions(files, output)
+                    _add_partitions(files, output, part.span)
         published = files.publish()
     for folder in staging_folders:
         remove_staging(folder, storage)
     return published
+
+
+def _open_files(
+    parts: Sequence[OutputPart], destination: Destination, format: str, header: Header
+) -> NewFiles:
+    """Return the files for these parts. Parts have spans if tasks were divided."""
+    rule = JOB if parts[0].is_as_job else PIPELINE
+    if parts[0].span is None:
+        return NewFiles(destination, format, header, rule)
+    from map_reduce.client.results.arranging import ArrangingDestination  # late: it imports csv
+
+    limits = partitions.written_limits(parts)
+    joining = ArrangingDestination.for_divided_tasks(destination, format, limits)
+    files = NewFiles(joining, format, header, rule)
+    files.on_add = joining.note_part
+    return files
 
 
 def save_items(
@@ -170,18 +188,20 @@ def _write_partitions(
             yield output
 
 
-def _add_partitions(files: NewFiles, output: BinaryIO) -> None:
+def _add_partitions(files: NewFiles, output: BinaryIO, span: PartSpan | None = None) -> None:
     """Cut the output of a task into its files."""
     for file in partitions.list_files(output):
         name = files.new_part(file.folder)
         partitions.copy_file(file, output, files.paths[name])
-        files.add(name, file.part)
+        files.add(name, replace(file.part, span=span))
 
 
-def _add_staged(files: NewFiles, staged: Iterable[StagedFile], storage: Storage) -> None:
+def _add_staged(
+    files: NewFiles, staged: Iterable[StagedFile], storage: Storage, span: PartSpan | None
+) -> None:
     outlines = files.outlines = files.outlines or Outlines()
     for file in staged:
         name = files.new_part(file.partition)
         write_file(files.paths[name], file.outline)
         outlines[files.paths[name]] = ReachableFile(file, storage)
-        files.add(name, file.part)
+        files.add(name, replace(file.part, span=span))

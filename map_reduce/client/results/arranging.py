@@ -7,17 +7,22 @@ file: it publishes the new ones, and then deletes those that they replace (``pub
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from map_reduce.client.results import combining
-from map_reduce.client.results.publishing import PART, SavePlace
+from map_reduce.client.results.divided_files import TaskFile, choose_joins, group_by_source
+from map_reduce.client.results.publishing import PART, Destination, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.staged_files import Outlines, ReachableFile
 from map_reduce.errors import OutputError
+from map_reduce.messages import OutputPart
+from map_reduce.system.files import delete_file
+from map_reduce.writers.file_limits import FileLimits
 from map_reduce.writers.formats import file_ending, look_up_format
 
 PARTS_MAX = 100_000
@@ -38,6 +43,23 @@ class ArrangingDestination:
         self._paths: dict[str, Path] = {}
         self._outlines = Outlines()
         self._has_header = False
+        self._divided: dict[Path, tuple[int, int]] = {}  # split and rows, if tasks were divided
+        self._limits = options.limits
+
+    @classmethod
+    def for_divided_tasks(
+        cls, destination: Destination, format: str, limits: FileLimits
+    ) -> ArrangingDestination:
+        """Return a destination that joins small files, within the limits that tasks have kept."""
+        if not isinstance(destination, ArrangingDestination):
+            destination = cls(cast("SavePlace", destination), format, SaveOptions())
+        destination._limits = limits
+        return destination
+
+    def note_part(self, name: str, part: OutputPart) -> None:
+        """Note the split and the rows of a file. Call it for all files, or for none."""
+        assert part.span is not None
+        self._divided[self._paths[name]] = part.span.split, part.records
 
     def __str__(self) -> str:
         return str(self._place)
@@ -83,9 +105,11 @@ class ArrangingDestination:
     def _arrange(self) -> tuple[WaitingFiles, Sequence[str]]:
         """Return the files to publish, and the earlier ones to delete."""
         if self._options.single_file:
-            joined, paths = self._place.scratch(), [path for _, path in self._files]
-            combining.join_files(paths, joined, self._format, has_header=self._has_header)
-            return [("", joined)], ()
+            return [("", self._join_all())], ()
+        if self._divided:
+            folders = {path: folder for folder, path in self._files}
+            joins = choose_joins(self._describe_files(), self._limits)
+            self._files = [(folders[paths[0]], one) for paths in joins for one in self._join(paths)]
         if self._options.mode == "append" and self._place.earlier:
             try:
                 return self._append()
@@ -94,6 +118,38 @@ class ArrangingDestination:
             except (ValueError, EOFError) as error:  # of pyarrow, or of a compressed stream
                 raise self._append_error(f"one of its files is damaged ({error})") from error
         return self._files, self._place.earlier
+
+    def _describe_files(self) -> Iterator[TaskFile]:
+        is_parquet = look_up_format(self._format).kind == "parquet"
+        for number, (folder, path) in enumerate(self._files):
+            split, rows = self._divided.get(path, (number, 0))
+            # The values 1 and "1" have the same folder, and each file notes which one it has.
+            types = combining.read_partition_types(path) if folder and is_parquet else ()
+            staged = self._outlines.get(path)
+            size_bytes = path.stat().st_size if staged is None else staged.file.size_bytes
+            yield TaskFile(path, (split, folder, frozenset(types)), rows, size_bytes)
+
+    def _join_all(self) -> Path:
+        joined = self._place.scratch()
+        splits = [[file.path for file in one] for one in group_by_source(self._describe_files())]
+        combining.join_files(
+            splits, joined, self._format, has_header=self._has_header, on_read=delete_file
+        )
+        return joined
+
+    def _join(self, paths: list[Path]) -> list[Path]:
+        """Return the files that replace these: one, unless it turns out to be too large."""
+        if len(paths) == 1:
+            return paths
+        for path in paths:
+            self._outlines.fetch(path)
+        joined = self._place.scratch()
+        combining.join_files([paths], joined, self._format, has_header=self._has_header)
+        if joined.stat().st_size > (self._limits.size_bytes or math.inf):
+            return paths
+        for path in paths:
+            delete_file(path)
+        return [joined]
 
     def _append(self) -> tuple[WaitingFiles, Sequence[str]]:
         place, format = self._place, self._format

@@ -17,7 +17,7 @@ from map_reduce.errors import OutputError, shortened
 from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewrite_csv, unpack
 from map_reduce.readers.csv.dialect import long_fields
 from map_reduce.readers.tables.partition_columns import TYPES_KEY
-from map_reduce.system.files import delete_file, open_for_writing
+from map_reduce.system.files import open_for_writing
 from map_reduce.util.plurals import format_count
 from map_reduce.writers import parquet as parquet_files
 from map_reduce.writers.columns import columns_of_names
@@ -28,23 +28,47 @@ from map_reduce.writers.formats import look_up_format, split_format
 PIECE_BYTES = 1 << 20
 
 
-def join_files(paths: Sequence[Path], joined: Path, format: str, *, has_header: bool) -> None:
-    """Write the rows of files with equal columns into one. Compressed files become one stream,
-    because some programs stop at the end of the first."""
+def join_files(
+    splits: Sequence[Sequence[Path]],
+    joined: Path,
+    format: str,
+    *,
+    has_header: bool,
+    on_read: Callable[[Path], object] = bool,
+) -> None:
+    """Write the rows of files with equal columns into one.
+
+    Text is compressed anew, as one stream. Some programs stop at the end of the first stream. And
+    the cache knows a file by its bytes, so these must not show how tasks were divided.
+
+    Args:
+        splits: the files of each split.
+        on_read: gets each file of text that is no longer needed.
+    """
     if look_up_format(format).kind == "parquet":
-        parquet_files.join_parquet(paths, joined)
+        parquet_files.join_parquet([*chain.from_iterable(splits)], joined)
         return
     packing = split_format(format)[1]
-    packer = make_compressor(packing) if packing else None
-    with open_for_writing(joined) as target:
+
+    def read_pieces(paths: Sequence[Path]) -> Iterator[bytes]:
+        """Cut the text as if it were in one file: the output of isal depends on these cuts."""
+        piece = b""
         for path in paths:
             with open(path, "rb") as file:
                 source = unpack(file, packing)
-                if has_header and path != paths[0]:
+                if has_header and path != splits[0][0]:
                     read_raw_row(source)
-                while data := source.read(PIECE_BYTES):
-                    target.write(packer.compress(data) if packer else data)
-            delete_file(path)
+                while len(piece := piece + source.read(PIECE_BYTES - len(piece))) == PIECE_BYTES:
+                    yield piece
+                    piece = b""
+            on_read(path)
+        if piece:
+            yield piece
+
+    packer = make_compressor(packing) if packing else None
+    with open_for_writing(joined) as target:
+        for data in chain.from_iterable(map(read_pieces, splits)):
+            target.write(packer.compress(data) if packer else data)
         if packer:
             target.write(packer.flush())
 
@@ -157,10 +181,10 @@ def common_schema(
 def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> None:
     """Raise OutputError if these Parquet files give a column of ``partition_by`` another type than
     the earlier ones. Of those, it takes only as many as it needs."""
-    missing = {pair for path in paths for pair in _read_partition_types(path)}
+    missing = {pair for path in paths for pair in read_partition_types(path)}
     old: dict[str, str] = {}
     for path in earlier:
-        found = _read_partition_types(path)
+        found = read_partition_types(path)
         missing -= found
         if not missing:
             return
@@ -170,7 +194,7 @@ def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> Non
             raise _type_error(name, old[name], kind)
 
 
-def _read_partition_types(path: Path) -> set[tuple[str, str]]:
+def read_partition_types(path: Path) -> set[tuple[str, str]]:
     """Return the names and types of the values of a file's folders. Only ``save`` notes them."""
     from pyarrow import parquet
 

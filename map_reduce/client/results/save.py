@@ -116,6 +116,7 @@ class NewFiles:
     Attributes:
         paths: where the file of each name is written.
         outlines: those that stand for staged files.
+        on_add: gets the name and the part of each file.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class NewFiles:
         self.format = format
         self.paths: dict[str, Path] = {}
         self.outlines: Outlines | None = None
+        self.on_add: Callable[[str, OutputPart], None] = lambda name, part: None
         self._destination = destination
         self._header = header
         self._rule = rule
@@ -156,6 +158,7 @@ class NewFiles:
 
     def add(self, name: str, part: OutputPart) -> None:
         """Note that a file is written. If it has columns, it waits for the others."""
+        self.on_add(name, part)
         if self._kind in ("csv", "parquet"):
             self._waiting[name] = replace(part, inline=b"")
         else:

@@ -20,7 +20,7 @@ from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, long_fields
 from map_reduce.readers.csv.separator import SEPARATORS
 from map_reduce.system.files import delete_file, replace_file, write_file
 from map_reduce.writers.columns import ColumnUnion, ResultColumn
-from map_reduce.writers.compressors import import_zstd
+from map_reduce.writers.compressors import import_gzip, import_zstd
 from map_reduce.writers.csv_cells import (
     SPREADSHEET_SEPARATORS,
     csv_row_formatter,
@@ -123,7 +123,5 @@ def read_raw_row(file: Any) -> bytes:
 def unpack(file: Any, packing: str) -> Any:
     """Return a file from which the uncompressed bytes of this one are read."""
     if packing == "gz":
-        import gzip  # late: few files are compressed
-
-        return gzip.open(file)
+        return import_gzip().open(file)
     return import_zstd().ZstdFile(file) if packing else file
