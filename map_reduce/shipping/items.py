@@ -95,10 +95,10 @@ def unpickle(data: bytes) -> Any:
     return unpickle_next(io.BytesIO(data))
 
 
-def unpickle_next(file: BinaryIO) -> Any:
+def unpickle_next(file: BinaryIO, replaced: tuple[Any, Any] | None = None) -> Any:
     """Return the value of the file's next pickle, as :func:`unpickle`. Raises EOFError at its
-    end."""
-    return _ClassPreservingUnpickler(file).load()
+    end. ``replaced`` is a function that the pickle can name, and the one to call instead."""
+    return _ClassPreservingUnpickler(file, replaced).load()
 
 
 def _labelled_parts(
@@ -116,12 +116,15 @@ def _labelled_parts(
 class _ClassPreservingUnpickler(pickle.Unpickler):
     """Leaves the classes that this process already has unchanged."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, replaced: tuple[Any, Any] | None = None) -> None:
         super().__init__(file)
+        self._replaced = replaced
         self._known: set[type] = set()
 
     def find_class(self, module: str, name: str) -> Any:
         target = super().find_class(module, name)
+        if self._replaced and target is self._replaced[0]:
+            return self._replaced[1]
         if target is rebuild.find_or_define:
             return functools.partial(target, load=unpickle)
         if target in _CLASS_FACTORIES or name in ("_make_skeleton_class", "_make_skeleton_enum"):

@@ -108,7 +108,7 @@ def table_of_columns(
     fields, arrays = [], []
     for (name, cells), column in zip(columns.items(), known, strict=True):
         try:
-            array = array_of_cells(cells)
+            array: Any = cells if is_converted(cells) else array_of_cells(cells)
         except CONVERSION_ERRORS as error:
             raise row_error(*_find_unfit_row(name, cells, error)) from error
         own = array.type
@@ -118,6 +118,11 @@ def table_of_columns(
         fields.append(with_note(field, own) if types.use == "file" else field)
         arrays.append(array)
     return pa.table(arrays, schema=pa.schema(fields))
+
+
+def is_converted(cells: Sequence[Any]) -> bool:
+    """Whether the cells of a column already are in Arrow's form."""
+    return isinstance(cells, require_pyarrow().ChunkedArray)
 
 
 def array_of_cells(cells: Sequence[Any]) -> Any:

@@ -5,23 +5,26 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, datetime, timedelta
-from itertools import groupby
+from itertools import chain, groupby, zip_longest
 from typing import Any
 
 from map_reduce.errors import OutputError
 from map_reduce.writers.arrow_rows import ArrowRows, add_to_union, with_all_columns
-from map_reduce.writers.arrow_table import BY_VALUES, TableTypes, table_of_columns
+from map_reduce.writers.arrow_table import BY_VALUES, TableTypes, is_converted, table_of_columns
 from map_reduce.writers.columns import (
     PIPELINE,
     ColumnUnion,
+    ResultColumn,
     ResultRow,
     columns_of_schema,
     fields_of,
     name_columns,
     split_item,
 )
+from map_reduce.writers.item_columns import ItemColumns
+from map_reduce.writers.packed_cells import Cells, join_cells, pack_cells
 from map_reduce.writers.unwritable import ENCODING_ERRORS, OBJECT_ADVICE, unwritable_item_error
-from map_reduce.writers.values import frame_rows, json_encoder
+from map_reduce.writers.values import frame_rows, is_number_or_vector, json_encoder
 
 _TABLE_SCALARS = frozenset((str, float, bool, bytes, date, datetime, timedelta, type(None)))
 
@@ -46,7 +49,7 @@ def item_to_table_row(item: Any) -> ResultRow:
 
 def _always_fits(cell: Any) -> bool:
     """Whether a copied cell needs no trial with pyarrow, which is slow."""
-    return type(cell) in _TABLE_SCALARS or _fits_nested(cell)
+    return type(cell) in _TABLE_SCALARS or _fits_nested(cell) or is_number_or_vector(cell)
 
 
 def _fits_nested(value: Any) -> bool:
@@ -129,6 +132,34 @@ def items_to_table(
     return table.rename_columns(rows_to_table([], union, names).column_names)  # checks the names
 
 
+def batches_to_table(batches: Sequence[Any], names: Sequence[str] | None, types: TableTypes) -> Any:
+    """Do what :func:`items_to_table` does for lists of items, and for :class:`ItemColumns`."""
+    if ItemColumns not in map(type, batches):
+        return items_to_table(chain.from_iterable(batches), names, types)
+    union = ColumnUnion()
+    pieces = [*_to_pieces(batches, union)]
+    columns = {
+        name: join_cells([cells.get(column) or [None] * count for count, cells in pieces])
+        for column, name in name_columns(union.columns, PIPELINE).items()
+    }
+    return _columns_to_table(columns, names, types)
+
+
+def _to_pieces(
+    batches: Sequence[Any], union: ColumnUnion
+) -> Iterator[tuple[int, dict[ResultColumn, Cells]]]:
+    """Add batches to ``union``, and yield runs of their rows: how many, and their columns."""
+    for kind, run in groupby(batches, type):
+        if kind is ItemColumns:
+            for batch in run:
+                for layout in batch.layouts:
+                    union.add((layout, [None] * len(layout)))
+                yield len(batch), batch.cells
+        elif rows := [union.add(_copy_row(item)) for item in chain.from_iterable(run)]:
+            cells = (pack_cells([*column]) for column in zip_longest(*rows))
+            yield len(rows), dict(zip(union.columns, cells, strict=True))
+
+
 def to_tables(added: Iterable[Any], union: ColumnUnion, types: TableTypes) -> Iterator[Any]:
     """Yield tables with all columns of ``union``, and the rows that were added to it, in order."""
     for kind, run in groupby(added, type):
@@ -153,9 +184,20 @@ def rows_to_table(
         columns = dict(zip(named.values(), cells, strict=True))
     else:
         columns = dict.fromkeys(named.values() or names or (), ())
+    return _columns_to_table(columns, names, types)
+
+
+def _columns_to_table(
+    columns: dict[str, Sequence[Any]], names: Sequence[str] | None, types: TableTypes
+) -> Any:
+    """Return a table of the columns of items. See :func:`items_to_table`."""
 
     def row_error(row: int, reason: str) -> OutputError:
-        return _table_error({name: column[row] for name, column in columns.items()}, reason)
+        cells = {
+            name: column[row].as_py() if is_converted(column) else column[row]
+            for name, column in columns.items()
+        }
+        return _table_error(cells, reason)
 
     return table_of_columns(columns, names, row_error, types)
 

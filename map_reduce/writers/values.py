@@ -14,6 +14,7 @@ import json
 import math
 import os
 import re
+import sys
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
@@ -183,6 +184,15 @@ def _to_list(value: Any) -> Iterable[Any] | None:
             listed = to_list()
             return listed if isinstance(listed, list | tuple) else None  # a record is a tuple
     return None
+
+
+def is_number_or_vector(value: Any) -> bool:
+    """Whether a value is a number or a vector of NumPy, of a type that Arrow has too."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or type(value).__module__ != "numpy":  # a subclass can mean something else
+        return False
+    is_flat = isinstance(value, numpy.generic) or (type(value) is numpy.ndarray and value.ndim == 1)
+    return bool(is_flat and value.dtype.isnative and value.dtype.char in "?bBhHiIlLqQefd")
 
 
 def frame_rows(value: Any) -> list[dict[Any, Any]] | None:

@@ -95,7 +95,7 @@ class Actions(Generic[T_co]):
         >>> server.read(range(3)).collect()
         [0, 1, 2]
         """
-        return self._run("collect()", plan.StoreItems()).result()
+        return self._run_for_script("collect()", plan.StoreItems()).result()
 
     def __iter__(self) -> Iterator[T_co]:
         return self.stream()
@@ -175,7 +175,7 @@ class Actions(Generic[T_co]):
         >>> server.read(["a b", "c"]).flat_map(str.split).count()
         3
         """
-        handle = self._run("count()", plan.CountItems())
+        handle = self._run_for_script("count()", plan.CountItems())
         count = handle.count()
         handle.release()
         return count
@@ -231,10 +231,7 @@ class Actions(Generic[T_co]):
         Args:
             names: new names for all columns.
         """
-        from map_reduce.writers import arrow_table
-
-        arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
-        return self._run_for_table("to_arrow()").to_arrow(names)
+        return self._run_for_table("to_arrow()", names)
 
     def to_pandas(self, names: Sequence[str] | None = None) -> Any:
         """Return the table of :meth:`to_arrow` as a :class:`pandas.DataFrame`.
@@ -243,10 +240,10 @@ class Actions(Generic[T_co]):
            city  sales
         0  Rome      2
         """
-        from map_reduce.writers import arrow_table
+        table = self._run_for_table("to_pandas()", names)
+        from map_reduce.writers import pandas_frames  # late: it needs pyarrow
 
-        arrow_table.require_pyarrow()
-        return self._run_for_table("to_pandas()").to_pandas(names)
+        return pandas_frames.to_pandas(table)
 
     def save(
         self,
@@ -518,6 +515,10 @@ class Actions(Generic[T_co]):
         with one_run():
             return self._start(self._plan(action, output), name, staging)
 
+    def _run_for_script(self, action: str, output: plan.StageOutput) -> PipelineHandle[Any]:
+        with one_run():
+            return self._start(self._plan(action, output)._replace(is_for_script=True))
+
     def _start(
         self, planned: Planned, name: str = "", staging: Staging | None = None
     ) -> PipelineHandle[Any]:
@@ -526,13 +527,18 @@ class Actions(Generic[T_co]):
         self._last_run = handle._monitor
         return handle
 
-    def _run_for_table(self, action: str) -> PipelineHandle[Any]:
-        """Run the pipeline. The rows of a last step on frames stay in Arrow's form."""
+    def _run_for_table(self, action: str, names: Sequence[str] | None) -> Any:
+        """Return the items as a table. The rows of a last step on frames stay in Arrow's form."""
+        from map_reduce.writers import arrow_table
+
+        arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
         has_frames = isinstance(self._step.item_operation, plan.MapFrames)
         operations = [plan.KeepFrames()] if has_frames else []
         with one_run():
             planned = self._plan(action, plan.StoreItems(), *operations)
-            return self._with_schema(self._start(planned))
+            planned = planned._replace(is_for_table=not has_frames, is_for_script=True)
+            handle = self._with_schema(self._start(planned))
+        return handle.to_arrow(names) if has_frames else handle._take_table(names)
 
     def _best(
         self,
@@ -548,7 +554,7 @@ class Actions(Generic[T_co]):
         with one_run():
             rows = as_rows(last, key, self._runner.open_source)
             planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
-            handle = self._start(planned)
+            handle = self._start(planned._replace(is_for_script=True))
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
             best = [*islice(pairs, text_traps.KEYS_MAX)]
             text_traps.check_best(best, as_written(key), where)  # each task can have had too few

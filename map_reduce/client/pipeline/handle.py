@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from itertools import chain, islice
 from typing import Any, Generic, Literal, TypeVar
 
@@ -16,6 +17,7 @@ from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
+from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
 from map_reduce.util.user_warnings import one_run
@@ -233,6 +235,27 @@ class PipelineHandle(JobControl, Generic[T]):
                 return ItemInput(self._results, keyed=False, length=len(self._results))
             parts = self._reader.parts(self._await_items(start_s, None))
             return RingInput(parts_to_splits(parts, as_items=True), (), self.fetch_block)
+
+    def _take_table(self, names: Sequence[str] | None) -> Any:
+        """Do what :meth:`to_arrow` does, but with the columns that tasks have built. The handle has
+        no items afterwards."""
+        from map_reduce.writers.arrow_table import TableTypes
+        from map_reduce.writers.item_columns import ItemColumns, pack_columns, unpack_columns
+        from map_reduce.writers.items import batches_to_table
+
+        load_next = partial(unpickle_next, replaced=(unpack_columns, ItemColumns))
+        batches: list[Any] = []
+        with self._waiting(None) as start_s:
+            for part in self._reader.fetch_parts(self._await_items(start_s, None)):
+                for keys, values in read_part_lists(part, self._session, self.id, load_next):
+                    if keys:  # a reduce has written them, as it does for any job
+                        pairs = [*zip(keys, values, strict=True)]
+                        batches.append(pack_columns(pairs) or pairs)
+                    else:
+                        batches.append(values)
+            self._finish()
+        with one_run():
+            return batches_to_table(batches, names, TableTypes("frame", self._find_schema()))
 
     def _await_items(self, start_s: float, timeout_s: float | None) -> JobStatus:
         status = self._await_success(start_s, timeout_s)

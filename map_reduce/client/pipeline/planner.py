@@ -38,6 +38,7 @@ from map_reduce.execution.pipeline.plan import (
     PlannedStage,
     StageOutput,
 )
+from map_reduce.execution.step_failures import BorderLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 
 FUSED_MAX = 100
@@ -52,13 +53,17 @@ STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceSt
 
 class Planned(NamedTuple):
     """A plan, and the data that its feeds refer to by number. ``earlier_jobs`` were run to
-    make some of that data. The other fields are as in ``StagePlan``."""
+    make some of that data. ``is_for_script``: only the script reads the result, so its parts cannot
+    become the tasks or the cache keys of another job. The other fields are as in ``StagePlan`` and
+    ``PipelineProgram``."""
 
     plan: PipelinePlan
     sources: tuple[steps.SourceFacts, ...]
     streams: bool = False
     has_loop: bool = False
     earlier_jobs: tuple[EarlierJob, ...] = ()
+    is_for_table: bool = False
+    is_for_script: bool = False
 
 
 def plan_pipeline(
@@ -97,6 +102,7 @@ class _Planner(StageBuilder):
     ) -> None:
         super().__init__(is_stable)
         self._dedupes = dedupes
+        self._skips = skips
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
         ordered = steps.in_running_order(last)
@@ -149,10 +155,8 @@ class _Planner(StageBuilder):
                 return self._plan_item_step(step, flow)
             case steps.ConcatStep():
                 return merge(*inputs)
-            case steps.RebalanceStep() if self._is_preview:  # storing would read all the input
-                return flow
             case steps.RebalanceStep():
-                return self.store(flow._replace(names=(*flow.names, step.name)))
+                return self._plan_rebalance(step, flow)
             case steps.LimitStep():
                 flow = self.cut(flow, step, plan.StoreItems(limit=step.count))
                 return self.add(flow, step, plan.KeepFirst(step.count))
@@ -175,6 +179,25 @@ class _Planner(StageBuilder):
                 return self._plan_sort(step, flow, step.key)
         assert isinstance(step, steps.JoinStep)
         return JoinPlanner(self, step, step in self._seen_orders).add_stages(*inputs)
+
+    def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
+        """Store the items. If that is ruled out, still let each of them fail alone."""
+        if self._is_preview:  # storing would read all the input
+            feeds = (Feed(feed.input, self._with_border(feed.operations)) for feed in flow.feeds)
+            return flow._replace(feeds=tuple(feeds))
+        if flow.is_fresh_group:  # its items need not pickle, and cache keys have all its steps
+            index = flow.feeds[0].input.stage - 1
+            output = self.stages[index].output
+            assert isinstance(output, plan.CollectGroups)
+            output = replace(output, operations=self._with_border(output.operations))
+            self.stages[index] = replace(self.stages[index], output=output)
+        return self.store(flow._replace(names=(*flow.names, step.name)))
+
+    def _with_border(self, operations: tuple[ItemOperation, ...]) -> tuple[ItemOperation, ...]:
+        if not (self._skips and operations):
+            return operations
+        *earlier, last = operations
+        return (*earlier, replace(last, label=BorderLabel(*last.label)))
 
     def _plan_item_step(self, step: steps.ItemStep, flow: Flow) -> Flow:
         operation = step.operation

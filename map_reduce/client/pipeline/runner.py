@@ -19,9 +19,11 @@ from map_reduce.client.inputs.recognition import list_inferred_types
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.pipeline.arguments import warn_of_unused_version
 from map_reduce.client.pipeline.flows import NAME_CHARACTERS_MAX
+from map_reduce.client.pipeline.frames import with_frames_as_records
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.recognition import recognise_plan
+from map_reduce.client.pipeline.small_start import can_begin_small, with_few_chunks
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.errors import (
@@ -104,6 +106,11 @@ class PipelineRunner:
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
+            if not (for_cache or skips):  # entries and bad records are counted in record batches
+                plan = with_frames_as_records(plan)
+            # The workers of an engine give no partitions back.
+            can_widen = planned.is_for_script and not self.session.uses_engine
+            begins_small = can_widen and can_begin_small(plan, options)
             return self.submit(
                 plan,
                 inputs,
@@ -114,6 +121,8 @@ class PipelineRunner:
                 staging,
                 streams=planned.streams,
                 has_loop=planned.has_loop,
+                is_for_table=planned.is_for_table,
+                begins_small=begins_small,
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
@@ -160,10 +169,13 @@ class PipelineRunner:
         *,
         streams: bool = False,
         has_loop: bool = False,
+        is_for_table: bool = False,
+        begins_small: bool = False,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
         program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
+        program.is_for_table = is_for_table
         if options.backups is None:  # a second attempt would call functions twice
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)
@@ -174,7 +186,10 @@ class PipelineRunner:
             source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
             streams=streams,
             has_loop=has_loop,
+            begins_small=begins_small,
         )
+        if begins_small:
+            inputs = [with_few_chunks(data) for data in inputs]
         if streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
             inputs = [_with_quick_start(data) for data in inputs]
         inputs = [_in_whole_batches(plan, number, data) for number, data in enumerate(inputs)]

@@ -23,7 +23,7 @@ from map_reduce.errors import (
     ClusterError,
 )
 from map_reduce.messages import BlockRef, JobStatus, OutputPart, names
-from map_reduce.pickling.results import Lists, read_result_lists
+from map_reduce.pickling.results import Lists, LoadNext, read_result_lists
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.system.files import DELETABLE, discard_file, remove_tree
@@ -58,7 +58,9 @@ def _fetch_together(parts: list[OutputPart], session: Session) -> Iterator[Outpu
         yield part if data is None else replace(part, inline=data, ref=None)
 
 
-def read_part_lists(part: OutputPart, session: Session, job_id: str) -> Iterator[Lists]:
+def read_part_lists(
+    part: OutputPart, session: Session, job_id: str, load_next: LoadNext = unpickle_next
+) -> Iterator[Lists]:
     """Yield one task's results, at most some tens of thousands at a time.
 
     Raises:
@@ -66,7 +68,7 @@ def read_part_lists(part: OutputPart, session: Session, job_id: str) -> Iterator
         ClusterError: no node that answers has the results.
     """
     with _open_part(part, session) as file:
-        yield from read_result_lists(file, job_id, unpickle_next)
+        yield from read_result_lists(file, job_id, load_next)
 
 
 def fetch_result(ref: BlockRef, path: Path, session: Session) -> Path:

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.pipeline.packing import PackedItems, pack_items
+from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.serialization import (
     dump_lists,
@@ -30,6 +30,9 @@ from map_reduce.util.text_traps import KEYS_MAX
 
 SAMPLED_KEYS_MAX = 512
 SAMPLE_BYTES_MAX = 32 << 10
+
+TABLE_ROWS_MIN = 64
+"""Fewer items are not worth importing the modules that make columns of them."""
 
 _GOLDEN_RATIO = 0.6180339887498949
 """Its multiples are spread evenly, and follow no period that an input could have."""
@@ -53,13 +56,30 @@ class PairWriter(ResultWriter):
 
 
 class ItemWriter(PairWriter):
-    """Writes only the values. If they are packed, their readers get the original items."""
+    """Writes only the values. If they are packed, their readers get the original items.
 
-    def __init__(self, path: Path, *, digests: bool = True, is_packed: bool = False) -> None:
+    Args:
+        is_for_table: whether to write them as columns, if possible (``writers/item_columns.py``).
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        digests: bool = True,
+        is_packed: bool = False,
+        is_for_table: bool = False,
+    ) -> None:
         super().__init__(path, digests=digests)
         self._is_packed = is_packed
+        self._is_for_table = is_for_table
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
+        if self._is_for_table and len(values) >= TABLE_ROWS_MIN:
+            from map_reduce.writers.item_columns import pack_columns
+
+            if columns := pack_columns(unpack_items(values) if self._is_packed else values):
+                return dumps(([], columns))
         if self._is_packed and bytes in kinds_of(values):
             return dumps(([], PackedItems(values)))
         return dump_lists([], values)
@@ -68,8 +88,8 @@ class ItemWriter(PairWriter):
 class ReversingWriter(ItemWriter):
     """Writes the values from the last to the first. They wait in a second file."""
 
-    def __init__(self, path: Path, *, digests: bool = True, is_packed: bool = False) -> None:
-        super().__init__(path, digests=digests, is_packed=is_packed)
+    def __init__(self, path: Path, **options: bool) -> None:
+        super().__init__(path, **options)
         self._waiting_path = path.with_name(f"{path.name}.reversed")
         self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
         self._pieces: list[tuple[int, int]] = []  # where each is in that file, and its length

@@ -24,11 +24,17 @@ from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, ke
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
-from map_reduce.execution.record_steps import Batcher, DividedMap, DivisibleMap, StepCount
+from map_reduce.execution.record_steps import (
+    Batcher,
+    DividedMap,
+    DivisibleMap,
+    ItemSkipper,
+    StepCount,
+)
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.readers.columns.cells import FigureFields
 from map_reduce.util import text_traps
@@ -41,11 +47,17 @@ no faster with more."""
 
 _FUSION_OF_METHODS = {"map": fusion.transform, "filter": fusion.select, "flat_map": fusion.expand}
 
+_EXPANDING = (plan.FlatMapItems, plan.ApplyReadyMade, plan.MapBatches)
+
 _Value = TypeVar("_Value")
 
 
 class PipelineProgram(StagedFunctions):
     """The functions of a pipeline's job. Its pickle is the plan."""
+
+    is_for_table = False
+    """Whether the items become a table. It is no part of the plan, so keys of the cache do not have
+    it, and a node that does not know it simply stores items."""
 
     def __init__(self, pipeline: plan.PipelinePlan) -> None:
         self.plan = pipeline
@@ -66,7 +78,7 @@ class PipelineProgram(StagedFunctions):
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         if self._stage is None or self._stage.key != (task.stage, task.side_ends):
-            self._stage = _StageProgram(task, self.plan)
+            self._stage = _StageProgram(task, self.plan, self.is_for_table)
         return self._stage.for_task(task)
 
     def __call__(self, step: int, arguments: Any) -> Any:
@@ -133,8 +145,9 @@ class _FusedMap(DivisibleMap):
 class _StageProgram:
     """The functions of one stage. It reads each side input once for all tasks of its process."""
 
-    def __init__(self, task: StageTask, pipeline: plan.PipelinePlan) -> None:
+    def __init__(self, task: StageTask, pipeline: plan.PipelinePlan, is_for_table: bool) -> None:
         self.key = task.stage, task.side_ends
+        self._is_for_table = is_for_table and task.stage == len(pipeline.stages)
         self._stages = pipeline.stages
         self._stage = stage = pipeline.stages[task.stage - 1]
         self._side_values: dict[int | str, Any] = {}
@@ -162,8 +175,9 @@ class _StageProgram:
                 functions = functions._replace(group_keys=_watch_groups(self._stage))
         else:
             limit = output.limit if isinstance(output, plan.StoreItems) else None
+            open_writer = _choose_writer(self._stage, is_for_table=self._is_for_table)
             functions = LoadedFunctions(
-                mapper, reducers.first, None, open_writer=_choose_writer(self._stage), limit=limit
+                mapper, reducers.first, None, open_writer=open_writer, limit=limit
             )
         if task.input is None and (later := self._stage.later) is not None:
             functions = functions._replace(open_writer=partial(self._open_for_later, later, task))
@@ -202,13 +216,15 @@ class _StageProgram:
             case plan.CollectGroups(operations=()):
                 return LoadedFunctions(mapper, lambda key, values: values, None)
             case plan.CollectGroups():
-                steps = self._fuse(output.operations, fusion.AS_VALUES, task)
+                skipper = _new_skipper(output.operations)
+                steps = self._fuse(output.operations, fusion.AS_VALUES, task, skipper=skipper)
                 one = _watched(fusion.transform(tuple, output.label, steps), task).one
                 functions = LoadedFunctions(
                     mapper,
                     lambda key, values: map(itemgetter(1), one((key, values))),
                     None,
                     has_steps=True,
+                    skipper=skipper,
                 )
             case plan.FirstOfGroups():
                 functions = LoadedFunctions(mapper, _first_item, reducers.first.combine)
@@ -218,7 +234,7 @@ class _StageProgram:
                 functions = self._sort_functions(mapper, output, task)
         if task.input is not None:
             return functions
-        open_writer = _choose_writer(self._stage, self._gets_packed_items)
+        open_writer = _choose_writer(self._stage, self._gets_packed_items, self._is_for_table)
         return functions._replace(open_writer=open_writer, flattens=True)
 
     @property
@@ -356,7 +372,8 @@ class _StageProgram:
         if batched:
             chains["batched"] = self._fuse(batched, end, task, batchers=batchers)
             end = fusion.leading_to(chains["batched"])
-        first = self._fuse(head, end, task, has_batches=False)
+        skipper = _new_skipper(head)
+        first = self._fuse(head, end, task, has_batches=False, skipper=skipper)
         ends = [first.end, *(chain.end for chain in reversed(chains.values()))]
         return DividedMap(
             first.many,
@@ -367,6 +384,7 @@ class _StageProgram:
             chains["rest"].many if rest else None,
             first.counts + (chains["batched"].counts if batched else ()),
             packs=bool(rest),
+            skipper=skipper,
         )
 
     def _fuse(
@@ -377,11 +395,18 @@ class _StageProgram:
         *,
         has_batches: bool = True,
         batchers: list[Batcher] | None = None,
+        skipper: ItemSkipper | None = None,
     ) -> ItemChain:
         """Return the chain of some operations. ``batchers`` gets theirs, the last one first."""
         chain = end
+        expands = False
         for operation in reversed(operations):
             label = operation.label
+            if skipper is not None and _is_border(operation) and chain.counts:
+                from map_reduce.execution.pipeline.separate_items import separate
+
+                chain = separate(chain, skipper, expands)
+            expands |= isinstance(operation, _EXPANDING)
             if isinstance(operation, plan.MapBatches):
                 size = operation.size if has_batches else 1
                 function = _traced(operation.function, label, task, expands=True)
@@ -477,6 +502,15 @@ def _divide(
         elif is_batched and has_batches:
             batched = number
     return operations[:batched], operations[batched:rest], operations[rest:]
+
+
+def _is_border(operation: plan.ItemOperation) -> bool:
+    """Whether each of its results can fail alone (``separate_items.py``)."""
+    return isinstance(operation, plan.ProbeBroadcast) or isinstance(operation.label, BorderLabel)
+
+
+def _new_skipper(operations: tuple[plan.ItemOperation, ...]) -> ItemSkipper | None:
+    return ItemSkipper() if any(map(_is_border, operations)) else None
 
 
 def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:
@@ -632,7 +666,9 @@ def _make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
     return partition_encoder(output.format, output.columns)
 
 
-def _choose_writer(stage: plan.PlannedStage, is_packed: bool = False) -> Callable[..., Any]:
+def _choose_writer(
+    stage: plan.PlannedStage, is_packed: bool = False, is_for_table: bool = False
+) -> Callable[..., Any]:
     writer: Callable[..., Any]
     output = stage.output
     match output:
@@ -663,7 +699,9 @@ def _choose_writer(stage: plan.PlannedStage, is_packed: bool = False) -> Callabl
         case plan.StoreItems(with_origins=True):
             writer = outputs.PairWriter
         case plan.SortGroups(reverse=True):
-            writer = partial(outputs.ReversingWriter, is_packed=is_packed)
+            writer = partial(
+                outputs.ReversingWriter, is_packed=is_packed, is_for_table=is_for_table
+            )
         case _:
-            writer = partial(outputs.ItemWriter, is_packed=is_packed)
+            writer = partial(outputs.ItemWriter, is_packed=is_packed, is_for_table=is_for_table)
     return lambda path, digests: writer(path, digests=digests)

@@ -1,0 +1,225 @@
+"""Divides a batch of items into columns, so that a worker does it in place of the script.
+
+The *shape* of an item is all that it has besides its cells. Items of one shape have the same
+columns, so ``columns.py`` splits only one item for each shape, whose cells are whole columns::
+
+    ("a", {"n": 1})     shape    (tuple, _CELL, (dict, "n"))
+    ("b", {"n": 2})     split    (<"a", "b">, {"n": <1, 2>})
+
+Nothing is lost, and nothing is decided here. Only the script sees all rows, so it chooses the names
+and types, warns, and raises errors. A batch stays a list of items unless it is plain data, since
+pickling anything else can run code of the user.
+
+Stored pickles name :func:`unpack_columns`.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dataclasses
+from array import array
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import lru_cache
+from inspect import getattr_static
+from itertools import chain
+from operator import itemgetter
+from typing import Any
+from uuid import UUID
+
+from map_reduce.errors import OutputError
+from map_reduce.util.native import kinds_of
+from map_reduce.writers.columns import SCALARS, ResultColumn, split_item
+from map_reduce.writers.packed_cells import Cells, pack_cells
+from map_reduce.writers.values import is_number_or_vector
+
+ROWS_PER_SHAPE_MIN = 16
+"""With fewer, the script needs more time for the columns than for the rows."""
+
+_PLAIN = SCALARS | {Decimal, UUID, date, datetime, time, timedelta}
+
+_HOOKS = frozenset(
+    f"__{name}__"
+    for name in (
+        *("new", "reduce", "reduce_ex", "getnewargs", "getnewargs_ex", "getstate", "setstate"),
+        *("slots", "getattr", "getattribute", "iter"),
+    )
+)
+"""With one of these, the copy of a dataclass can show other fields than its ``vars``."""
+
+Shape = Any
+"""None, ``_CELL``, or a class with the names of its fields or with the shapes of its elements."""
+
+_CELL = "cell"
+
+
+@dataclasses.dataclass(frozen=True)
+class ItemColumns:
+    """A batch of items as columns. Its pickle gives the list of the items to any reader that does
+    not replace :func:`unpack_columns` with this class.
+
+    Attributes:
+        shapes: in the order of their first items, each with the columns that have its cells.
+        layouts: all columns of each shape, including those that it leaves empty.
+        shape_numbers: for each item.
+    """
+
+    shapes: list[tuple[Shape, list[ResultColumn]]]
+    layouts: list[tuple[ResultColumn, ...]]
+    shape_numbers: Sequence[int]
+    cells: dict[ResultColumn, Cells]
+
+    def __len__(self) -> int:
+        return len(self.shape_numbers)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return unpack_columns, (self.shapes, self.layouts, self.shape_numbers, self.cells)
+
+
+class _Column:
+    """Stands for one cell of all items of a shape."""
+
+    def __init__(self, cells: list[Any]) -> None:
+        self.cells = cells
+
+
+class _NotPlain(Exception):
+    """The items have to stay as they are."""
+
+
+def pack_columns(items: list[Any]) -> ItemColumns | None:
+    """Return the items as columns; None if they are too few, too different, or not plain."""
+    if len(items) < ROWS_PER_SHAPE_MIN:
+        return None
+    try:
+        return _pack(items)
+    except (_NotPlain, OutputError, RecursionError):
+        return None  # if something is wrong with an item, the script explains it
+
+
+def _pack(items: list[Any]) -> ItemColumns:
+    positions_of_shapes = defaultdict(list)
+    for at, shape in enumerate(map(_find_shape, items)):
+        positions_of_shapes[shape].append(at)
+    if len(items) < ROWS_PER_SHAPE_MIN * len(positions_of_shapes):
+        raise _NotPlain
+    shapes = []
+    layouts = []
+    shape_numbers = [0] * len(items)
+    cells: dict[ResultColumn, list[Any]] = defaultdict(lambda: [None] * len(items))
+    for number, (shape, positions) in enumerate(positions_of_shapes.items()):
+        layout, parts = split_item(_transpose(shape, [items[at] for at in positions]))
+        filled = {one: part for one, part in zip(layout, parts, strict=True) if part is not None}
+        for column, part in filled.items():
+            if type(part) is not _Column or not _are_plain(part.cells):
+                raise _NotPlain
+            _place(part.cells, positions, cells[column])
+        _place([number] * len(positions), positions, shape_numbers)
+        shapes.append((shape, [*filled]))
+        layouts.append(layout)
+    packed = {column: pack_cells(own) for column, own in cells.items()}
+    return ItemColumns(shapes, layouts, array("H", shape_numbers), packed)
+
+
+def _place(values: list[Any], positions: list[int], target: list[Any]) -> None:
+    if len(values) == len(target):
+        target[:] = values
+    else:
+        for at, value in zip(positions, values, strict=True):
+            target[at] = value
+
+
+def _find_shape(value: Any, is_item: bool = True) -> Shape:
+    kind = type(value)
+    if kind is dict:
+        return (dict, *value)
+    if kind in _PLAIN:
+        return None if value is None else _CELL
+    if kind is tuple and len(value) == 2:  # only a pair can have rows in it
+        return tuple, _find_shape(value[0], False), _find_shape(value[1], False)
+    if kind is tuple or (kind is list and is_item):
+        return (kind,) + (_CELL,) * len(value)
+    return _shape_of_class(kind)
+
+
+@lru_cache(maxsize=256)
+def _shape_of_class(kind: Any) -> Shape:
+    """Return the shape of a named tuple or a plain dataclass, and ``_CELL`` for other classes."""
+    if kind in copyreg.dispatch_table:
+        return _CELL
+    if kind.__bases__ == (tuple,) and {"_fields", "_field_defaults"} <= vars(kind).keys():
+        is_plain = _HOOKS & vars(kind).keys() == {"__new__", "__getnewargs__", "__slots__"}
+        return (kind, *kind._fields) if is_plain else _CELL
+    hooks = _HOOKS.intersection(chain.from_iterable(map(vars, kind.__mro__[:-1])))
+    if hooks or not dataclasses.is_dataclass(kind):
+        return _CELL
+    names = [field.name for field in dataclasses.fields(kind)]
+    has_property = any(hasattr(getattr_static(kind, name, None), "__get__") for name in names)
+    return _CELL if has_property else (kind, *names)
+
+
+def _transpose(shape: Shape, values: list[Any]) -> Any:
+    """Return one value with the columns of these, and a :class:`_Column` for each cell."""
+    if shape is None:
+        return None
+    if shape == _CELL:
+        return _Column(values)
+    kind, *parts = shape
+    if kind in (tuple, list):
+        return kind(_transpose(part, _pick(at, values)) for at, part in enumerate(parts))
+    if issubclass(kind, tuple):
+        return {name: _Column(_pick(at, values)) for at, name in enumerate(parts)}
+    if kind is not dict:
+        values = [*map(vars, values)]
+        if {*map(frozenset, values)} != {frozenset(parts)}:
+            raise _NotPlain
+    if not kinds_of([*chain.from_iterable(values)]) <= {str}:  # 1 equals True, but is another name
+        raise _NotPlain
+    return {name: _Column(_pick(name, values)) for name in parts}
+
+
+def _pick(key: int | str, values: list[Any]) -> list[Any]:
+    return [*map(itemgetter(key), values)]
+
+
+def _are_plain(cells: list[Any]) -> bool:
+    """Whether all cells are single values of well-known types, or flat collections of such."""
+    for kind in kinds_of(cells) - _PLAIN:
+        own = [cell for cell in cells if type(cell) is kind]
+        if kind in (list, tuple, dict):
+            contents = chain.from_iterable(map(dict.values, own) if kind is dict else own)
+            if not _PLAIN.issuperset(map(type, contents)):
+                return False
+        elif not all(map(is_number_or_vector, own)):
+            return False
+    return True
+
+
+def unpack_columns(*fields: Any) -> list[Any]:
+    """Return the items that :func:`pack_columns` received, from the fields of its result."""
+    packed = ItemColumns(*fields)
+    cells = {column: [*own] for column, own in packed.cells.items()}
+    shapes = (packed.shapes[number] for number in packed.shape_numbers)
+    return [
+        _fill(shape, (cells[column][at] for column in columns))
+        for at, (shape, columns) in enumerate(shapes)
+    ]
+
+
+def _fill(shape: Shape, cells: Iterator[Any]) -> Any:
+    """Return a value of this shape, with the next cells."""
+    if shape is None:
+        return None
+    if shape == _CELL:
+        return next(cells)
+    kind, *parts = shape
+    if kind in (tuple, list):
+        return kind(_fill(part, cells) for part in parts)
+    fields = {name: next(cells) for name in parts}
+    if kind is dict or issubclass(kind, tuple):
+        return kind(**fields)
+    value = object.__new__(kind)  # as pickle does, which calls no __post_init__ either
+    vars(value).update(fields)
+    return value
