@@ -133,7 +133,7 @@ class PipelineStages(NamedTuple):
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
-        is_hidden, source_names, streams, has_loop: as in :class:`StagePlan`.
+        is_hidden, source_names, streams, has_loop, begins_small: as in :class:`StagePlan`.
     """
 
     stages: tuple[Stage, ...]
@@ -144,6 +144,7 @@ class PipelineStages(NamedTuple):
     source_names: tuple[str, ...] = ()
     streams: bool = False
     has_loop: bool = False
+    begins_small: bool = False
 
 
 def submit(
@@ -225,6 +226,7 @@ def submit(
                 source_names=stages.source_names,
                 streams=stages.streams,
                 has_loop=stages.has_loop,
+                begins_small=stages.begins_small,
             )
             if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
                 from map_reduce.client import termination  # late: few jobs make calls
@@ -331,7 +333,7 @@ class _Submission:
             self._lent = session.inline.lend(gather_functions(job, converters), job.options.caching)
             self.pickled = self._lent.token
         self._secrets = find_held_secrets(self.pickled, session.is_private)
-        self._imports = describe_imports(session, self.pickled)
+        self._imports = b""
         self._certificate = self._create_certificate(session.last_members or session.members())
         self.job_id = self._certificate.name
         self._block_numbers = itertools.count()
@@ -352,7 +354,8 @@ class _Submission:
         return Birth(self._session.blocks.digest_of(self.pickled), nonce, members, starter)
 
     def check_packages(self, work: Job | PipelinePlan) -> frozenset[Member]:
-        """Compare the job's packages with those of the nodes, and return the nodes to avoid."""
+        """Note the job's packages, compare them with the nodes', and return the nodes to avoid."""
+        self._imports = describe_imports(self._session, self.pickled, self._used, work)
         if self._session.is_embedded:
             return self._avoided
         from map_reduce.client.needed_modules import list_for_work

@@ -104,6 +104,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
             it shuffles nothing.
         reserved: never read. It keeps the next field at its position in stored specifications.
         has_loop: whether it is certain that a client reads these parts.
+        begins_small: whether small work begins with few tasks (``client/pipeline/small_start.py``).
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
@@ -115,6 +116,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     streams: bool = False
     reserved: bool = False
     has_loop: bool = False
+    begins_small: bool = False
 
     def labelled_stages(self) -> list[Stage]:
         """Return the stages that the job's progress lists."""

@@ -15,9 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start, Stop
+from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Share, Start, Stop
 from map_reduce.jobs.scheduling.events import Committed, Event, TakenOver
-from map_reduce.jobs.scheduling.node_limit import NODES_MIN
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
 from map_reduce.jobs.scheduling.speculation import backups_max
 from map_reduce.jobs.scheduling.states import JobPhase, TaskState
@@ -65,7 +64,8 @@ def _tasks(scheduler: JobScheduler) -> list[Task]:
 def _parts_of_tasks(scheduler: JobScheduler) -> tuple[OutputPart | None, ...]:
     ledger = scheduler.ledger
     if not ledger.stage.is_map_only:
-        return tuple(task.part for task in ledger.finals[ledger.replaced :])
+        tasks = sorted(ledger.finals[ledger.replaced :], key=lambda task: getattr(task, "last", 0))
+        return tuple(task.part for task in tasks)
     outputs = (task.output for task in ledger.map_tasks())
     kept = (output.kept if output else None for output in outputs)
     return tuple(replace(each.part, span=None) if each else None for each in kept)
@@ -115,6 +115,7 @@ def _check_tasks(scheduler: JobScheduler) -> None:
     assert ledger.finals_missing == _missing(ledger.finals), "finals_missing is miscounted"
     reduces = [task for task in ledger.finals if isinstance(task, ReduceTask)]
     if reduces:
+        reduces.sort(key=lambda task: task.last)
         cuts = [0, *(task.last for task in reduces)]
         assert [task.first for task in reduces] == cuts[:-1], "partitions are left out"
         assert cuts[-1] == ledger.partitions, "the last partitions are left out"
@@ -192,10 +193,8 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
         return
     if scheduler.calls is not None and scheduler.calls.shares.is_limited:
         return  # tasks also wait for shares of the limits
-    is_limited = ledger.maps_missing and not scheduler.node_limit.is_lifted
-    can_stay_idle = is_limited and sum(bool(n.attempts) for n in scheduler.nodes) >= NODES_MIN
     for node in scheduler.nodes.awake():
-        if node.queued < 0 and (node.attempts or not can_stay_idle):
+        if node.queued < 0:
             for task in queue:
                 needs = NodeConstraints.of(task)
                 assert not needs.met_by(node, scheduler.nodes), (
@@ -246,7 +245,12 @@ class WrittenLedger:
             self.finals.update((won.task, won) for won in shard.finals)
         if batch.cuts is not None:
             again = not self.finals and batch.cuts[0] == 0
-            assert again or self.cuts in (None, batch.cuts), "the job is cut twice"
+            before = self.cuts or ()
+            assert again or {*before} <= {*batch.cuts}, "the job is cut twice"
+            # Shards are written before the cuts, and a master can die between the two.
+            assert all(before[task] == batch.cuts[task] for task in self.finals), (
+                "the ledger has an output for other partitions than those of its task"
+            )
             self.cuts = batch.cuts
         for earlier, later in pairwise(self.maps[place] for place in sorted(self.maps)):
             apart = earlier.task != later.task or (
@@ -271,6 +275,7 @@ class SchedulerCheck:
         self._started: dict[tuple[str, int, int], int] = {}  # number of attempts at each task
         self._reduced: set[tuple[int, int]] = set()  # map tasks whose outputs a reduce task had
         self._finals: dict[int, tuple[AttemptId | None, OutputPart | None]] = {}
+        self._told: set[AttemptId] = set()  # of idle slots
         self._shown = Progress()
         self._over = False
         self._batch: Commit | None = None
@@ -289,6 +294,9 @@ class SchedulerCheck:
                     assert effect.attempt.job_id == self._scheduler.spec.job_id
                     winner = self._scheduler.ledger.is_winner(effect.attempt)
                     assert not winner, f"{effect.attempt} is stopped, and its output counts"
+                case Share():
+                    assert effect.attempt not in self._told, f"{effect.attempt} is told again"
+                    self._told.add(effect.attempt)
                 case Commit():
                     assert not self._over, "a batch after the end"
                     assert self._batch is None or self._batch.number in self.ledger.numbers, (

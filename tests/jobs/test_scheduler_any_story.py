@@ -275,6 +275,28 @@ class AnyStory(RuleBasedStateMachine):
             self.cluster.check_result()
 
 
+class AnyStoryOfASmallStart(AnyStory):
+    """The reduce has begun with few tasks."""
+
+    @initialize(splits=st.integers(1, 2), slots=st.integers(4, 8))
+    def begin(self, splits, slots):
+        spec = job(*map(items, range(splits)))
+        stage = StageTasks(1, begins_small=True)
+        self.cluster = FakeCluster(scheduler_of(spec, stage=stage, backups=False))
+        self.lives = 1
+        self.events = []
+        self.cluster.join(member(0), member(1), slots=slots)
+        self.cluster.settle("reduce")
+        self.cluster.take_all()
+        self.an_attempt_gives_partitions_back(0, 0)
+
+    @precondition(lambda self: self.cluster.dividing_reducers())
+    @rule(number=pick, kept=pick)
+    def an_attempt_gives_partitions_back(self, number, kept):
+        at, attempt = self.one(self.cluster.dividing_reducers(), number)
+        self.send(self.cluster.give_back_partitions(at, attempt, kept))
+
+
 class AnyStoryOfAStream(AnyStory):
     """The only stage streams."""
 
@@ -310,3 +332,5 @@ TestAnyStory.settings = settings(
 )
 TestAnyStoryOfAStream = AnyStoryOfAStream.TestCase
 TestAnyStoryOfAStream.settings = settings(TestAnyStory.settings, max_examples=60)
+TestAnyStoryOfASmallStart = AnyStoryOfASmallStart.TestCase
+TestAnyStoryOfASmallStart.settings = settings(TestAnyStory.settings, max_examples=40)

@@ -39,7 +39,7 @@ class ItemInput(msgspec.Struct, frozen=True):
     An iterator among them can be read only once. ``is_stable``: no item changes once it is yielded.
     Each split gets a ``multiple`` of this many items, if they fit. ``begins_singly``: the first
     splits are short, so that their results wait for no other items. ``chunks``: the items, if they
-    are pickled and cut already; ``records`` is empty then.
+    are pickled and cut already; ``records`` is empty then. ``begins_small``: as in ``StagePlan``.
     """
 
     records: Iterable[Any]
@@ -49,6 +49,7 @@ class ItemInput(msgspec.Struct, frozen=True):
     multiple: int = 1
     begins_singly: bool = False
     chunks: Sequence[InlineItems] = ()
+    begins_small: bool = False
 
 
 class FileInput(msgspec.Struct, frozen=True):

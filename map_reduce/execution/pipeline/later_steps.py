@@ -1,7 +1,7 @@
 """Runs the steps that follow a shuffle inside its reduce tasks, so that only their results are
 stored.
 
-A reduce task cannot be divided among workers, as a map task can. So if the steps prove slow, it
+A reduce task cannot give the items that it has made to others. So if the steps prove slow, it
 stores its remaining items as :class:`Deferred`, and the next stage runs the steps on those. For
 slow steps or few items, that costs next to nothing.
 
@@ -11,7 +11,7 @@ Stored pickles name :class:`Deferred`.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, groupby, islice, starmap
 from operator import itemgetter
 from pathlib import Path
@@ -28,6 +28,7 @@ from map_reduce.execution.record_steps import StepCount
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import are_plain
 from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load
+from map_reduce.execution.stages import StageTask
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.work import OutputPart
 from map_reduce.reducers.ready_made import Reducer, SeveralValues
@@ -35,6 +36,9 @@ from map_reduce.util.native import kinds_of
 
 SLOW_ITEM_S, CHECK_S = 200e-6, 0.05
 """The steps are slow if they take this long for each item. That is checked after each CHECK_S."""
+
+STORING_ITEM_S = 20e-6
+"""If slots are idle, the steps are slow from this time on, which pays for storing an item."""
 
 SPARE_S_MAX = 0.5
 """Quick items make up for slow ones only so far, since the last items of a sort can be the slow
@@ -71,7 +75,7 @@ class LaterStepsWriter(ResultWriter):
 
     Args:
         steps: a chain whose pairs have the items as values; None defers all items.
-        note_life: tells the node that the task makes progress, since one key can have many items.
+        task: is told of progress, since one key can have many items.
         count: gets the number of the items that the reduce gives.
     """
 
@@ -81,7 +85,7 @@ class LaterStepsWriter(ResultWriter):
         form: ReducedItems,
         steps: ItemChain | None,
         later: LaterSteps,
-        note_life: Callable[[], None],
+        task: StageTask,
         count: StepCount,
     ) -> None:
         super().__init__(Path(), digests=False)
@@ -89,7 +93,7 @@ class LaterStepsWriter(ResultWriter):
         self._form = form
         self._steps = steps
         self._later = later
-        self._note_life = note_life
+        self._task = task
         self._count = count
         self._spare_s = 0.0
         self._spent_s, self._items_in = 0.0, 0  # since the last check
@@ -126,8 +130,9 @@ class LaterStepsWriter(ResultWriter):
             yield item
             count += 1
             if (spent_s := now() - start_s) > CHECK_S:
-                self._note_life()
-                self._spare_s = min(SPARE_S_MAX, self._spare_s + count * SLOW_ITEM_S - spent_s)
+                self._task.note_life()
+                item_s = STORING_ITEM_S if self._task.has_idle_slots() else SLOW_ITEM_S
+                self._spare_s = min(SPARE_S_MAX, self._spare_s + count * item_s - spent_s)
                 if self._spare_s < 0:
                     self._steps = None
                     break
@@ -144,7 +149,7 @@ class LaterStepsWriter(ResultWriter):
             output.flush()
             fitting = count * PIECE_BYTES // max(1, output.bytes - bytes_before)
             self._results_at_a_time = max(1, min(8 * count, fitting, RESULTS_AT_A_TIME_MAX))
-            self._note_life()
+            self._task.note_life()
 
     def finish(self) -> OutputPart:
         if self._count.items_out + len(self.values) < self._later.items_min:

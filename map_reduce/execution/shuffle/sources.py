@@ -97,12 +97,9 @@ class ShuffleReader:
             self._locations[last].append(_SegmentLocation(number, header, body))
 
     @property
-    def filled(self) -> int:
-        """The number of partitions that have segments."""
-        return sum(map(bool, self._locations.values()))
-
-    def has(self, partition: int) -> bool:
-        return bool(self._locations[partition])
+    def filled(self) -> list[int]:
+        """The partitions that have segments, in order."""
+        return [partition for partition, found in self._locations.items() if found]
 
     def segments(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
         """Yield the segments of one partition in the order of splits, with the name of each source.

@@ -6,6 +6,7 @@ differently. So
 
 - a reduce task is given out only when the copy contains all map outputs that it reads, and the
   cut that it is part of;
+- the output of a divided reduce task is written only after the cut that has shortened it;
 - a client that reads a stream gets only the parts that the copy contains;
 - calls under a ``calls_max`` are granted only when the job's record reserves them;
 - the end is announced only when it is in the job's record;
@@ -127,6 +128,13 @@ class CommitBatcher:
         self._number += 1
         shards: list[tuple[str, Shard]] = []
         size = maps_per_shard(ledger.partitions)
+        # Shards are written before the cut. A master that found only them would take the output of
+        # a divided task for that of all its former partitions.
+        later: tuple[dict[Task, None], dict[Task, None]] = {}, {}
+        if self._cuts and self._finals:
+            later = self._finals, self._failed_tasks
+            self._finals = {}
+            self._failed_tasks = {}
         changed = dict.fromkeys((*self._maps, *self._finals, *self._failed_tasks))
         maps = [task.index for task in changed if isinstance(task, MapTask)]
         finals = [task.index for task in changed if not isinstance(task, MapTask)]
@@ -156,6 +164,7 @@ class CommitBatcher:
             calls_reserved=self._calls_reserved,
         )
         self._clear()
+        self._finals, self._failed_tasks = later
         return self.in_flight
 
     def written(self, number: int) -> Commit | None:
@@ -195,7 +204,7 @@ def final_wins(ledger: Ledger, tasks: list[FinalTask]) -> list[FinalWin]:
             task.winner_node,
             task.part,
             task.counts,
-            ledger.tally.whole(task.phase, task.place, task.tally),
+            ledger.tally.whole(task.phase, task.rank, task.tally),
         )
         for task in tasks
         if task.winner is not None and task.part is not None and task.winner_node is not None

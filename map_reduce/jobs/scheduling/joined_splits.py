@@ -29,6 +29,13 @@ def join_stored_inputs(
     ]
 
 
+def join_kept_parts(splits: Sequence[Split], bytes_max: int) -> tuple[Split, ...]:
+    """Join the small parts of an earlier job. At least two splits stay, as for a short list."""
+    sizes = [*map(get_split_bytes, splits)]
+    about_half = (sum(sizes) + max(sizes, default=0)) // 2
+    return tuple(join_splits(cast("Sequence[PartItems]", splits), min(bytes_max, about_half)))
+
+
 def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartItems]:
     """Join neighbouring splits of items, as far as ``bytes_max`` and the limits permit."""
     group: list[PartItems] = []

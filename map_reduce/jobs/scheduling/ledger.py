@@ -80,7 +80,8 @@ class Ledger:
         self.reduce_planned = False
         self.reduces_per_slot = 0  # the minimum number of reduce tasks per slot; 0: no minimum
         self.replaced = 0  # reduce tasks that have no partitions any more
-        self.cuts: tuple[int, ...] = ()  # the ends of the reduce tasks' ranges
+        self.cuts: tuple[int, ...] = ()  # the ends of the reduce tasks' ranges, by task number
+        self._wide_cuts: tuple[int, ...] = ()  # where long reduce tasks are divided, in order
         self.partition_bytes: list[int] = []  # in all map outputs that count
         self.tally = JobTally(stage.earlier)  # of all attempts that count
         self.records = 0  # input records mapped by attempts that count
@@ -169,18 +170,44 @@ class Ledger:
 
     def plan_reduce(self, slots: int) -> None:
         """Create the reduce tasks from the measured map outputs; none if there are no pairs."""
-        sizes = self.partition_bytes
-        useful = reduce_tasks_max(sum(sizes), slots, len(self.maps))
-        tasks_max = max(useful, self.reduces_per_slot * slots)
-        ranges = group_partitions(sizes, tasks_max)
-        self.cut_reduce(tuple(last for _, last in ranges))
+        self.plan_wide_cuts(slots)
+        per_slot = 0 if self.stage.begins_small else self.reduces_per_slot
+        self.cut_reduce(self._choose_cuts(slots, per_slot))
+
+    def plan_wide_cuts(self, slots: int) -> None:
+        """Choose the reduce tasks that a job which begins small gets if its keys prove slow."""
+        if self.stage.begins_small and self.reduces_per_slot and slots > 1:
+            self._wide_cuts = self._choose_cuts(slots, self.reduces_per_slot)
+
+    def _choose_cuts(self, slots: int, per_slot_min: int) -> tuple[int, ...]:
+        useful = reduce_tasks_max(sum(self.partition_bytes), slots, len(self.maps))
+        ranges = group_partitions(self.partition_bytes, max(useful, per_slot_min * slots))
+        return tuple(last for _, last in ranges)
+
+    def _wide_cuts_between(self, first: int, last: int) -> tuple[int, ...]:
+        cuts = self._wide_cuts
+        return cuts[bisect_right(cuts, first) : bisect_right(cuts, last - 1)]
+
+    def divide_reduce(self, task: ReduceTask, at: int) -> list[ReduceTask]:
+        """Let a task that is not committed end before partition ``at``. Returns the new tasks for
+        the rest, largest first. They get new numbers, so that all other tasks keep theirs."""
+        ends = (*self._wide_cuts_between(at, task.last), task.last)
+        rest = [
+            ReduceTask(index, first=first, last=last)
+            for index, (first, last) in enumerate(pairwise((at, *ends)), len(self.finals))
+        ]
+        task.last = at
+        self.cuts = (*self.cuts[: task.index], at, *self.cuts[task.index + 1 :], *ends)
+        self.finals += rest
+        self.finals_missing += len(rest)
+        return sorted(rest, key=self.size_bytes, reverse=True)
 
     def cut_reduce(self, cuts: tuple[int, ...]) -> None:
-        """Create the reduce tasks whose ranges of partitions end here; the first starts at 0."""
+        """Create the reduce tasks whose partitions end here. Each starts at the next lower cut."""
         self.cuts = cuts
+        starts = {last: first for first, last in pairwise((0, *sorted(cuts)))}
         self.finals = [
-            ReduceTask(index, first=first, last=last)
-            for index, (first, last) in enumerate(pairwise((0, *cuts)))
+            ReduceTask(index, first=starts[last], last=last) for index, last in enumerate(cuts)
         ]
         self.replaced = cuts.count(0)
         for task in self.finals[: self.replaced]:
@@ -217,7 +244,8 @@ class Ledger:
         """The work of an attempt at the task, as of now. ``patience_s``: see WholeWork."""
         if isinstance(task, ReduceTask):
             sources = self._sources(task.first, task.last)
-            return ReduceWork.of(task.first, task.last, self.partitions, sources)
+            work = ReduceWork.of(task.first, task.last, self.partitions, sources)
+            return replace(work, is_divisible=bool(self._wide_cuts_between(task.first, task.last)))
         assert isinstance(task, MapTask)
         split = self._splits[task.index]
         input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
@@ -272,7 +300,7 @@ class Ledger:
             task = self._promote_to_whole(task)
         task.step(TaskStep.COMMITTED)
         task.winner, task.held = winner, None
-        tally = self.tally.add(task.phase, task.place, output.tally)
+        tally = self.tally.add(task.phase, task.rank, output.tally)
         if isinstance(task, MapTask) and isinstance(output, MapOutput):
             task.output = StoredOutput(
                 node, output.name, output.sizes, output.counts, tally, output.kept
@@ -358,11 +386,13 @@ class Ledger:
 
     def parts(self) -> tuple[OutputPart, ...]:
         """The parts of the result, in order."""
-        if self.stage.streams:
+        # The client joins the small files of one split.
+        has_divided_files = self.is_divided and any(kept.part.form for kept in self._kept())
+        if self.stage.streams or has_divided_files:
             return tuple(part_with_span(task) for task in self.map_tasks() if task.output)
         if self.stage.is_map_only:
             return tuple(kept.part for kept in self._kept())
-        tasks = self.finals[self.replaced :]
+        tasks = sorted(self.finals[self.replaced :], key=lambda task: task.rank)
         return tuple(task.part for task in tasks if task.part is not None)
 
     def samples(self) -> tuple[OutputPart, ...]:

@@ -43,6 +43,7 @@ def restore(
         ledger.commit(task, win.attempt(spec.job_id, stage), win.node, output)
     if written.cuts is not None:
         ledger.cut_reduce(written.cuts)
+        ledger.plan_wide_cuts(nodes.slots_total)
     for won in written.finals:
         final = ledger.finals[won.task]
         final.step(TaskStep.STARTED)

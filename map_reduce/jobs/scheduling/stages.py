@@ -48,6 +48,7 @@ from map_reduce.messages import (
     Figures,
     JobSpec,
     OutputPart,
+    PartItems,
     Progress,
     SideInput,
     Split,
@@ -213,6 +214,7 @@ class StageSequence:
             reduces_quickly=stage.reduces_quickly,
             streams=self._streams(stage),
             has_loop=plan.has_loop,
+            begins_small=plan.begins_small,
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
@@ -257,7 +259,12 @@ class StageSequence:
             return splits
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)
-        return self._spec.splits[starts[read.source] : starts[read.source + 1]]
+        own = self._spec.splits[starts[read.source] : starts[read.source + 1]]
+        if self._spec.plan.begins_small and all(isinstance(split, PartItems) for split in own):
+            from map_reduce.jobs.scheduling import joined_splits
+
+            return joined_splits.join_kept_parts(own, self._current.joined_bytes)
+        return own
 
     def _side_inputs(self, stage: Stage) -> Iterator[SideInput]:
         needed = filter(self._is_needed, stage.inputs)

@@ -9,7 +9,6 @@ a few queues, never at all tasks.
 from __future__ import annotations
 
 import heapq
-import math
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain, takewhile
@@ -122,18 +121,13 @@ class TaskQueue:
 
 
 def assign_tasks(
-    queue: TaskQueue,
-    nodes: NodeTable,
-    sources_each: int,
-    sources_max: int,
-    idle_nodes_max: float = math.inf,
+    queue: TaskQueue, nodes: NodeTable, sources_each: int, sources_max: int
 ) -> Iterator[tuple[Task, NodeState]]:
     """Take tasks from the queue, and yield each with its node. The caller starts each at once.
 
     Args:
         sources_each: how many map outputs a reduce task names.
         sources_max: stop after tasks that name this many map outputs.
-        idle_nodes_max: how many of the nodes without attempts can be given tasks.
     """
     if not queue:
         return  # looking at all nodes with room at each event would be slow
@@ -148,13 +142,9 @@ def assign_tasks(
         slow, _, order, node = heapq.heappop(rooms)
         if node.queued >= 0 and (slow or len(queue) <= slots):
             continue  # no task waits behind a slow node, or if tasks are few
-        is_idle = not node.attempts
-        if is_idle and idle_nodes_max <= 0:
-            continue
         task = queue.take(node, nodes)
         if task is None:
             continue
-        idle_nodes_max -= is_idle
         yield task, node
         if isinstance(task, ReduceTask):
             sources += sources_each

@@ -3,8 +3,8 @@
 The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
 ``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets one to five tasks. If the
 input's length is known, the chunks have equal sizes, except for the last ones (``LAST_SHARES``);
-otherwise each has twice the items of the previous one. The cut never changes the result, only
-the time.
+otherwise each has twice the items of the previous one. In a job that begins small
+(``client/pipeline/small_start.py``), a short list has only a few chunks on any number of slots.
 
 A few small items are one task, which also reduces: usually it is over before a second task could
 begin. If not, it gives items back, and others map them (``jobs/scheduling/scheduler.py``).
@@ -21,13 +21,19 @@ from typing import Any
 
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.messages import InlineItems
-from map_reduce.messages.work import MANY_RECORDS
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.shipping.items import pickle_items
 
 TASKS_PER_SLOT = 4
 """Tasks for each slot if the input's length is known and its size allows it."""
+
+SMALL_START_ITEMS = 1 << 15
+"""A job that begins small gets a task for this many items, and at least two tasks. That many quick
+items take about as long as a worker needs to join the job."""
+
+MANY_RECORDS = 256
+"""If a slot has fewer items, they may be slow, and it gets ``TASKS_PER_SLOT`` chunks."""
 
 FEW_CHUNKS = 40
 """This many chunks cost little, although each is a block and a task."""
@@ -134,6 +140,9 @@ def item_chunks(
     sizes = [items_per_chunk]
     if items.length is not None:
         sizes = chunk_sizes(items.length, slots, items_per_chunk)
+        tasks = max(2, items.length // SMALL_START_ITEMS)
+        if items.begins_small and tasks < min(slots, len(sizes)):
+            sizes = [-(-items.length // tasks)] * tasks
     size, ends = sizes[0], [*itertools.accumulate(sizes[:-1])]
     fitting = _UNMEASURED_ITEMS_MAX
     index = data_bytes = 0

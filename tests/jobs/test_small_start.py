@@ -1,0 +1,108 @@
+"""Small work begins with few tasks on any number of slots, and a long reduce task is divided."""
+
+from __future__ import annotations
+
+import math
+import time
+
+import pytest
+
+from map_reduce.execution.reduce.partition_window import PartitionWindow
+from map_reduce.jobs.scheduling.joined_splits import join_kept_parts
+from map_reduce.jobs.scheduling.tasks import StageTasks
+from map_reduce.messages import PartItems
+from tests.jobs.scheduling_fakes import FakeCluster, items, job, member, scheduler_of
+
+
+def reducing(*, begins_small: bool = True) -> FakeCluster:
+    """Thirty nodes that have begun to reduce a few megabytes, with a function of the user."""
+    stage = StageTasks(1, begins_small=begins_small)
+    cluster = FakeCluster(scheduler_of(job(items(0)), stage=stage, backups=False))
+    cluster.join(*map(member, range(1, 31)), slots=1)
+    cluster.settle("reduce")
+    cluster.take_all()
+    return cluster
+
+
+def give_back_first(cluster: FakeCluster):
+    at, attempt = cluster.dividing_reducers()[0]
+    return at, attempt, cluster.give_back_partitions(at, attempt)
+
+
+def test_quick_keys_stay_on_few_nodes_among_which_is_the_one_that_has_mapped():
+    cluster = reducing()
+    assert 2 * len(cluster.running()) < len(reducing(begins_small=False).running())
+    assert cluster.all_starts[0].node == cluster.all_starts[1].node
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_slow_keys_get_all_tasks_with_one_report_and_none_is_stopped():
+    cluster = reducing()
+    for at, attempt in cluster.dividing_reducers():
+        cluster.feed(cluster.give_back_partitions(at, attempt))
+    cluster.take_all()
+    assert len(cluster.running()) >= len(reducing(begins_small=False).running())
+    assert not cluster.dividing_reducers()
+    cluster.settle()
+    cluster.check_result()
+    assert not cluster.stops
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+@pytest.mark.parametrize("is_written", [False, True])
+def test_another_master_finishes_a_divided_reduce(is_reported, is_written):
+    cluster = reducing()
+    cluster.writes_at_once = is_written
+    _, _, report = give_back_first(cluster)
+    if is_reported:
+        cluster.feed(report)
+    cluster.writes_at_once = True
+    cluster.take_over()
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_the_output_of_a_divided_task_is_written_after_its_cut():
+    cluster = reducing()
+    at, attempt, _ = give_back_first(cluster)
+    cluster.feed(cluster.end(at, attempt))
+    assert cluster.all_batches[-1].cuts
+    assert not cluster.watch.ledger.finals
+    cluster.tick()
+    assert [*cluster.watch.ledger.finals] == [attempt.task]
+
+
+def test_an_output_with_the_partitions_of_other_tasks_does_not_count():
+    cluster = reducing()
+    at, attempt, report = give_back_first(cluster)
+    cluster.feed(report)
+    cluster.nodes[at].ends[attempt] = None
+    cluster.settle()
+    cluster.check_result()
+
+
+def test_partitions_that_were_given_back_are_in_no_later_pass():
+    window = PartitionWindow([1, 4, 6], 8, is_divisible=True)
+    before_s = time.monotonic()
+    partitions = iter(window)
+    assert next(partitions) == 1
+    assert window.give_back(before_s + 0.06) is None
+    assert window.give_back(time.monotonic() + 0.1).first == window.last == 4
+    assert [*partitions] == []
+    assert [*window] == [1]
+
+
+def test_a_task_that_is_not_divisible_keeps_its_partitions():
+    window = PartitionWindow([1, 4], 8)
+    next(iter(window))
+    assert window.give_back(math.inf) is None
+
+
+@pytest.mark.parametrize(
+    ("parts", "bytes_max", "joined"),
+    [(0, 9999, 0), (1, 9999, 1), (2, 9999, 2), (63, 9999, 2), (64, 80, 8)],
+)
+def test_small_persisted_parts_are_joined(parts, bytes_max, joined):
+    splits = [PartItems(bytes(10), None, 1, index) for index in range(parts)]
+    assert len(join_kept_parts(splits, bytes_max)) == joined

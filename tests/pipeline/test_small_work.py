@@ -1,0 +1,61 @@
+"""Which pipelines begin with few tasks, and that their slow keys still run at the same time."""
+
+import importlib
+import sys
+
+import pytest
+from planning import ACTION, read
+from waiting import eventually
+
+from map_reduce import Options, ServerInterface, reducers
+from map_reduce.client.inputs.items.chunking import item_chunks
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.pipeline.planner import plan_pipeline
+from map_reduce.client.pipeline.small_start import can_begin_small, with_few_chunks
+from map_reduce.execution.pipeline.plan import StoreItems
+
+PER_WORKER = "map_reduce.workers.per_worker"
+
+
+def add(key, values):
+    return sum(values)
+
+
+@pytest.mark.parametrize(
+    ("build", "options", "expected"),
+    [
+        (lambda pairs: pairs.reduce_by_key(reducers.sum).sort(), {}, True),
+        (lambda pairs: pairs.reduce_by_key(add), {}, True),
+        (lambda pairs: pairs.group_by(0).map(len), {"on_bad_record": "skip"}, True),
+        (lambda pairs: pairs.reduce_by_key(add, add), {}, False),
+        (lambda pairs: pairs.group_by(0).map_batches(list), {}, False),
+        (lambda pairs: pairs.map(len), {"cache": True}, False),
+        (lambda pairs: pairs.map(len), {"seed": 0}, False),
+    ],
+)
+def test_a_job_begins_small_unless_the_borders_of_tasks_can_show(build, options, expected):
+    planned = plan_pipeline(build(read([(1, 0.1)]))._step, ACTION, StoreItems())
+    assert can_begin_small(planned.plan, Options(**options)) is expected
+
+
+def count_chunks(slots):
+    return len([*item_chunks(with_few_chunks(ItemInput(range(20_000), False, 20_000)), slots)])
+
+
+def test_a_short_list_has_few_chunks_unless_workers_can_have_a_set_up(monkeypatch):
+    importlib.import_module(PER_WORKER)
+    assert count_chunks(64) == 64
+    monkeypatch.delitem(sys.modules, PER_WORKER)
+    assert count_chunks(4) == count_chunks(640) == 3
+
+
+@pytest.mark.long
+def test_slow_keys_run_at_the_same_time_and_once_each(tmp_path):
+    def meet(group):
+        (tmp_path / str(group[0])).touch(exist_ok=False)
+        eventually(lambda: len([*tmp_path.iterdir()]) >= 4)
+        return group
+
+    with ServerInterface("embedded", slots=4, quiet=True) as server:
+        groups = server.read(range(80)).group_by(lambda number: number % 8)
+        assert groups.map(meet).collect() == groups.collect()
