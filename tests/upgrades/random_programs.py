@@ -146,7 +146,7 @@ class _Program:
         options = ["cache=True"] * self.is_cached
         second_job = None if self.is_cached else SECOND_JOBS[self.seed % len(SECOND_JOBS)]
         options += ["seed=1"] * (self.sometimes(0.15) or second_job == "draw")
-        options += ['on_bad_record="skip"'] * (self.sometimes(0.1) or second_job == "skip")
+        options += ['on_bad_record="skip"'] * self.sometimes(0.1)
         if self.sometimes(0.06):
             self.use_random_pipeline()
         else:
@@ -435,6 +435,8 @@ class _Program:
         """A later part of a record fails, so its earlier parts have to be discarded."""
         self.add(FAILING_FUNCTION.format(number=self.one_of(1, 2)))
         step = self.one_of("map(check)", "filter(check)", "flat_map(lambda part: [check(part)])")
+        # The rows are read anew, because skipping in the earlier steps would hide their errors.
+        self.add('rows = server.read(rows.collect(), options=Options(on_bad_record="skip"))')
         self.add(f"run = rows.flat_map(lambda row: enumerate([row] * 3)).{step}.start()")
         self.show("items", "run.result()")
         self.add('show("skipped records", run.skipped_total)')
