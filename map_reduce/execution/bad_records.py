@@ -12,6 +12,10 @@ does not pickle; and records and keys that have ended earlier attempts with thei
 are not mapped at all (``Skipping.known``). A fault of the node, such as a missing package, skips
 nothing (``faults.py``). Errors that can have either cause need confirmation (``doubts.py``).
 
+After a join or a ``rebalance()``, an item fails alone (``pipeline/separate_items.py``). Each such
+item is reported, but a limit counts their record or key once. If nothing remains of that, it is
+reported as one bad record or key.
+
 If a combiner raises for some values, nothing is skipped: reduce gets the values as they are.
 """
 
@@ -41,6 +45,9 @@ from map_reduce.messages.tally import (
 
 LISTED_RECORDS_MAX = 5
 
+BAD_ITEMS_MAX = 10_000
+"""Bad items wait in memory for the end of their record or key. With more, that fails as a whole."""
+
 
 class Caution(IntEnum):
     """What an attempt checks before it lets the results of a record go on."""
@@ -53,6 +60,15 @@ class Caution(IntEnum):
 
     ALL = 2
     """Also each pair and key. Each record is mapped alone, without batches."""
+
+
+def add_bad_item(bad_items: list[UserCodeFailure], failure: UserCodeFailure) -> bool:
+    """Add a failure to those of the items of one record or key, if its item can fail alone."""
+    if failure.is_out_of_memory or failure.affects_whole_job or len(bad_items) == BAD_ITEMS_MAX:
+        return False
+    failure.is_further_item = bool(bad_items)
+    bad_items.append(failure)
+    return True
 
 
 class BadRecordFilter:
@@ -111,6 +127,7 @@ class BadRecordFilter:
         self.is_storable = True
         self._skipped = {"map": 0, "reduce": 0}
         self._unconfirmed = 0  # of those; they do not count against the limit yet
+        self._further_items = 0  # of those; they never count against it
         self._items_lost = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
@@ -146,7 +163,9 @@ class BadRecordFilter:
         """
         if isinstance(reason, Suspect):  # earlier reports can have waited for their batch
             self.settled = self.tally(())
-        self._skipped[phase] += 1
+        is_further = isinstance(reason, UserCodeFailure) and reason.is_further_item
+        self._skipped["map" if is_further else phase] += 1
+        self._further_items += is_further
         self._items_lost += reason.items_lost if isinstance(reason, UserCodeFailure) else 0
         kind = shortened(self._file.add(phase, bad, given, reason))
         self._errors[kind] += 1
@@ -154,7 +173,8 @@ class BadRecordFilter:
             self._positions.append(given.origin.number or 0)
         if len(self._reported) < BAD_RECORDS_KEPT_MAX:
             self._reported.append(replace(bad, kind=kind))
-        if 0 <= self._skips_left < sum(self._skipped.values()) - self._unconfirmed:
+        counted = sum(self._skipped.values()) - self._unconfirmed - self._further_items
+        if 0 <= self._skips_left < counted:
             listing = "".join(
                 f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
                 for bad in self._reported[:LISTED_RECORDS_MAX]
@@ -199,7 +219,7 @@ class BadRecordFilter:
         if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure, number):
             self.skip(phase, failure.bad_record(), given, failure)
         elif self.doubts.keeps_output:
-            self._unconfirmed += 1
+            self._unconfirmed += not failure.is_further_item
             self.skip(phase, failure.bad_record(), given, failure)
 
     def is_bad_file(self, path: str, error: InputError) -> bool:
@@ -228,4 +248,5 @@ class BadRecordFilter:
             errors=rank_errors(self._errors),
             left_out=tuple(self._positions),
             items_lost=self._items_lost,
+            further_items=self._further_items,
         )

@@ -16,7 +16,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.counters import PerTask
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.step_failures import StepFailure, StepLabel
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
 
@@ -37,6 +37,30 @@ class StepCount:
         self.latest = 0
         self.has_moved = False
         self.generator_s = 0.0
+
+
+def count_other_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:
+    """Return how many items, at least, the steps before the failed one have made besides."""
+    numbers = [count.label.number for count in counts]
+    before = numbers.index(failed.label.number) if failed.label.number in numbers else 0
+    return sum(max(0, count.latest - 1) for count in counts[:before])
+
+
+class ItemSkipper:
+    """Connects the borders among some steps (``pipeline/separate_items.py``) with the loop that
+    runs these steps, which sets the attributes.
+
+    Attributes:
+        skip: gets the failure of an item and the counts of the steps after its border. It returns
+            whether the item is skipped; if not, its whole record or key fails.
+        counters: those of user code.
+        limit: how many pairs the task needs at most; None: all.
+    """
+
+    def __init__(self) -> None:
+        self.skip: Callable[[StepFailure, tuple[StepCount, ...]], bool] = lambda *_: False
+        self.counters: dict[str, int] = {}
+        self.limit: int | None = None
 
 
 class Batcher(NamedTuple):
@@ -68,6 +92,7 @@ class DividedMap(NamedTuple):
         batchers: those among the batched steps, in their order.
         packs: whether the rest makes the pairs, and does not get them.
         counts: those of the head and the batched steps, in their order.
+        skipper: that of the head's borders.
     """
 
     head: ItemStream
@@ -78,6 +103,7 @@ class DividedMap(NamedTuple):
     rest: ItemStream | None = None
     counts: tuple[StepCount, ...] = ()
     packs: bool = False
+    skipper: ItemSkipper | None = None
 
     def flush(self) -> Iterator[Any]:
         """Return what the batched steps make of all items that they hold."""

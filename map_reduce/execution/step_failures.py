@@ -26,6 +26,11 @@ class StepLabel(NamedTuple):
     follows_batch: bool = False
 
 
+class BorderLabel(StepLabel):
+    """The label of the last operation before a ``rebalance()`` that stores nothing. Each of its
+    results can be skipped alone (``pipeline/separate_items.py``)."""
+
+
 class StepFailure(Exception):
     """The function of a step has raised ``error`` for ``item``."""
 

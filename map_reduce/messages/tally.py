@@ -129,7 +129,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     "records" or all "keys" were skipped, or that some were and no "items" remain. ``steps`` are
     those of a pipeline. ``answers`` are those of cached calls without ``dedupe``. ``left_out`` has
     the numbers of all items that an attempt of a loop has skipped. ``items_lost``: how many other
-    items, at least, were discarded with bad records.
+    items, at least, were discarded with bad records. ``further_items``: how many of the skipped
+    records are bad items after the first one of their record or key, which no limit counts.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -147,6 +148,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     answers: AnswerIds | None = None
     left_out: tuple[int, ...] = ()
     items_lost: int = 0
+    further_items: int = 0
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

@@ -190,7 +190,8 @@ class _Preview:
                 yield from items[given:]
                 if (given := len(items)) != limit:
                     break
-            self._options = _with_skips_left(self._options, handle.skipped_total)
+            _, tally = self._tallies[number, index]
+            self._options = _with_skips_left(self._options, JobTally(tally).skipped)
 
     def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
         """Yield the items of a stage with ``dedupe``. A round calls only what none before has."""

@@ -287,4 +287,5 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         warnings=join_warnings(*(tally.warnings for tally in tallies)),
         errors=rank_errors(errors),
         items_lost=sum(tally.items_lost for tally in tallies),
+        further_items=sum(tally.further_items for tally in tallies),
     )

@@ -18,10 +18,11 @@ from itertools import islice
 from traceback import clear_frames
 from typing import Any, NamedTuple
 
-from map_reduce.execution.bad_records import BadRecordFilter, Caution
+from map_reduce.execution.bad_records import BadRecordFilter, Caution, add_bad_item
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
+from map_reduce.execution.faults import Fault
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.explain import map_failure
 from map_reduce.execution.map.holding import HoldingLimit
@@ -30,7 +31,7 @@ from map_reduce.execution.map.wrappers import trace_head
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.pipeline.lazy_rows import keep_lazy
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
-from map_reduce.execution.record_steps import DividedMap
+from map_reduce.execution.record_steps import DividedMap, StepCount, count_other_items
 from map_reduce.execution.shuffle.values_in_use import can_change
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.tally import BadRecord
@@ -71,12 +72,15 @@ class _Run:
         wanted: the stream ends after the record that completes this many items.
         start: where the items of the current record begin; negative if some have gone on.
         counters: as they were before the current record.
+        bad_items: the failures of single items of the current record, which is then the last one.
+        needs_repeat: whether the current record has failed, and has to be mapped again.
     """
 
-    __slots__ = ("counters", "current", "is_exhausted", "items", "start", "wanted")
-
-    def __init__(self, wanted: int) -> None:
+    def __init__(self, wanted: int, is_repeat: bool = False) -> None:
         self.wanted = wanted
+        self.is_repeat = is_repeat
+        self.needs_repeat = False
+        self.bad_items: list[UserCodeFailure] = []
         self.items: list[Any] = []
         self.start = 0
         self.current: Any = None
@@ -85,13 +89,13 @@ class _Run:
 
     def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
         """Yield the inputs, and note where the items and the counts of each begin."""
-        items, wanted = self.items, self.wanted
+        items, wanted, bad_items = self.items, self.wanted, self.bad_items
         for given in inputs:
             if counters:
                 self.counters = counters.copy()
             self.current = given
             yield given
-            if self.start < 0 or (start := len(items)) >= wanted:
+            if bad_items or self.start < 0 or (start := len(items)) >= wanted:
                 return
             self.start = start
         self.is_exhausted = True
@@ -164,9 +168,8 @@ class GoodRecords:
                 self._length = choose_length(run.items, start_s)
             yield run.items
         if failure is None:
-            return
-        is_doubtful = bad_records.needs_second_try(("map", identify_record(cursor)), failure)
-        if is_doubtful or self._context.is_narrow:
+            self._note_items(cursor, run, is_repeated=False)
+        elif self._needs_repeat(cursor, run, failure):
             yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
         else:
             self._note(cursor, failure, is_repeated=False)
@@ -182,6 +185,10 @@ class GoodRecords:
         bad_records, tracker, items = self._bad_records, self._context.tracker, run.items
         note = self._context.note
         head = self._steps.head if note is None else partial(trace_head, self._steps, cursor, note)
+        if (skipper := self._steps.skipper) is not None:
+            skipper.skip = partial(self._skip_item, cursor, run)
+            skipper.counters = bad_records.counters
+            skipper.limit = self._context.limit
         stream = head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
         length, limit = run.wanted + ITEMS_AT_FIRST, HoldingLimit(self._context.limit)
         while True:
@@ -191,7 +198,8 @@ class GoodRecords:
             try:
                 items += islice(stream, length)
                 if len(items) < count + length:
-                    return None
+                    is_all_bad = run.bad_items and len(items) == run.start
+                    return self._fail(cursor, run, run.bad_items[0]) if is_all_bad else None
                 length = choose_length(items[count:], start_s)
                 is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
                 if not (is_full and bad_records.can_repeat):
@@ -205,6 +213,7 @@ class GoodRecords:
                 tracker.origin, tracker.locate = outer
             if rehearses:
                 bad_records.restore_counters(run.counters)
+                run.bad_items.clear()
             else:
                 run.start = -1
             yield items[:]
@@ -217,7 +226,7 @@ class GoodRecords:
         """Discard the items and the counts of the current record, and return its failure."""
         failure = error if isinstance(error, UserCodeFailure) else map_failure(cursor, error)
         if isinstance(error, StepFailure):
-            failure.items_lost = self._count_other_items(error)
+            failure.items_lost = count_other_items(error, self._steps.counts)
             clear_frames(error.__traceback__)  # the earlier steps end, and add up their items
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
@@ -227,18 +236,27 @@ class GoodRecords:
         self._bad_records.restore_counters(run.counters)
         return failure
 
-    def _count_other_items(self, failed: StepFailure) -> int:
-        """Return how many items, at least, the steps before the failed one have made besides."""
-        counts = self._steps.counts
-        numbers = [count.label.number for count in counts]
-        before = numbers.index(failed.label.number) if failed.label.number in numbers else 0
-        return sum(max(0, count.latest - 1) for count in counts[:before])
+    def _skip_item(
+        self, cursor: SplitCursor, run: _Run, failed: StepFailure, counts: tuple[StepCount, ...]
+    ) -> bool:
+        """See :class:`ItemSkipper`. A record that is repeated ends at once, to save calls."""
+        failure = map_failure(cursor, failed)
+        failure.items_lost = count_other_items(failed, counts)
+        return not self._needs_repeat(cursor, run, failure) and add_bad_item(run.bad_items, failure)
+
+    def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
+        """Whether to map the current record again, to confirm its failure or to show it whole."""
+        if not (run.is_repeat or run.needs_repeat):
+            record = "map", identify_record(cursor)
+            is_doubtful = self._bad_records.needs_second_try(record, failure)
+            run.needs_repeat = is_doubtful or self._context.is_narrow
+        return run.needs_repeat
 
     def _repeat(
         self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
     ) -> ItemLists:
         """Map the current record again, as it was read."""
-        inputs, run = iter([given]), _Run(1)
+        inputs, run = iter([given]), _Run(1, is_repeat=True)
         if self._context.is_narrow or can_change([given]):
             cursor, batches = self._rereader.read(cursor.number, cursor.number + 1)
             inputs = self.inputs(cursor, *next(batches))
@@ -248,10 +266,17 @@ class GoodRecords:
         if failure is None:
             self._bad_records.doubts.note_result("map")
             yield run.items
+            self._note_items(cursor, run, is_repeated=has_failed)
         else:
             for count, items_out in counted:  # the first try has counted these items
                 count.items_out = items_out
             self._note(cursor, failure, is_repeated=has_failed)
+
+    def _note_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
+        for failure in run.bad_items:
+            # The cache leaves out a record whose error can pass, but its good items have gone on.
+            self._bad_records.is_storable &= failure.fault is Fault.RECORD
+            self._note(cursor, failure, is_repeated)
 
     def _note(self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool) -> None:
         bad_records, given = self._bad_records, cursor.task_input()

@@ -262,7 +262,9 @@ class _StageProgram:
         count = StepCount(output.label)
         if task.meter is not None:
             task.meter.watch([count])
-        return later_steps.LaterStepsWriter(writer, form, steps, later, task.note_life, count)
+        if any(map(_shows_borders, self._stages[task.stage :])):
+            task = task._replace(has_idle_slots=lambda: False)
+        return later_steps.LaterStepsWriter(writer, form, steps, later, task, count)
 
     def _sort_functions(
         self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask

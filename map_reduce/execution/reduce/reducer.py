@@ -115,7 +115,12 @@ class ReducePhase:
             self._function = TracingReduce(self._function, tracker, note)
         if bad_records is not None:
             self._function = SkippingReduce(
-                self._function, bad_records, note, functions.step, functions.flattens
+                self._function,
+                bad_records,
+                note,
+                functions.step,
+                functions.flattens,
+                functions.skipper,
             )
         if functions.flattens:
             self._function = FlatteningReduce(self._function, results)

@@ -7,17 +7,18 @@ reduced depends on what had to go to disk.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from typing import Any
 
 from map_reduce.errors import ReduceError, with_article
 from map_reduce.execution.bad_record_file import TaskInput
-from map_reduce.execution.bad_records import BadRecordFilter, Caution
+from map_reduce.execution.bad_records import BadRecordFilter, Caution, add_bad_item
 from map_reduce.execution.error_text import describe_key, sanitize_text
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
+from map_reduce.execution.record_steps import ItemSkipper, StepCount, count_other_items
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
 from map_reduce.execution.shuffle.serialization import SCALARS, pickling_error, read_iterator
@@ -80,6 +81,7 @@ class SkippingReduce:
         step: the step of a pipeline that reduces.
         flattens: whether the function returns any number of results. If there are many, they are
             handed on unfinished, and a later error makes the attempt start over.
+        skipper: that of the borders among the function's steps.
     """
 
     def __init__(
@@ -89,7 +91,11 @@ class SkippingReduce:
         note: TraceRecord | None,
         step: StepLabel | None = None,
         flattens: bool = False,
+        skipper: ItemSkipper | None = None,
     ) -> None:
+        self._skipper = skipper
+        self._bad_items: list[UserCodeFailure] = []  # of the last try
+        self._repeated_key = 0  # the number of the last key that needed a second try
         self._streams = flattens and bad_records.caution is not Caution.ALL
         self._keys = 0
         self._step = step
@@ -105,26 +111,70 @@ class SkippingReduce:
             bad_records.skip("reduce", known.bad, _task_input(key, values), known)
             return SKIPPED
         original = values[:] if type(values) is list else None
-        result, failure = self._try(key, values)
+        result, failure = self._try(key, values, original)
         if failure is None:
             bad_records.doubts.note_result("reduce")
+            self._report_items(key, values)
             return result
         position, is_confirmed = key_position(key), False
-        is_doubtful = bad_records.needs_second_try(("reduce", position), failure)
-        if is_doubtful and original is not None and not can_change(original):
+        if self._needs_repeat(key, original, failure):
+            assert original is not None
             result, failure = self._try(key, original)
             if failure is None:
+                self._report_items(key, values)
                 return result
             is_confirmed = bad_records.doubts.confirms("reduce", position, failure, self._keys)
         bad_records.failed("reduce", position, failure, _task_input(key, values), is_confirmed)
         return SKIPPED
 
-    def _try(self, key: Any, values: list[Any]) -> tuple[Any, UserCodeFailure | None]:
-        """Return the result of a key, or its failure."""
+    def _needs_repeat(self, key: Any, original: list[Any] | None, failure: UserCodeFailure) -> bool:
+        """Whether the current key gets a second try, with this copy of its values."""
+        is_doubtful = self._bad_records.needs_second_try(("reduce", key_position(key)), failure)
+        if original is None:
+            return False
+        if is_doubtful and not can_change(original):
+            self._repeated_key = self._keys
+        return self._repeated_key == self._keys
+
+    def _report_items(self, key: Any, values: list[Any]) -> None:
+        for failure in self._bad_items:
+            # A copy of the group for each of its items would take quadratic room.
+            given = TaskInput(key, None) if failure.is_further_item else _task_input(key, values)
+            self._bad_records.failed("reduce", key_position(key), failure, given)
+
+    def _call_with_borders(
+        self, skipper: ItemSkipper, key: Any, values: list[Any], original: list[Any] | None
+    ) -> Iterable[Any]:
+        """Return the results of a key without its bad items. Raises if nothing else remains."""
+
+        def skip(failed: StepFailure, counts: tuple[StepCount, ...]) -> bool:
+            failure = reduce_failure(key, values, "", failed, self._step)
+            failure.items_lost = count_other_items(failed, counts)
+            ends_try = has_returned or self._needs_repeat(key, original, failure)
+            return not ends_try and add_bad_item(self._bad_items, failure)
+
+        has_returned = False
+        self._bad_items = []
+        skipper.skip = skip
+        skipper.counters = self._bad_records.counters
+        rest = iter(self._function(key, values))
+        first = [*islice(rest, FLATTENED_AT_A_TIME if self._streams else None)]
+        has_returned = True
+        if self._bad_items and not first:
+            raise self._bad_items[0]
+        return chain(first, rest)
+
+    def _try(
+        self, key: Any, values: list[Any], original: list[Any] | None = None
+    ) -> tuple[Any, UserCodeFailure | None]:
+        """Return the result of a key, or its failure. ``original`` is for a second try."""
         bad_records = self._bad_records
         counters = bad_records.counters.copy()
         try:
-            result = self._function(key, values)
+            if self._skipper is None:
+                result = self._function(key, values)
+            else:
+                result = self._call_with_borders(self._skipper, key, values, original)
             if self._streams:
                 rest = iter(result)
                 first = [*islice(rest, FLATTENED_AT_A_TIME)]

@@ -60,6 +60,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         warnings=total.warnings[len(earlier.warnings) :],
         errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
         total_loss="" if earlier.total_loss else total.total_loss,
+        further_items=total.further_items - earlier.further_items,
     )
 
 

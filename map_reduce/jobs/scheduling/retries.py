@@ -165,6 +165,7 @@ class RetryPolicy:
         if rules.skips_max >= 0:
             return self._too_many([]) if tally.skipped > rules.skips_max else None
         records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
+        records_skipped -= tally.further_items - ledger.stage.earlier.further_items
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         for whole, skipped, total, what in (
             (mapped, records_skipped, ledger.stage.step_items or ledger.records, "records"),

@@ -56,6 +56,7 @@ class JobTally:
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
         self.keys_skipped = 0
+        self.further_items = 0
         self._uncertain = 0
         self._items_lost = 0
         self._errors: Counter[str] = Counter()
@@ -74,7 +75,8 @@ class JobTally:
 
     @property
     def skipped(self) -> int:
-        return self.records_skipped + self.keys_skipped
+        """The records and keys that count against a limit."""
+        return self.records_skipped - self.further_items + self.keys_skipped
 
     def add(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """Add a task's tally. Returns what to subtract if its output is lost.
@@ -92,6 +94,7 @@ class JobTally:
                 self._stacks[stack] = self._stacks.get(stack, 0.0) + seconds
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
+        self.further_items += tally.further_items
         self._uncertain += tally.uncertain
         self._items_lost += tally.items_lost
         self._errors.update(dict(tally.errors))
@@ -142,6 +145,7 @@ class JobTally:
                 del self.counters[name], self._tasks_counting[name], self._names[name]
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
+        self.further_items -= tally.further_items
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost
         self._errors.subtract(dict(tally.errors))
@@ -177,6 +181,7 @@ class JobTally:
             total_loss=self._total_loss,
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
+            further_items=self.further_items,
         )
 
     def final(self) -> Tally:

@@ -1,0 +1,119 @@
+"""After a join or a ``rebalance()``, a bad item costs only itself, whatever the plan is."""
+
+import pytest
+
+from map_reduce import Options, counter
+from map_reduce.errors import BadRecordsError
+from map_reduce.execution.map import holding
+from map_reduce.jobs.scheduling import stages
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("ignore:.*skipped, as on_bad_record allows"),
+]
+
+NUMBERS = range(60)
+BAD = [4, 7, 31]  # all have the same key
+GOOD = [number for number in NUMBERS if number not in BAD]
+
+
+def key(number):
+    return number % 3
+
+
+def check(number):
+    counter("checked").add()
+    if number in BAD:
+        raise ValueError(number)
+    return number
+
+
+def joined(read, numbers=NUMBERS, rule="skip", **options):
+    keys = read([0, 1, 2], options=Options(on_bad_record=rule, **options))
+    return keys.join(read(numbers), on=key, how="left").map(lambda pair: pair[1])
+
+
+def joined_twice(read, **named):
+    return joined(read, **named).join(read([0, 1, 2]), on=key, how="left").map(lambda pair: pair[0])
+
+
+def grouped(read, numbers=NUMBERS, rule="skip", **options):
+    groups = read(numbers, options=Options(on_bad_record=rule, **options)).group_by(key)
+    return groups.flat_map(lambda group: group[1]).rebalance()
+
+
+def grouped_rows(read, rule="skip"):
+    rows = read([{"key": key(n), "n": n} for n in NUMBERS], options=Options(on_bad_record=rule))
+    return (
+        rows.group_by("key")
+        .flat_map(lambda group: group[1])
+        .rebalance()
+        .map(lambda row: row.pop("n"))
+    )
+
+
+def run(pipeline):
+    handle = pipeline.start()
+    items, bad = sorted(handle.result()), sorted(bad.record for bad in handle.bad_records())
+    assert handle.skipped_total == len(bad)
+    return items, bad, handle.counters.get("checked")
+
+
+@pytest.mark.workers
+@pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
+@pytest.mark.parametrize("make", [joined, joined_twice, grouped, grouped_rows])
+def test_each_bad_item_is_listed_and_a_limit_counts_their_source_once(read, make, rule):
+    assert run(make(read, rule=rule).map(check)) == (GOOD, BAD, len(GOOD))
+
+
+def test_a_shuffled_join_skips_the_same_pairs(read, monkeypatch):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1)
+    assert run(joined(read).map(check)) == (GOOD, BAD, len(GOOD))
+
+
+@pytest.mark.parametrize("make", [joined, grouped])
+class TestAfterABorder:
+    def test_the_limit_holds(self, read, make):
+        with pytest.raises(BadRecordsError):
+            make(read, rule="skip:1").map(lambda number: 1 / (number // 2)).collect()
+
+    def test_all_that_was_made_of_a_bad_item_is_dropped(self, read, make):
+        copies = make(read).flat_map(lambda number: [0] * 20 + [number]).map(check)
+        assert run(copies) == ([0] * 20 * len(GOOD) + GOOD, BAD, 21 * len(GOOD))
+
+    def test_a_source_of_which_nothing_remains_is_one_bad_record(self, read, make):
+        assert run(make(read, [0, 2, *BAD]).map(check)) == ([0, 2], BAD[:1], 2)
+
+    def test_a_second_run_with_the_cache_keeps_within_the_limit(self, read, make):
+        pipeline = make(read, rule="skip:1", cache=True, seed=1).map(check).sort()
+        assert run(pipeline) == run(pipeline) == (GOOD, BAD, len(GOOD))
+
+    def test_items_that_cannot_wait_for_their_source_stay(self, read, make, monkeypatch):
+        monkeypatch.setattr(holding, "HELD_ITEMS_MAX", 100)
+        numbers = range(14_999, -1, -1)
+        assert run(make(read, numbers).map(check)) == (sorted({*numbers} - {*BAD}), BAD, 14_997)
+
+    @pytest.mark.workers
+    def test_an_error_that_needs_confirmation_costs_only_its_item(self, read, make):
+        def fetch(number):
+            if number in BAD:
+                raise ConnectionError(number)
+            return number
+
+        pipeline = make(read, cache=True).map(fetch)
+        assert run(pipeline) == run(pipeline) == (GOOD, BAD, None)
+
+
+def test_a_bad_pair_in_a_batch(read):
+    batches = joined(read, rule="skip:1").map_batches(lambda some: [*map(check, some)], size=8)
+    assert run(batches) == (GOOD, [[number] for number in BAD], len(GOOD))
+
+
+def test_an_error_before_the_join_still_costs_its_record(read):
+    numbers = read([[1, 4], [2]], options=Options(on_bad_record="skip")).flat_map(list).map(check)
+    assert run(numbers.join(read([1, 2]), on=key, how="left").map(sum)) == ([4], [4], 1)
+
+
+def test_take_skips_what_collect_skips(read):
+    lists = read([NUMBERS[:40], NUMBERS[40:]], options=Options(on_bad_record="skip:1"))
+    assert lists.flat_map(list).rebalance().map(check).take(50) == GOOD[:50]
