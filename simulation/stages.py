@@ -122,8 +122,9 @@ class StagedWork(SimulatedFetcher):
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         splits = [InlineItems(_part([n]).inline, 1, n, False) for n in range(SPLITS)]
-        stages = StagePlan(STAGES, (SPLITS,), plan.nodes * SLOTS)
-        return replace(make_job_spec(birth, plan, splits), partitions=1, plan=stages)
+        stages = StagePlan(STAGES, (SPLITS,), plan.nodes * SLOTS, begins_small=True)
+        spec = make_job_spec(birth, plan, splits)
+        return replace(spec, partitions=1, plan=stages, rules=replace(spec.rules, backups=False))
 
     def records(self, split: Split) -> int:
         return 0
@@ -140,7 +141,8 @@ class StagedWork(SimulatedFetcher):
         work = order.work
         if isinstance(work, ReduceWork):
             shuffled = [n for source in work.sources for n in self._shuffled[source.name]]
-            return ReduceOutput(_part([] if work.first_partition else shuffled), Counts())
+            own = [n for n in shuffled if work.first_partition <= n < work.last_partition]
+            return ReduceOutput(_part(own), Counts(), last_partition=work.last_partition)
         assert isinstance(work, MapWork)
         ref = get_split_block(work.split)
         if isinstance(work.split, InlineItems):
@@ -153,7 +155,8 @@ class StagedWork(SimulatedFetcher):
             return MapOutput("", (0,), counts, kept=KeptOutput(_part(numbers)))
         name = names.map_output(order.attempt)
         self._shuffled[name] = numbers
-        return MapOutput(name, (100, *[0] * (work.partitions - 1)), counts)
+        sizes = tuple(100 * numbers.count(partition) for partition in range(work.partitions))
+        return MapOutput(name, sizes, counts)
 
     def wrong(self, ending: JobEnd) -> str | None:
         numbers = [number for part in ending.parts for number in json.loads(part.inline)]

@@ -252,6 +252,8 @@ class FinalTask(Task, eq=False):
 
 
 class ReduceTask(FinalTask, eq=False, kw_only=True):
+    """Reduces neighbouring partitions. After a division, the numbers are not in their order."""
+
     phase: ClassVar[str] = "reduce"
 
     first: int

@@ -12,11 +12,13 @@ from map_reduce.messages import (
     Failed,
     MapOutput,
     MapWork,
+    ReduceWork,
     Rest,
     Running,
     StartAttempt,
     WholeWork,
 )
+from map_reduce.messages.work import SHARED_S_MIN
 from map_reduce.testing.virtual_cluster.calls import make_calls
 from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
 from map_reduce.testing.virtual_cluster.pieces import SimulatedPieces
@@ -122,6 +124,11 @@ class SimulatedPool:
         """Return the work of the attempt, perhaps after it has given back some records."""
         order, rest = assignment.order, None
         work = order.work
+        if isinstance(work, ReduceWork) and work.is_divisible and self._draws.chance(0.7):
+            at = self._draws.within(work.first_partition + 1, work.last_partition - 1)
+            assignment.gave_back(Rest(at, work.last_partition, 0, RECORD_S, 0.0))
+            kept = msgspec.structs.replace(work, last_partition=at)
+            return msgspec.structs.replace(order, work=kept), None
         if self._cluster.heavy and not isinstance(work, MapWork) and self._draws.chance(0.5):
             yield Sleep(self._draws.within(*SHARE_MS) / 1000)
             if self._running.get(run.attempt) is run:
@@ -144,6 +151,13 @@ class SimulatedPool:
             at = run.records[self._draws.within(1, len(run.records) - 1)]
             known = self._draws.within(at, run.records.stop)
             rest = Rest(at, known, 10 * (at - mapping.first), RECORD_S, 0.0)
+            if (work.has_idle_slots or assignment.has_idle_slots()) and self._draws.chance(0.7):
+                rest = msgspec.structs.replace(
+                    rest,
+                    record_s=SHARED_S_MIN,
+                    expected=self._draws.within(known, 2 * total),  # too few, or too many
+                    is_for_idle_slots=self._draws.chance(0.7),
+                )
             run.records = range(mapping.first, at)
             assignment.gave_back(rest)
         if rest is None:
