@@ -36,7 +36,7 @@ STUCK_S = 0.1
 """A record that takes longer is heavy, even after many light ones."""
 
 HEAVY_RECORD_BATCH_S = 0.25
-"""The least patience with a record batch of a table, which is one record with thousands of rows."""
+"""The least patience with a record batch or a frame, which is one record with thousands of rows."""
 
 REST_S_MIN = 0.05
 """Less work than this is not worth giving to another worker."""
@@ -151,6 +151,7 @@ class RecordWindow:
 
     Attributes:
         batch_records: how many records fill a batch of the task's steps.
+        has_frames: whether each record is a frame of rows.
         shows_borders: whether results can depend on where tasks end. Idle slots are then no
             reason to give records back.
     """
@@ -165,6 +166,7 @@ class RecordWindow:
         self.rest: Rest | None = None  # what was given back
         self.has_ended_early = False
         self.batch_records = 1
+        self.has_frames = False
         self.shows_borders = False
         self._kept_before: float = 0  # no record before this one is given back
         self._first = first
@@ -393,7 +395,7 @@ class RecordWindow:
                 now_s - self._last_check[1],
             )
             patience_s = self._patience_s
-            if _is_record_batch(part.batch):
+            if self.has_frames or _is_record_batch(part.batch):
                 patience_s = max(patience_s, HEAVY_RECORD_BATCH_S)
             is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
             if is_preempted and is_cheap and math.isfinite(patience_s):
@@ -408,7 +410,8 @@ class RecordWindow:
             is_due = is_due or should_give_back(
                 spent_s, started, left, patience_s, current_record_s
             )
-            may_share = has_idle_slots and math.isfinite(patience_s) and not self.shows_borders
+            is_unnoticed = together == self.batch_records and not self.shows_borders
+            may_share = has_idle_slots and math.isfinite(patience_s) and is_unnoticed
             if not (
                 is_due or (may_share and is_worth_sharing(spent_s, started, left, self._reading_s))
             ):

@@ -49,9 +49,9 @@ def changed(monkeypatch):
     files = {}
     add, fetch = saving._add_staged, staged_files.Outlines.fetch
 
-    def add_and_note(new_files, staged, storage):
+    def add_and_note(new_files, staged, *more):
         files.update(dict.fromkeys((file.name for file in staged), False))
-        add(new_files, staged, storage)
+        add(new_files, staged, *more)
 
     def fetch_and_note(self, path):
         if path in self:

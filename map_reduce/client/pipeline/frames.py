@@ -11,6 +11,7 @@ from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.pipeline import steps
 from map_reduce.errors import ConfigError, did_you_mean, shown
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.task_borders import shows_borders
 from map_reduce.util import advice
 from map_reduce.util.schema import Schema
 
@@ -93,19 +94,18 @@ def with_batch_sources(
 
 
 def with_frames_as_records(pipeline: plan.PipelinePlan) -> plan.PipelinePlan:
-    """Let the tasks that read record batches count frames, so that workers can share these.
-
-    A feed with a second step on batches stays as it is. Dividing it would cut the batches of that
-    step, which can rely on getting all results of a small table at once.
-    """
-
-    def rewrite(feed: plan.Feed) -> plan.Feed:
-        match feed.operations:
-            case (plan.MapFrames(reads_batches=True) as first, *later) if not any(
-                isinstance(operation, plan.MapBatches) for operation in later
-            ):
-                return replace(feed, operations=(replace(first, counts_frames=True), *later))
-        return feed
-
-    stages = (replace(stage, feeds=tuple(map(rewrite, stage.feeds))) for stage in pipeline.stages)
+    """Let the tasks that read record batches count frames, so that workers can share these, unless
+    a later step would notice. It can rely on getting all results of a small table at once."""
+    stages = [*pipeline.stages]
+    for number, stage in enumerate(pipeline.stages):
+        counting = replace(stage, feeds=tuple(map(_counting_frames, stage.feeds)))
+        if not shows_borders([counting, *stages[number + 1 :]]):
+            stages[number] = counting
     return replace(pipeline, stages=tuple(stages))
+
+
+def _counting_frames(feed: plan.Feed) -> plan.Feed:
+    match feed.operations:
+        case (plan.MapFrames(reads_batches=True) as first, *later):
+            return replace(feed, operations=(replace(first, counts_frames=True), *later))
+    return feed

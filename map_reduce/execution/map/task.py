@@ -161,6 +161,7 @@ class MapPhase:
     ) -> MappedSplit:
         note = self._note
         self._tracker.window.batch_records = self._functions.batch_records
+        self._tracker.window.has_frames = self._functions.recut is not None
         has_cached_batches = self._reader is not None and self._functions.has_batches
         self._tracker.window.shows_borders = self._functions.shows_borders or has_cached_batches
         wanted, grouper = self._find_wanted_cells(), None

@@ -13,17 +13,14 @@ from typing import Any, TypeVar
 from map_reduce import maps, reducers
 from map_reduce.counters import TaskFunction
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.functions import (
-    LoadedFunctions,
-    assemble_functions,
-    reducers_show_borders,
-)
+from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
+from map_reduce.execution.pipeline.task_borders import shows_borders
 from map_reduce.execution.record_steps import (
     Batcher,
     DividedMap,
@@ -201,8 +198,7 @@ class _StageProgram:
         return functions._replace(
             step=output.label if output.label.text else None,
             managed=self._managed,
-            # The parts of one stage become the tasks of the next one.
-            shows_borders=any(map(_shows_borders, self._stages[task.stage - 1 :])),
+            shows_borders=shows_borders(self._stages[task.stage - 1 :]),
         )
 
     def _shuffle_functions(
@@ -359,9 +355,11 @@ class _StageProgram:
         return later_steps.resume(self._fuse(later.operations, rest, task), rest)
 
     def _divide_feed(self, task: StageTask, has_batches: bool) -> DividedMap:
-        """Return the parts of a feed. Plans that skip bad records have no later steps."""
+        """Return the parts of a feed. One that resumes later steps cannot fail, and stays whole."""
         assert task.input is not None
-        if isinstance(self._stage.output, plan.CountCalls):
+        earlier = self._stage.feeds[task.input].input.stage
+        resumes = earlier and self._stages[earlier - 1].later
+        if resumes or isinstance(self._stage.output, plan.CountCalls):
             chain = self._fuse_feed(task)
             return DividedMap(chain.many, task.is_keyed, chain.end)
         head, batched, rest = _divide(self._stage.feeds[task.input].operations, has_batches)
@@ -589,19 +587,6 @@ def _traced(
 def _written_key(stage: plan.PlannedStage) -> Any:
     """Return the key under which a stage stores its items, as the user has given it."""
     return as_written(getattr(stage.operations[-1], "key", None))
-
-
-def _shows_borders(stage: plan.PlannedStage) -> bool:
-    """Whether the ends of its map tasks can change its results, or the batches of paid calls."""
-    output = stage.output
-    if isinstance(output, plan.ReduceGroups) and reducers_show_borders(
-        output.reduce, output.combine
-    ):
-        return True
-    return any(
-        isinstance(operation, plan.MapBatches) and operation.function is plan.keep_batch
-        for operation in stage.operations
-    )
 
 
 def _watch_groups(stage: plan.PlannedStage) -> text_traps.GroupKeys | None:

@@ -23,7 +23,8 @@ from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
 from map_reduce.util.column_names import find_name
 
 GROUP_PARTS_MAX = 8
-"""How many parts a group is cut into. For each part, a worker also reads the ones before it."""
+"""At how many places in a group a split can begin. The cache's keys have these places, so they must
+stay. It does not limit the workers, which share a slow split."""
 
 
 ROWS_MAX, BATCH_ROWS_MAX = 1 << 13, 1 << 16

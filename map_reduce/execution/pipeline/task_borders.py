@@ -1,0 +1,38 @@
+"""Decides whether dividing the map tasks of a stage can change the results of a pipeline."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import dropwhile
+
+from map_reduce.execution.functions import reducers_show_borders
+from map_reduce.execution.pipeline import plan
+
+
+def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:
+    """Whether a combiner of the user, or a step on batches, can notice where the tasks of the first
+    stage end. The other stages count too, as the parts of one become the tasks of the next."""
+    first, *later = stages
+    groups = (stage.output for stage in stages if isinstance(stage.output, plan.ReduceGroups))
+    return (
+        any(reducers_show_borders(output.reduce, output.combine) for output in groups)
+        or any(_has_batches(stage.operations) for stage in later)
+        or not all(_keeps_batches(feed, first.batch_size) for feed in first.feeds)
+    )
+
+
+def _keeps_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
+    """Whether a feed makes the same batches if it is divided at multiples of this many records."""
+    if not _has_batches(feed.operations):
+        return True
+    step, *rest = dropwhile(lambda operation: isinstance(operation, plan.MapItems), feed.operations)
+    if not isinstance(step, plan.MapBatches) or _has_batches(rest):
+        return False
+    if isinstance(step, plan.MapFrames) and step.reads_batches:
+        return step.counts_frames
+    # Batches for calls are stored, and the parts in which they are stored can be cut anew.
+    return step.function is not plan.keep_batch and records_at_a_time % step.size == 0
+
+
+def _has_batches(operations: Iterable[plan.ItemOperation]) -> bool:
+    return any(isinstance(operation, plan.MapBatches) for operation in operations)
