@@ -46,6 +46,7 @@ class StageTask(NamedTuple):
         meter: measures its steps.
         side_ends: the names of the ends of the stages that have made its side inputs. They change
             if these stages run again.
+        has_idle_slots: returns whether other slots could take over some of its work.
     """
 
     stage: int
@@ -59,6 +60,7 @@ class StageTask(NamedTuple):
     note_life: Callable[[], None] = return_none
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()
+    has_idle_slots: Callable[[], bool] = lambda: False
 
 
 class StepTracer:
@@ -136,6 +138,7 @@ def select_functions(
         samples={side.stage: path for side, path in sides if side.is_sample},
         locate=tracker.tell_place,
         note_life=lambda: setattr(tracker, "is_alive", True),
+        has_idle_slots=lambda: tracker.has_idle_slots,
         side_ends=tuple(side.end.name for side in order.side_inputs),
     )
     tracker.steps = functions.map.make_meter(task)

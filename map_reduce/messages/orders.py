@@ -41,7 +41,7 @@ class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class ShareAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Tell a map attempt that slots are idle, so that it shares a long rest. -> Done, No"""
+    """Tell an attempt that slots are idle, so that it shares a long rest. -> Done, No"""
 
     attempt: AttemptId
     epoch: int

@@ -82,7 +82,7 @@ class SyntheticWork:
         work, attempt = order.work, order.attempt
         if isinstance(work, MapWork):
             name = names.map_output(attempt)
-            end = RECORDS if work.last is None else work.last
+            end = RECORDS if work.last is None else min(RECORDS, work.last)
             self._records[name] = records = range(work.first, end)
             sizes = partition_sizes(attempt.task, work.partitions, records)
             if self._mixed and not work.again and attempt.task % 3 > 0:

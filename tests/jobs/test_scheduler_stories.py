@@ -78,7 +78,7 @@ def test_a_job_of_one_split_is_one_task():
     cluster = of_items(1)
     cluster.join(A, B)
     assert [start.work for start in cluster.all_starts] == [
-        WholeWork(items(0), partitions=cluster.scheduler.ledger.partitions)
+        WholeWork(items(0), partitions=cluster.scheduler.ledger.partitions, has_idle_slots=True)
     ]
     cluster.settle()
     assert len(cluster.ending.parts) == 1

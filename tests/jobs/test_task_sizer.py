@@ -13,8 +13,8 @@ from dataclasses import dataclass
 import pytest
 from scheduling_fakes import job, member, scheduler_of
 
-from map_reduce.execution.work_stealing import FIRST_CHECK_S, should_give_back
-from map_reduce.jobs.scheduling.effects import Commit, Finish, Start, Stop
+from map_reduce.execution.work_stealing import FIRST_CHECK_S, is_worth_sharing, should_give_back
+from map_reduce.jobs.scheduling.effects import Commit, Finish, Share, Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
 from map_reduce.messages import (
     AttemptEnded,
@@ -58,10 +58,12 @@ class Run:
 class Cluster:
     """Runs a job whose records take so many seconds, by split."""
 
-    def __init__(self, splits, slots, nodes=1, text=False, batch=BATCH):
+    def __init__(self, splits, slots, nodes=1, text=False, batch=BATCH, estimate=1.0):
         self.splits = splits
         self.batch = batch
         self.text = text
+        self.estimate = estimate  # of the lines that are left, as a multiple of the truth
+        self._told = set()  # of idle slots
         self.now_s = 0.0
         self.tasks = 0
         self.mapped = [[0] * len(split) for split in splits]
@@ -109,6 +111,8 @@ class Cluster:
                 self.later(LATENCY_S, self._take, effect)
             elif isinstance(effect, Commit):
                 self.later(LATENCY_S, self._write, effect)
+            elif isinstance(effect, Share):
+                self.later(LATENCY_S, self._told.add, effect.attempt)
             elif isinstance(effect, Stop):
                 self._stop(effect)
             else:
@@ -161,14 +165,17 @@ class Cluster:
         left = len(run.ends_s) - begun
         spent_s = self.now_s - run.began_s
         at_hand_s = self.now_s - [run.began_s, *run.ends_s][begun - 1]
-        if not should_give_back(spent_s, begun, left, run.start.work.patience_s, at_hand_s):
+        is_slow = should_give_back(spent_s, begun, left, run.start.work.patience_s, at_hand_s)
+        has_idle_slots = run.start.work.has_idle_slots or run.start.attempt in self._told
+        if not (is_slow or (has_idle_slots and is_worth_sharing(spent_s, begun, left, 0.0))):
             self.later(LOOKS_S, self._look, run)
             return
         del run.ends_s[begun:]
         at = run.first + begun
         read = -(-at // self.batch) * self.batch
         known = min(at + left, read) if self.text else at + left
-        run.rest = Rest(at, known, begun, spent_s / begun, 0.0)
+        expected = at + round(left * self.estimate)
+        run.rest = Rest(at, known, begun, spent_s / begun, 0.0, expected, not is_slow)
         given_back = GivenBack(run.start.attempt, run.start.attempt.epoch, run.start.node, run.rest)
         self.later(LATENCY_S, self.feed, given_back)
         self.later(run.ends_s[-1] - self.now_s, self._finish, run)
@@ -267,6 +274,43 @@ def test_light_records_stay_together(records):
     cluster = Cluster(splits, 4)
     cluster.run()
     assert cluster.tasks == len(splits) + len(cluster.scheduler.ledger.finals)
+
+
+@pytest.mark.parametrize("text", [False, True], ids=["items", "lines"])
+@pytest.mark.parametrize(("splits", "nodes"), [(1, 1), (2, 4)])
+def test_long_work_on_light_records_is_cut_once_for_all_slots(text, splits, nodes):
+    cluster = Cluster([[0.0005] * (32_000 // splits)] * splits, 16 // nodes, nodes, text)
+    assert cluster.run() <= 1.2
+    assert cluster.scheduler.ledger.maps_total == splits + 16
+
+
+@pytest.mark.parametrize("estimate", [0.5, 3.0])
+def test_a_wrong_estimate_of_the_end_is_corrected(estimate):
+    assert Cluster([[0.0005] * 64_000], 8, text=True, estimate=estimate).run() <= 2 * 4
+
+
+def test_a_long_task_is_shared_when_the_others_have_ended():
+    assert Cluster([[0.0005] * 16_000, *[[0.0005] * 100] * 20], 8).run() <= 1.5
+
+
+@pytest.mark.parametrize(("splits", "records"), [(4, 4000), (1, 1000)], ids=["busy", "short"])
+def test_light_records_are_shared_only_if_slots_are_idle_and_much_is_left(splits, records):
+    cluster = Cluster([[0.0005] * records] * splits, 4)
+    cluster.run()
+    assert not cluster.scheduler.ledger.is_divided
+
+
+def test_work_that_is_mostly_reading_is_not_shared():
+    assert is_worth_sharing(1.0, 10_000, 100_000, reading_s=0.5)
+    assert not is_worth_sharing(1.0, 10_000, 100_000, reading_s=1.5)
+    assert not is_worth_sharing(1.0, 10_000, 10_000, reading_s=0.5)
+
+
+@pytest.mark.long
+def test_heavy_lines_need_no_task_for_each_batch_that_is_read():
+    cluster = Cluster([[0.008] * 3000], 4, text=True, batch=4)
+    assert cluster.run() <= 1.2 * 6
+    assert cluster.tasks < 3000 / 4 / 2
 
 
 def test_all_of_it_ends_on_one_slot_as_well():

@@ -3,17 +3,20 @@ item: inline, embedded, on a ring, with spilling, and in the simulator with faul
 
 from __future__ import annotations
 
+import os
 import random
 from dataclasses import replace
 from itertools import count, islice
 
 import pytest
+import random_pipelines
 from random_pipelines import JOINS, OPTIONS, Case, draw_case, draw_options, join_lists
 from simulated_pipelines import full_memory, simulate_case
+from waiting import take_time
 
-from map_reduce import Options
+from map_reduce import Options, ServerInterface
 from map_reduce.client.pipeline import join_planner, later_steps
-from map_reduce.jobs.scheduling import stages
+from map_reduce.jobs.scheduling import stages, task_divider
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.virtual_cluster import pool
 from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan, with_restarts
@@ -132,6 +135,42 @@ def test_on_a_ring(seeds):
     with ChaosCluster(3) as cluster, cluster.server() as server:
         for seed in seeds:
             check(draw_case(server, 1000 + seed), 1000 + seed)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("slots", [1, 3, 32])
+def test_with_forced_dividing(slots, monkeypatch):
+    """Slots always count as idle, and any rest as long."""
+    script = os.getpid()
+    counted = random_pipelines.counted
+    take_back = task_divider.TaskDivider.take_back
+    rests = []
+
+    def sharing(name, function):
+        def call(*arguments):
+            from map_reduce.execution import work_stealing
+
+            if os.getpid() != script:
+                work_stealing.should_give_back = lambda *_: False
+                work_stealing.is_worth_sharing = lambda spent_s, started, left, _: started and left
+                take_time(0.004)  # so that the watcher finds the task at work
+            return function(*arguments)
+
+        return counted(name, call)
+
+    def note_rest(divider, task, rest, *others):
+        rests.append(rest)
+        take_back(divider, task, rest, *others)
+
+    monkeypatch.setattr(random_pipelines, "counted", sharing)
+    monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
+    monkeypatch.setattr(task_divider, "PART_S_MIN", 1e-6)
+    monkeypatch.setattr(task_divider.TaskDivider, "take_back", note_rest)
+    with ServerInterface("embedded", slots=slots, quiet=True) as server:
+        for seed in range(8000 + 20 * slots, 8012 + 20 * slots):
+            check(draw_case(server, seed, (5, 40, 150)), seed)
+    assert any(rest.is_for_idle_slots for rest in rests)
 
 
 @pytest.mark.slow

@@ -258,7 +258,7 @@ class _StageProgram:
         count = StepCount(output.label)
         if task.meter is not None:
             task.meter.watch([count])
-        if any(map(_shows_borders, self._stages[task.stage :])):
+        if shows_borders(self._stages[task.stage :]):
             task = task._replace(has_idle_slots=lambda: False)
         return later_steps.LaterStepsWriter(writer, form, steps, later, task, count)
 

@@ -49,7 +49,7 @@ class Allow(msgspec.Struct, frozen=True):
 
 
 class Share(msgspec.Struct, frozen=True):
-    """Tell a map attempt that slots have become idle. If it is lost, that only costs time."""
+    """Tell an attempt that slots have become idle. If it is lost, that only costs time."""
 
     node: Member
     attempt: AttemptId

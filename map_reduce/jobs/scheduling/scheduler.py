@@ -599,7 +599,13 @@ class JobScheduler:
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
-        if isinstance(work, MapWork | WholeWork) and self._offer_slots(self.attempts[id_]):
+        # A long part has its share. The slots that are still idle wait for the parts of others.
+        is_long_part = isinstance(task, MapTask) and task.patience_s is not None
+        if (
+            isinstance(work, MapWork | WholeWork)
+            and not is_long_part
+            and self._offer_slots(self.attempts[id_])
+        ):
             work = replace(work, has_idle_slots=True)
         careful = bool(task.endings or task.known_bad or task.unfit)
         self._effects.append(Start(node.member, id_, work, careful, self._skipping(task, node)))

@@ -48,14 +48,16 @@ class TaskDivider:
         return not ledger.is_divided or ledger.room_for_parts(task) > 0
 
     def slots_for(self, task: Task, slots: int) -> int:
-        """How many of the job's ``slots`` can share the task's records; 0 if too few are idle."""
-        tasks = self._ledger.maps_missing
-        if not isinstance(task, MapTask) or slots < SLOTS_PER_TASK_MIN * tasks:
+        """How many of the job's ``slots`` can share the task's work; 0 if too few are idle."""
+        tasks = self._ledger.maps_missing or self._ledger.finals_missing
+        if slots < SLOTS_PER_TASK_MIN * tasks:
             return 0
         calls = self._ledger.stage.calls
         if calls is not None and (calls.concurrency or calls.rate_per_s):
             return 0  # these limits set its pace
-        return max(2, slots // tasks) if self._can_divide(task) else 0
+        if isinstance(task, MapTask) and not self._can_divide(task):
+            return 0
+        return max(2, slots // tasks)
 
     def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
         """Before a task is assigned, split off any excess over its share for one of ``slots``."""

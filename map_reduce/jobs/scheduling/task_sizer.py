@@ -11,7 +11,7 @@ workers are idle. So a slow attempt *gives back* the records that it has not beg
     given to others  |0|1|2|3|4 5 6 7 8 9 10 11|    is cut when workers ask for it
 
 - **Whether** to give back is decided by the worker process, which sees its own speed
-  (``is_heavy`` in ``execution/batches.py``).
+  (``execution/work_stealing.py``).
 - **How many** records go together from then on is decided here, in the job's master:
   enough to be worth a task, and only a small part of the rest for each slot. So tasks become
   smaller towards the end, and all workers finish at about the same time (Polychronopoulos and
@@ -31,7 +31,7 @@ TASK_S_MIN = 0.03
 """Tasks should take at least this long: an order and a report take a thirtieth of it."""
 
 
-TASK_S_MIN_PER_SLOT = 0.0005
+TASK_S_MIN_PER_SLOT = 0.002
 """The same for each slot of the cluster, because one master handles all tasks."""
 
 

@@ -1,0 +1,23 @@
+"""Quick rows that take long together keep their order, and a sum of floats its last digit.
+
+Works since 0.5.0.
+"""
+
+import time
+import zlib
+from pathlib import Path
+
+from map_reduce import Files, ServerInterface, reducers
+
+
+def invert(line):
+    if line.endswith("99"):
+        time.sleep(0.004)
+    return 1 / (int(line) + 1)
+
+
+Path("numbers.txt").write_text("".join(f"{number}\n" for number in range(20_000)))
+with ServerInterface("embedded", slots=3, quiet=True) as server:
+    floats = server.read(Files("numbers.txt")).map(invert)
+    print(zlib.crc32(repr(floats.collect()).encode()))
+    print(floats.map(lambda number: (0, number)).reduce_by_key(reducers.sum).collect())
