@@ -16,6 +16,7 @@ from map_reduce.client.inputs.items.chunking import item_chunks, stable_items
 from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.sampling.key_ranges import sample_for_sorting
 from map_reduce.client.inputs.sampling.reservoir import with_reservoir
+from map_reduce.client.inputs.stable import item_parts
 from map_reduce.errors import MapReduceWarning
 
 COUNT = 100
@@ -136,6 +137,24 @@ def test_a_sample_for_sorting_is_of_what_items_were():
         pass
     [sample] = sample_for_sorting([read])
     assert all(len(value) == 2 for _, value, _, _ in pickle.loads(sample.data))
+
+
+def list_documents(count):
+    return [{"text": f"{number:04}" * 250} for number in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("items", "longest"),
+    [
+        (lambda: (document for document in list_documents(150) for _ in range(4)), 2),
+        (lambda: ((row, "text" * 250) for _ in range(6) for row in filled_again()), 2),
+        (lambda: itertools.chain(range(16), [list_documents(1)] * 600), 16),
+    ],
+)
+def test_cached_chunks_end_where_releases_have_ended_them(items, longest, monkeypatch):
+    monkeypatch.setattr(item_parts, "CHUNK_BYTES_TARGET", 3000)
+    chunks = item_parts.stable_chunks(describe_input(items()), 1)
+    assert max(len(pickle.loads(chunk.data)) for chunk in chunks) == longest
 
 
 def read(*inputs):

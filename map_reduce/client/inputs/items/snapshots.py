@@ -23,6 +23,7 @@ import io
 import pickle
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, lru_cache
+from itertools import chain, islice
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 from weakref import WeakValueDictionary
@@ -33,6 +34,9 @@ from map_reduce.pickling.pickler import is_writable_memmap
 from map_reduce.pickling.special_types import find_cloudpickle_reducer, is_manager_proxy
 from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import warn
+
+FIRST_ITEMS = 16
+"""This many items take no shortcut, because ``stable/chunk_meter.py`` needs their snapshots."""
 
 SHORT_LENGTH_MAX = 64
 """A longer list, tuple or dict can be a part."""
@@ -111,6 +115,9 @@ def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
     """Yield each item, a copy of it, or its :class:`ItemSnapshot`."""
     recorder = _Recorder()
     constants = {ItemSnapshot, *ATOMS}
+    source = chain(source)  # it asks for no item after the end
+    for item in islice(source, FIRST_ITEMS):
+        yield item if type(item) in constants else recorder.take(item)
     for item in source:
         if (kind := type(item)) in constants:
             yield item
@@ -123,9 +130,7 @@ def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
         elif _is_immutable(item, constants):
             yield item
         else:
-            snapshot = recorder.take(item)
-            is_used_up = snapshot.has_iterators and snapshot.data
-            yield snapshot.load(_load_part)[0] if is_used_up else snapshot
+            yield recorder.take(item)
 
 
 def _is_immutable(value: Any, constants: set[Any]) -> bool:
@@ -189,9 +194,12 @@ class _Recorder:
         self._owners: WeakValueDictionary[int, ItemSnapshot] = WeakValueDictionary()
         self._current: set[ItemSnapshot] = set()  # the parts that were compared for this item
 
-    def take(self, item: Any) -> ItemSnapshot:
+    def take(self, item: Any) -> Any:
+        """Return the item's snapshot, or a copy if that has used up an iterator in it."""
         self._current.clear()
-        return self._note(ItemSnapshot(item, self._find_part))
+        snapshot = self._note(ItemSnapshot(item, self._find_part))
+        is_used_up = snapshot.has_iterators and snapshot.data
+        return snapshot.load(_load_part)[0] if is_used_up else snapshot
 
     def _note(self, snapshot: ItemSnapshot) -> ItemSnapshot:
         for key, (_, value) in snapshot.contents.items():

@@ -15,9 +15,11 @@ from itertools import islice
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
     batch_reader,
+    keeps_its_items,
     pickle_chunks,
 )
 from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.stable.chunk_meter import ChunkMeter
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
 from map_reduce.execution.calls.other_forms import list_other_forms
 from map_reduce.fingerprints import Fingerprint, fingerprint_items
@@ -41,12 +43,15 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
     take = batch_reader(items)
     size = smallest = items_per_chunk + -items_per_chunk % items.multiple
     index = 0
+    meter = ChunkMeter()
     while batch := take(size - index % size):
         data_bytes = 0
         for chunk in pickle_chunks(batch, index, items.keyed):
             data_bytes += len(chunk.data)
             yield chunk
         index += len(batch)
+        if not keeps_its_items(items.records):
+            data_bytes = meter.measure(batch, data_bytes)
         most = min(index // CHUNKS_PER_DOUBLING, CHUNK_BYTES_TARGET * len(batch) // data_bytes)
         size = smallest << max(0, (most // smallest).bit_length() - 1)
 
