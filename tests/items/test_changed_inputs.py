@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from map_reduce.client.items.changed_inputs import read_ahead
 from map_reduce.errors import MapReduceWarning
 
 COUNT = 60
@@ -27,6 +28,15 @@ def test_appended_items_are_called(server):
     todo.append(COUNT)
     with pytest.warns(MapReduceWarning, match="has grown"):
         assert [*results] == todo[1:]
+
+
+def test_items_that_are_removed_before_their_turn_are_not_read():
+    todo = [*"abcdef"]
+    items = read_ahead(todo)
+    todo.remove(next(items))
+    todo.remove("c")
+    todo.pop()
+    assert [*items] == [*"bde"]
 
 
 def test_a_loop_that_misses_items_warns(server):

@@ -47,10 +47,30 @@ def watch_for_loss(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
 
 def _read_copy(items: Any) -> Iterator[Any]:
     copy = list(items)
-    yield from copy
+    if type(items) is list:  # a plain loop refuses a change in the size of the others
+        yield from _skip_removed(items, copy)
+    else:
+        yield from copy
     if type(items) is list and len(items) > len(copy) and all(map(operator.is_, items, copy)):
         warn(f"the list of server.map has grown, so its new items are called too. {_ADVICE}")
         yield from islice(items, len(copy), None)
+
+
+def _skip_removed(items: list[Any], copy: list[Any]) -> Iterator[Any]:
+    """Yield the copy's items, but none that the body has removed before its turn."""
+    known_length = None
+    ids: set[int] = set()
+    for from_end, item in enumerate(copy, -len(copy)):
+        length = len(items)
+        # The usual body removes only earlier items, which needs no search.
+        if length >= len(copy) or (-from_end <= length and items[from_end] is item):
+            yield item
+            continue
+        if length != known_length:
+            known_length = length
+            ids = {*map(id, items)}
+        if id(item) in ids:
+            yield item
 
 
 def _read_cursor(cursor: Iterator[Any]) -> Iterator[Any]:
