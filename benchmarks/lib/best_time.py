@@ -4,9 +4,9 @@ The run is cut into short intervals. With enough processors, an interval would l
 work of its busiest process, so the *best time* is the sum of those. Work is processor time, plus
 the sleep that stands for costly functions (``stand_in.py``).
 
-The model looks only at processes, so it treats all contenders alike. It is too low if processes take
-turns within an interval, or live for less than one. It is too high if a process sleeps while others
-wait for a processor. For programs that mostly sleep, it can be checked against the clock.
+The model looks only at processes, so it treats all contenders alike. It is too low if processes
+take turns within an interval, or live for less than one. It is too high if a process sleeps while
+others wait for a processor. For programs that mostly sleep, it can be checked against the clock.
 """
 
 from __future__ import annotations

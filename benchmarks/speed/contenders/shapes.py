@@ -82,7 +82,7 @@ def with_map_reduce(shape: str, path: str, count: int) -> int:
         if shape == "after_sort":
             rows = rows.sort("name")
         if shape == "after_aggregate":
-            rows = rows.group_by("id").aggregate(count=reducers.count)
+            rows = rows.aggregate("id", count=reducers.count)
         return sum(rows.map(score).collect())
 
 
