@@ -144,8 +144,7 @@ class _Program:
 
     def draw(self) -> str:
         options = ["cache=True"] * self.is_cached
-        second_job = None if self.is_cached else SECOND_JOBS[self.seed % len(SECOND_JOBS)]
-        options += ["seed=1"] * (self.sometimes(0.15) or second_job == "draw")
+        options += ["seed=1"] * self.sometimes(0.15)
         options += ['on_bad_record="skip"'] * self.sometimes(0.1)
         if self.sometimes(0.06):
             self.use_random_pipeline()
@@ -157,6 +156,7 @@ class _Program:
                 self.draw_method("end_", CACHED_ENDS)
             else:
                 self.draw_method("end_", ENDS)
+                second_job = SECOND_JOBS[self.seed % len(SECOND_JOBS)]
                 getattr(self, f"also_{second_job}")()
         return (
             HEAD.format(seed=self.seed, options=", ".join(options)) + "\n".join(self.lines) + "\n"
@@ -414,6 +414,9 @@ class _Program:
         self.show("items", "results")
 
     def also_draw(self) -> None:
+        # The rows are read anew, because a seed would change how the earlier steps run.
+        self.add(f"options = Options(seed={self.seed + 1})")
+        self.add("rows = server.read(sorted(rows, key=repr), options=options)")
         self.add("own = random.Random(), np.random.default_rng()")
         self.add("def draw(row): return row, [one.random() for one in (random, np.random, *own)]")
         before = self.one_of("flat_map(lambda row: [row, row])", "sample(0.7)", "map(draw)")
