@@ -65,6 +65,14 @@ def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[Neede
             yield from list_for_function(function, used)
 
 
+def list_table_packages(work: Job | PipelinePlan) -> set[str]:
+    """Return the packages that tasks import, if they are installed, to make frames and tables."""
+    packages = {need.module for need in list_for_work(work, UsedModules())} - {_ZSTD}
+    if "pyarrow" in packages:
+        packages.add("pandas")  # pyarrow imports it when it makes an array of Python's values
+    return packages
+
+
 def list_for_function(function: object, used: UsedModules) -> Iterator[NeededModule]:
     """Yield what every call of a user's function needs."""
     if used.installed:

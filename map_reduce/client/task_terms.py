@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
+from typing import TYPE_CHECKING
 
 from map_reduce.errors import ConfigError
-from map_reduce.job import Options
+from map_reduce.job import Job, Options
 from map_reduce.messages.base import SECONDS_MAX
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.work import TaskRules
 from map_reduce.pickling.buffers import without_buffers
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.installed_imports import digest_of_imports, slow_imports
+from map_reduce.shipping.installed_imports import digest_of_imports, list_packages_of_job
+from map_reduce.shipping.modules import UsedModules
 from map_reduce.util.environment import Secrets, known_secrets
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.plan import PipelinePlan
 
 
 def check_placement(session: Session, options: Options) -> None:
@@ -24,11 +29,20 @@ def check_placement(session: Session, options: Options) -> None:
         )
 
 
-def describe_imports(session: Session, pickled: bytes) -> bytes:
-    """Return ``Functions.imports`` for pickled functions."""
-    if session.is_private and session.inline is None:
-        return slow_imports(without_buffers(pickled), ["pyarrow"] if session.reads_tables else [])
-    return b"" if session.is_embedded else digest_of_imports()
+def describe_imports(
+    session: Session, pickled: bytes, used: UsedModules, work: Job | PipelinePlan
+) -> bytes:
+    """Return ``Functions.imports`` for the pickled functions of this work."""
+    if not session.is_private or session.inline is not None:
+        return b"" if session.is_embedded else digest_of_imports()
+    packages = {*list_packages_of_job(without_buffers(pickled), used.installed, used.own)}
+    if session.reads_tables:
+        packages.add("pyarrow")
+    if not isinstance(work, Job) or work.save_as:
+        from map_reduce.client.needed_modules import list_table_packages  # late: for a quick start
+
+        packages |= list_table_packages(work)
+    return " ".join(sorted(packages)).encode()
 
 
 def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:

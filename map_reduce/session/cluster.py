@@ -510,7 +510,7 @@ class Session:
         spawner = None if self._node is None else self._node.workers.spawner
         if spawner is not None and not self.reads_tables:
             self.reads_tables = True
-            spawner.preload_beside(["pyarrow", "pyarrow.parquet"])
+            spawner.preload(["pyarrow"])
 
     def expect_work(self, tasks: int | None = None) -> None:
         """Start the worker processes of a node in this process, while ``tasks`` tasks are being

@@ -40,11 +40,17 @@ def digest_of_imports() -> bytes:
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
 
 
-def slow_imports(functions: bytes, others: Iterable[str] = ()) -> bytes:
-    """Return the large installed packages that the pickled functions name, with these others:
-    b"scipy torch"."""
-    named = {root for root in _list_large_packages() if root.encode() in functions}
-    return " ".join(sorted(named.union(others))).encode()
+def list_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -> list[str]:
+    """Return the large installed packages that pickled functions and their modules name.
+
+    Args:
+        installed, own: as in ``UsedModules``. The first also has the packages that only other
+            functions of these modules import, for which the job must not wait.
+    """
+    roots = {root for root in installed if root.encode() in functions}
+    for name in own & sys.modules.keys():
+        roots |= _find_named_packages(sys.modules[name])
+    return _select_large(roots)
 
 
 def list_packages_of_script() -> list[str]:
@@ -52,19 +58,24 @@ def list_packages_of_script() -> list[str]:
     main = sys.modules.get("__main__")
     if main is None or _is_installed_program(main):
         return []  # a tool has started it, such as pytest
+    return _select_large(_find_named_packages(main))
+
+
+def _find_named_packages(module: types.ModuleType) -> set[str]:
     modules = set()
-    for value in [*vars(main).values()]:
+    for value in [*getattr(module, "__dict__", {}).values()]:
         if type(value) is types.ModuleType:
             modules.add(value.__name__)
         elif issubclass(type(value), type | types.FunctionType):
             modules.add(str(value.__module__))
-    roots = {name.partition(".")[0] for name in modules} - _ALWAYS_IMPORTED - MAIN_NAMES
-    return [root for root in _list_large_packages() if root in roots] if roots else []
+    return {name.partition(".")[0] for name in modules} - _ALWAYS_IMPORTED - MAIN_NAMES
 
 
-def _list_large_packages() -> list[str]:
+def _select_large(roots: set[str]) -> list[str]:
+    if not roots:
+        return []
     counts = Counter(name.partition(".")[0] for name in [*sys.modules])
-    large = {root for root, count in counts.items() if count >= FEW_MODULES} - _ALWAYS_IMPORTED
+    large = {root for root in roots if counts[root] >= FEW_MODULES} - _ALWAYS_IMPORTED
     return sorted(root for root in large if not is_user_module(sys.modules.get(root)))
 
 

@@ -3,7 +3,7 @@
 ``pool/forkserver_client.py`` draws them. They use sockets that keep message boundaries
 (SOCK_SEQPACKET). First the fork server gets its options, separated by NULs: the lines of
 ``LaunchSettings.arguments`` and, if there are modules to preload, environment variables in JSON,
-and these modules. Every later message is a letter, and for some a number in digits.
+and these modules. Every later message is a letter, and for some a number in digits or names.
 """
 
 from __future__ import annotations
@@ -12,8 +12,11 @@ FORK = b"F"
 """To the fork server, with four descriptors: a handle, and the worker's connection, lifeline and
 error file."""
 
+IMPORT = b"I"
+"""To a fork server with packages, with the names of further modules."""
+
 SERVING = b"S"
-"""From the fork server: it has imported everything and has its options."""
+"""From the fork server: it has imported everything. It answers the options and each ``IMPORT``."""
 
 KILL = b"K"
 """To the fork server, on a handle."""

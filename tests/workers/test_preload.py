@@ -6,6 +6,7 @@ import importlib
 import itertools
 import os
 import pickle
+import pkgutil
 import random
 import subprocess
 import sys
@@ -155,7 +156,6 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
         with open(f"/proc/{os.getppid()}/maps") as maps:
             yield "is ahead", "_multiarray_umath" in maps.read()
 
-    monkeypatch.setattr(spawner, "MANY_MODULES", 1)
     for package, is_ahead in ((b"numpy", True), (b"lively", False), (b"", False)):
         with process_pool(scratch, slots=2, in_script=True) as pool:
             functions = msgspec.structs.replace(functions_of(about), imports=package)
@@ -174,10 +174,10 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
         status, is_serving, users = None, True, 0
 
         def __init__(self, launch: Any, begun: Any, packages: list[str], variables: Any) -> None:
-            self.packages = packages
+            self.modules = dict.fromkeys(packages)
 
         def has(self, names: list[str]) -> bool:
-            return {*names} <= {*self.packages}
+            return {*names} <= {*self.modules}
 
         def is_fresh(self) -> bool:
             return True
@@ -191,7 +191,7 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
         worker_spawner.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
         worker_spawner._preloaded_server(b"")
     fork_server: Any = worker_spawner._preloaded_server(b"")
-    assert fork_server.packages == ["numpy", "pytest"]
+    assert [*fork_server.modules] == ["numpy", "pytest"]
 
 
 def test_a_job_whose_modules_hide_others_causes_no_preloading(
@@ -229,7 +229,7 @@ def test_a_package_that_starts_a_thread_stays_with_the_jobs_and_others_do_not(
             return is_ahead
 
         eventually(is_numpy_ahead)
-        assert pool._spawner._preloads[b""].threaded == {"lively"}
+        assert pool._spawner._preloads[b""].threaded == {"lively", "polars"}
     del sys.modules["lively"]
 
 
@@ -245,7 +245,6 @@ def test_a_job_starts_although_several_of_its_packages_start_threads(
         (tmp_path / f"{name}.py").write_text("import lively\n")
         monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(spawner, "MANY_MODULES", 1)
 
     def echo(index: int, item: Any) -> Any:
         yield "item", item
@@ -255,9 +254,59 @@ def test_a_job_starts_although_several_of_its_packages_start_threads(
         assert run(pool, echo, [7], functions=functions) == {"item": [7]}
 
 
-def test_generators_with_a_seed_keep_it(tmp_path: Path) -> None:
+def importers_of(pool: Any, *packages: str) -> list[int | None]:
+    """Run a job with these packages. Returns the fork server that has imported each, if any."""
+
+    def about(index: int, item: Any) -> Any:
+        return [("pids", getattr(sys.modules.get(name), "PID", None)) for name in packages]
+
+    job = " ".join(packages)
+    functions = msgspec.structs.replace(functions_of(about), imports=job.encode())
+    return run(pool, about, [0], job_id=job, functions=functions)["pids"]
+
+
+@pytest.fixture
+def packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("first", "second", "third"):
+        (tmp_path / f"{name}.py").write_text("import os\nPID = os.getpid()\n")
+    (tmp_path / "endless.py").write_text("import signal\nsignal.pause()\n")
+    monkeypatch.syspath_prepend(tmp_path)
+
+
+def test_a_fork_server_imports_more_unless_it_has_workers(scratch: Path, packages: None) -> None:
+    with process_pool(scratch, warm=0, in_script=True) as pool:
+        pool._spawner.preload(["first"])
+        server = eventually(lambda: pool._spawner._preloaded_server(b""))
+        pool.expect()
+        eventually(lambda: pool._idle._spares)
+        assert importers_of(pool, "first", "second") == [server.pid] * 2
+        assert importers_of(pool, "second") == [server.pid]  # the older spare one lacks it
+        assert importers_of(pool, "third") not in ([server.pid], [None])
+
+
+def test_a_job_does_not_wait_for_packages_of_others(scratch: Path, packages: None) -> None:
+    with process_pool(scratch, in_script=True) as pool:
+        pool._spawner.preload(["first", "second", "endless"])
+        assert importers_of(pool, "first") != [None]
+
+
+def test_workers_that_save_parquet_begin_with_its_packages(tmp_path: Path) -> None:
+    parquet = pytest.importorskip("pyarrow.parquet")
+
+    def make_row(name):
+        return {"is ahead": name in Path(f"/proc/{os.getppid()}/maps").read_text()}
+
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        server.read(["libparquet", "pandas"]).map(make_row).save(tmp_path / "a.parquet")
+    assert parquet.read_table(tmp_path / "a.parquet").to_pydict() == {"is ahead": [True, True]}
+
+
+@pytest.mark.parametrize(
+    "kind", ["random.Random", "numpy.random.default_rng", "numpy.random.RandomState"]
+)
+def test_generators_with_a_seed_keep_it(tmp_path: Path, kind: str) -> None:
     (tmp_path / "dice.py").write_text(
-        "import random\nloaded = random.Random(6)\nfair = random.Random()\n"
+        f"import numpy, random\nloaded = {kind}(6)\nfair = {kind}()\n"
     )
     code = """
 import os
@@ -280,7 +329,7 @@ for _ in range(2):
         check=True,
     ).stdout
     (loaded, fair), (loaded_too, other) = (line.split() for line in reported.splitlines())
-    assert float(loaded) == float(loaded_too) == random.Random(6).random()
+    assert float(loaded) == float(loaded_too) == pkgutil.resolve_name(kind)(6).random()
     assert fair != other
 
 

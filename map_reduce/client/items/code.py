@@ -44,4 +44,4 @@ def pickle_code(session: Session, job: Job, function: object) -> tuple[CodeBytes
         if not (avoided | others).issuperset(session.last_members):
             avoided |= others
     secrets = find_held_secrets(data, session.is_private)
-    return CodeBytes(data, describe_imports(session, data), secrets), avoided
+    return CodeBytes(data, describe_imports(session, data, used, job), secrets), avoided

@@ -43,6 +43,7 @@ from map_reduce.workers.forkserver_protocol import (
     FORK,
     FORKED,
     HAS_THREADS,
+    IMPORT,
     MESSAGE_BYTES_MAX,
     OOM_KILLED,
     OPTIONS_BYTES_MAX,
@@ -130,8 +131,7 @@ class ForkServerLoop:
         self._lifeline = lifeline
         self._options = options
         self._workers: set[_ForkedChild] = set()
-        find_largest = partial(find_largest_worker, idle_bytes=read_process_memory(os.getpid()))
-        self._oom_guard = OomGuard(CgroupMemory(), find_largest=find_largest)
+        self._oom_guard = _make_oom_guard()
         self._forked_s = 0.0
         self._forks = 0
         self._by_handle: dict[int, _ForkedChild] = {}  # until their slots close the handles
@@ -175,10 +175,17 @@ class ForkServerLoop:
         return time.monotonic() - self._forked_s > FORK_PAUSE_S
 
     def _take_request(self) -> bool:
-        """Fork a worker if one is requested. Returns False if the node has closed its end."""
+        """Fork a worker, or import modules. Returns False if the node has closed its end."""
         message, descriptors, _, _ = socket.recv_fds(
-            self._requests, MESSAGE_BYTES_MAX, DESCRIPTORS_PER_FORK
+            self._requests, OPTIONS_BYTES_MAX, DESCRIPTORS_PER_FORK
         )
+        if message.startswith(IMPORT):
+            self._preloaded_bytes += _import_packages(message[1:].decode())
+            self._oom_guard = _make_oom_guard()
+            self._forks = 0  # further parts of this library can be of use
+            gc.freeze()
+            self._requests.send(SERVING)
+            return True
         if message != FORK:
             return False
         if len(os.listdir("/proc/self/task")) > 1:
@@ -262,6 +269,20 @@ def _is_silent(handle: socket.socket) -> bool:
     return False
 
 
+def _make_oom_guard() -> OomGuard:
+    """Return a guard for workers that begin with the present size of this process."""
+    find_largest = partial(find_largest_worker, idle_bytes=read_process_memory(os.getpid()))
+    return OomGuard(CgroupMemory(), find_largest=find_largest)
+
+
+def _import_packages(names: str) -> int:
+    """Import these modules, and return how many bytes of memory they take."""
+    size_bytes = preload_modules(names.split())
+    end_threads()
+    _exit_unless_fork_safe()
+    return size_bytes
+
+
 def _exit_unless_fork_safe() -> None:
     if not is_fork_safe():
         print(HAS_THREADS, *find_threaded_packages(), file=sys.stderr)
@@ -283,9 +304,7 @@ def main() -> None:
     if packages:
         set_worker_share(processor_share(options.limits.slots))  # they read it on import
         set_variables(msgspec.json.decode(variables), whole=False)
-        preloaded_bytes = preload_modules(packages.split())
-        end_threads()
-        _exit_unless_fork_safe()
+        preloaded_bytes = _import_packages(packages)
     ForkServerLoop(
         sock, lifeline, options, has_packages=bool(packages), preloaded_bytes=preloaded_bytes
     ).serve()

@@ -1,11 +1,11 @@
 """Imports the packages of jobs in a fork server, so that its workers start with them.
 
 Each job has processes of its own, and importing pandas or torch takes seconds of processor time in
-each of them. So once two jobs have needed the same packages, or if a script names them, another
-fork server imports them, and the processes of further such jobs are its forks. Only packages that
-the script itself has imported count, and no module of the user: a job finds nothing that it would
-not find in the script. On a cluster, the scripts of these jobs must have imported the same
-packages, and set the same environment variables, which packages can read on import.
+each of them. So another fork server imports them, and the processes of such jobs are its forks
+(``pool/spawner.py``). It imports only packages that the script has imported or that this library
+needs for the job, and no module of the user. On a cluster, the scripts of these jobs must have
+imported the same packages, and set the same environment variables, which packages can read on
+import.
 
 A fork copies one thread only, and others could hold a lock that is then never released. Numeric
 libraries start threads when they are imported, but end them before each fork. If other threads are
@@ -15,6 +15,7 @@ started them.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
@@ -30,6 +31,9 @@ FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
 
 _generators: list[Any] = []
 """Random generators that packages have made without a seed."""
+
+_bit_generators: list[Any] = []
+"""The same for NumPy."""
 
 _thread_starters: dict[str, str] = {}
 """For each thread, the package during whose import it has appeared, or "" if it is older."""
@@ -48,6 +52,14 @@ def preload_modules(names: Sequence[str]) -> int:
             _generators.append(generator)
         seed(generator, a, *more)
 
+    entropies: list[int] = []
+
+    def recording_urandom(size: int) -> bytes:
+        drawn = os.urandom(size)
+        entropies.append(int.from_bytes(drawn, "big"))
+        return drawn
+
+    vars(random)["_urandom"] = recording_urandom  # NumPy gets its seeds there
     random.Random.seed = recording_seed  # type: ignore[method-assign, assignment]
     try:
         _note_threads("")
@@ -60,7 +72,19 @@ def preload_modules(names: Sequence[str]) -> int:
                 _note_threads(name.partition(".")[0])
     finally:
         random.Random.seed = seed  # type: ignore[method-assign]
+        vars(random)["_urandom"] = os.urandom
+    _note_bit_generators(entropies)
     return max(0, measure() - before_bytes)
+
+
+def _note_bit_generators(entropies: list[int]) -> None:
+    """Find the generators of NumPy that have one of these seeds."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        for value in gc.get_objects():
+            if issubclass(type(value), numpy_random.BitGenerator):
+                entropy = getattr(value._seed_seq, "entropy", None)
+                if isinstance(entropy, int) and entropy in entropies:
+                    _bit_generators.append(value)
 
 
 def _note_threads(package: str) -> None:
@@ -83,13 +107,19 @@ def import_optional_parts() -> None:
     import map_reduce.execution.map.column_groups
     import map_reduce.execution.map.sort_sample
     import map_reduce.execution.map.wrappers
+    import map_reduce.execution.pipeline.program
     import map_reduce.execution.text_batches
     import map_reduce.pickling.pickler
     import map_reduce.pickling.results
     import map_reduce.readers.columns.text
-    import map_reduce.readers.frames  # noqa: F401
+    import map_reduce.readers.frames
+    import map_reduce.writers.item_columns
     from map_reduce.pickling.cloudpickle_internals import load_cloudpickle
 
+    if "pyarrow.parquet" in sys.modules:
+        import map_reduce.execution.pipeline.staging
+        import map_reduce.writers.items
+        import map_reduce.writers.parquet  # noqa: F401
     load_cloudpickle()
     known_secrets()  # it keeps its answer, and the pattern that it has compiled
 
@@ -121,6 +151,8 @@ def reseed_generators() -> None:
     """In a fork: give the packages' random generators new seeds, as after an import."""
     for generator in _generators:
         generator.seed()
+    for generator in _bit_generators:
+        generator.state = type(generator)().state
     if (numpy_random := sys.modules.get("numpy.random")) is not None:
         numpy_random.seed()
     if (torch := sys.modules.get("torch")) is not None:

@@ -39,6 +39,7 @@ from map_reduce.workers.forkserver_protocol import (
     FORK,
     FORKED,
     HAS_THREADS,
+    IMPORT,
     KILL,
     MESSAGE_BYTES_MAX,
     OOM_KILLED,
@@ -77,7 +78,9 @@ class ForkServer:
         origin, environment, as_user = inherited_state(), launch.environment(), launch.as_user()
         if packages and variables is None:
             environment = {**os.environ, **environment}
-        self._packages = frozenset(packages)
+        self.modules = dict.fromkeys(packages)
+        """Those that it was told to import, in that order."""
+        self._unanswered = 0  # requests to import more
         self._installed = installed_at() if packages else ()
         if prestarted is not None and not prestarted.matches(environment, as_user):
             prestarted.end()
@@ -87,6 +90,8 @@ class ForkServer:
         self._lock = threading.Lock()
         self.users = 0
         """How many of its worker processes are still in use. Its pool counts them."""
+        self.spares: set[ForkedProcess] = set()
+        """Those of them that no job has taken."""
         with contextlib.suppress(OSError):  # it has ended, and its status will show that
             encoded = msgspec.json.encode(variables or {}).decode()
             options = "\n".join(launch.arguments()), encoded, " ".join(packages)
@@ -95,18 +100,29 @@ class ForkServer:
     def is_fresh(self) -> bool:
         """Whether an interpreter started now would inherit the same state, and import the same
         packages."""
-        if self._packages and self._installed != installed_at():
+        if self.modules and self._installed != installed_at():
             return False
         return self._process.origin == inherited_state()
 
     def has(self, names: Iterable[str]) -> bool:
         """Whether it has preloaded these modules."""
-        return self._packages.issuperset(names)
+        return all(name in self.modules for name in names)
+
+    def import_more(self, names: Sequence[str]) -> None:
+        """Let it import these modules too. Meanwhile it neither forks nor supervises workers.
+
+        Raises:
+            OSError: the fork server has ended, or has too many requests.
+        """
+        with self._lock:
+            self._requests.send((IMPORT + " ".join(names).encode())[:OPTIONS_BYTES_MAX])
+            self._unanswered += 1
+            self.modules = self.modules | dict.fromkeys(names)
 
     @property
     def is_importing(self) -> bool:
         """Whether it still imports packages."""
-        return bool(self._packages) and self.status is None and not self.is_serving
+        return bool(self.modules) and self.status is None and not self.is_serving
 
     @property
     def pid(self) -> int:
@@ -116,10 +132,12 @@ class ForkServer:
     def is_serving(self) -> bool:
         """Whether it is ready to fork."""
         with self._lock:
-            if not self._process.last_message:
-                with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError):  # it has not answered yet
+                if not self._process.last_message:
                     self._process.last_message = self._requests.recv(MESSAGE_BYTES_MAX)
-            return self._process.last_message == SERVING
+                while self._unanswered and self._requests.recv(MESSAGE_BYTES_MAX):
+                    self._unanswered -= 1
+            return self._process.last_message == SERVING and not self._unanswered
 
     @property
     def status(self) -> int | None:
@@ -156,7 +174,7 @@ class ForkServer:
     def find_threaded_packages(self) -> set[str]:
         """Return those of its packages whose threads have made it end."""
         _, has_threads, names = self.error_output().rpartition(HAS_THREADS)
-        own = {name.partition(".")[0] for name in self._packages}
+        own = {name.partition(".")[0] for name in self.modules}
         return own.intersection(names.split()) if has_threads else set()
 
     def end(self) -> None:
@@ -182,6 +200,8 @@ class ForkedProcess:
 
     def __init__(self, fork_server: ForkServer, handle: socket.socket) -> None:
         self._fork_server = fork_server
+        self.modules = fork_server.modules
+        """Those with which it begins."""
         self._handle = handle
         handle.setblocking(False)
         self._requested_s = time.monotonic()

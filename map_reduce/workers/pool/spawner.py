@@ -10,9 +10,10 @@ If jobs need the same packages again and again, another fork server imports thes
 of such jobs are its forks (``workers/child/preload.py``). A node has few of these fork servers,
 in a part of its memory: those that were used last.
 
-A script has one such server for all its jobs and loops. It begins at once, with the large packages
-that the script has imported, or else when the script opens a table, with pyarrow. While it imports,
-a job waits for it only if it needs much of that.
+The jobs of a script name their packages, so these are imported before the first fork. The script's
+first such server begins at once, with the large packages that the script names, or else when the
+script opens a table. It imports further ones when a job needs them. The job gets a new server
+instead if the others are at work, or are still importing mostly packages that it does not need.
 
 A fork server can end before it has forked anything, or report other threads (for example because a
 ``.pth`` file imports a library that starts some). Then fork servers are impossible here, and every
@@ -49,8 +50,8 @@ PRELOADED_SERVERS_MAX = 3
 PRELOAD_MEMORY_SHARE = 4
 """They can use at most the total memory divided by this number."""
 
-MANY_MODULES = 700
-"""Importing this many takes seconds, so one process does it even for a script's first job."""
+_COMPANIONS = {"pandas": ("numpy", "pyarrow"), "pyarrow": ("numpy", "pyarrow.parquet")}
+"""The modules that come with the packages for tables, which the script may not have imported."""
 
 AWAITED_FAILURES_MAX = 2
 """After this many fork servers have failed, no job waits for another. A slot has one more try."""
@@ -72,23 +73,20 @@ class _Preload:
         self.loading: ForkServer | None = None
         """It still imports them, and will replace the other."""
         self.is_possible = True
-        self.is_guessed = False
-        """Whether it has modules that no job has needed yet."""
-        self.threaded: set[str] = set()
-        """Packages that start threads, so that each worker has to import them."""
-        self.failures = 0
+        self.threaded = {"polars"}
+        """Packages that start threads, so that each worker has to import them. Finding a further
+        one costs a fork server."""
 
     def select_forkable(self, names: Iterable[str]) -> list[str]:
         return [name for name in names if name.partition(".")[0] not in self.threaded]
 
     def note_failure(self, threaded: set[str]) -> None:
         """Forget the fork server that was loading. Another one is worth a try without these
-        packages, or without the guessed ones."""
+        packages."""
         self.threaded |= threaded
-        self.failures += 1
-        self.is_possible = self.is_guessed or bool(threaded)
-        self.repeated = dict.fromkeys(self.select_forkable(self.repeated) if threaded else ())
-        self.loading, self.is_guessed = None, self.is_guessed and bool(threaded)
+        self.is_possible = bool(threaded)
+        self.repeated = dict.fromkeys(self.select_forkable(self.repeated))
+        self.loading = None
 
     def fork_servers(self) -> list[ForkServer]:
         return [entry for entry in (self.fork_server, self.loading) if entry is not None]
@@ -104,6 +102,12 @@ def _is_installed(name: str) -> bool:
 def _loaded_parts(packages: Sequence[str]) -> list[str]:
     """The modules of these packages that this process has imported."""
     return [name for name in [*sys.modules] if name.partition(".")[0] in packages]
+
+
+def _list_modules(packages: Sequence[str]) -> list[str]:
+    """The modules that a fork server imports for these packages of a script."""
+    names = [name for package in packages for name in (package, *_COMPANIONS.get(package, ()))]
+    return [*dict.fromkeys([*_loaded_parts(names), *names])]
 
 
 class WorkerSpawner:
@@ -124,6 +128,7 @@ class WorkerSpawner:
         self._fresh_for: JobKey | None = None  # the job for which it was last found fresh
         self._retired: set[ForkServer] = set()  # which still have workers
         self._possible = HAS_FORK_SERVER
+        self._failures = 0  # of fork servers with packages
         self._interpreters: set[InterpreterProcess] = set()
         self._packages: dict[str, None] | None = {}  # for spare interpreters; None: that has failed
         self._closed = threading.Event()
@@ -141,36 +146,17 @@ class WorkerSpawner:
             self._general_server(prestarted)
 
     def preload(self, packages: Sequence[str]) -> None:
-        """Begin to import these packages of the script, which its workers will probably need."""
+        """Begin to import packages that the script's workers will probably need, unless a fork
+        server has others already."""
         with self._lock:
             self._note_packages(packages)
-            if packages and self._in_script and self._possible:
-                preload = self._preloads.setdefault(b"", _Preload())
-                preload.is_guessed = True
-                self._load_more(preload, _loaded_parts(packages))
-
-    def preload_beside(self, modules: Sequence[str]) -> None:
-        """Begin to import modules that the script is about to import, and that its workers will
-        need. A fork server with other packages stays, since replacing it would take longer."""
-        with self._lock:
-            self._note_packages([name.partition(".")[0] for name in modules])
-            if self._in_script and self._possible:
-                preload = self._preloads.setdefault(b"", _Preload())
-                if preload.is_possible and not preload.fork_servers():
-                    self._load_more(preload, modules)
+            if packages and self._in_script and not self._servers_with_packages():
+                self._preloaded_server(" ".join(packages).encode())
 
     def _note_packages(self, packages: Sequence[str]) -> None:
         """Let the next spare interpreters import these packages of the script."""
         if self._in_script and self._packages is not None:
             self._packages = self._packages | dict.fromkeys(packages)
-
-    def _load_more(self, preload: _Preload, names: Sequence[str]) -> None:
-        """Start the script's next fork server with packages. Call with the lock held."""
-        preload.repeated.update(dict.fromkeys(preload.select_forkable(names)))
-        if preload.loading is not None:
-            self._retire(preload.loading)
-        with contextlib.suppress(OSError):  # workers import the packages themselves
-            preload.loading = ForkServer(self.launch, None, [*preload.repeated])
 
     def start(
         self,
@@ -202,6 +188,8 @@ class WorkerSpawner:
                     break
                 else:
                     fork_server.users += 1
+                    if is_spare:
+                        fork_server.spares.add(forked)
                     return forked
             self._note_packages((imports or b"").decode().split() if self._in_script else ())
             parts = _loaded_parts([*self._packages]) if is_spare and self._packages else []
@@ -237,15 +225,19 @@ class WorkerSpawner:
             return
         names = [*filter(_is_installed, imported.names)] if self._in_script else imported.names
         with self._lock:
-            preload = self._preloads.setdefault(self._key_for(job.imports), _Preload())
+            preload = self._preloads.setdefault(job.imports, _Preload())
+            if self._in_script and (present := self._find_serving(job.imports.decode().split())):
+                preload.repeated.update(present.modules)
             repeated = [
                 entry
                 for entry in preload.select_forkable(names)
                 if preload.importers.setdefault(entry, job.job_id) != job.job_id
             ]
             preload.repeated.update(dict.fromkeys(repeated))
-            is_covered = preload.loading is not None or (
-                preload.fork_server and preload.fork_server.has(repeated)
+            usable = self._preloads.values() if self._in_script else [preload]
+            is_covered = any(
+                entry.loading or (entry.fork_server and entry.fork_server.has(repeated))
+                for entry in usable
             )
             if repeated and not is_covered and preload.is_possible and self._possible:
                 variables = None if self._in_script else imported.variables
@@ -262,62 +254,81 @@ class WorkerSpawner:
             own = self._preloaded_server(imports)
             return own is not None and own is not self._preloaded_server(b"")
 
-    def _key_for(self, imports: bytes) -> bytes:
-        return b"" if self._in_script else imports
-
     def _preloaded_server(self, imports: bytes) -> ForkServer | None:
         """Return the fork server that has preloaded what such jobs need. Call with the lock
         held."""
-        key = self._key_for(imports)
-        if self._in_script and imports:
-            self._preloads.setdefault(key, _Preload())
-        if (preload := self._preloads.get(key)) is None:
+        if imports in self._preloads:
+            self._preloads[imports] = self._preloads.pop(imports)
+        if self._in_script:
+            return self._choose_for_script(imports)
+        if (preload := self._preloads.get(imports)) is None:
             return None
-        self._preloads[key] = self._preloads.pop(key)
+        self._refresh(preload)
+        return preload.fork_server
+
+    def _refresh(self, preload: _Preload) -> None:
+        """Note which of its fork servers have become ready, have ended, or are out of date."""
         loading, fork_server = preload.loading, preload.fork_server
         if loading is not None and loading.status is not None:
             log.info("packages are not preloaded: %s", loading.error_output())
             preload.note_failure(loading.find_threaded_packages())
-            loading.end()
+            self._failures += 1
+            self._retire(loading)
         elif loading is not None and loading.is_serving:
             preload.loading, preload.fork_server = None, loading
             if fork_server is not None:
                 self._retire(fork_server)
             self._free_memory()
-        fork_server = preload.fork_server
-        if fork_server is not None and (
-            fork_server.status is not None or not fork_server.is_fresh()
-        ):
-            self._retire(fork_server)
-        if self._in_script and imports and preload.is_possible and self._possible:
-            packages = preload.select_forkable(imports.decode().split())
-            return self._choose_for_script(preload, packages)
-        return preload.fork_server
+        if preload.fork_server is not None and preload.fork_server.status is not None:
+            self._retire(preload.fork_server)
+        for fork_server in preload.fork_servers():
+            if not fork_server.is_fresh():
+                self._retire(fork_server)
 
-    def _choose_for_script(self, preload: _Preload, packages: Sequence[str]) -> ForkServer | None:
+    def _choose_for_script(self, imports: bytes) -> ForkServer | None:
         """Return the fork server for a job that names these packages. If it is still importing, it
-        forks when it has ended that. Call with the lock held."""
-        if preload.fork_server is not None and preload.fork_server.has(packages):
-            return preload.fork_server
-        if preload.failures >= AWAITED_FAILURES_MAX:
-            return preload.fork_server
-        needed, loading = _loaded_parts(packages), preload.loading
-        if loading is not None and not loading.is_fresh():
-            self._retire(loading)
-        elif loading is not None:
-            covered = sum(name in preload.repeated for name in needed)
-            is_much = covered >= min(MANY_MODULES, len(preload.repeated) / 2)
-            if is_much and len(needed) - covered < MANY_MODULES:
-                return loading
-        if len(needed) >= MANY_MODULES:
-            self._load_more(preload, needed)
-            return preload.loading
-        return preload.fork_server
+        forks when it has ended that."""
+        for preload in [*self._preloads.values()]:
+            self._refresh(preload)
+        own = self._preloads.setdefault(imports, _Preload())
+        own.threaded.update(*(preload.threaded for preload in self._preloads.values()))
+        packages = own.select_forkable(imports.decode().split())
+        if (serving := self._find_serving(packages)) is not None or not packages:
+            return serving
+        if own.is_possible and self._possible and self._failures < AWAITED_FAILURES_MAX:
+            with contextlib.suppress(OSError):  # workers import the packages themselves
+                return own.loading or self._load(own, packages)
+        return self._find_serving(())
+
+    def _find_serving(self, packages: Sequence[str]) -> ForkServer | None:
+        """Return a fork server that is ready with these packages. The one with the most modules is
+        best, since a job's items can need further ones."""
+        servers = (preload.fork_server for preload in self._preloads.values())
+        able = [server for server in servers if server is not None and server.has(packages)]
+        return max(able, key=lambda server: len(server.modules), default=None)
+
+    def _load(self, own: _Preload, packages: Sequence[str]) -> ForkServer:
+        """Return a fork server that is importing these packages. Raises OSError."""
+        needed = own.select_forkable(_list_modules(packages))
+        for server in reversed(self._servers_with_packages()):
+            others = server.modules.keys() - needed
+            if server.is_importing and len(others) > len(needed):
+                continue  # a new one is ready sooner
+            if server.has(packages):
+                return server
+            if server.users == len(server.spares):
+                server.import_more(needed)
+                self._detach(server)
+                break
+        else:
+            server = ForkServer(self.launch, None, needed)
+        own.loading = server
+        return server
 
     def _free_memory(self) -> None:
         """End the fork servers with packages that were not used for longest, if there are too many
         or they take too much memory. Call with the lock held."""
-        if self._in_script:
+        if self._in_script and len(self._servers_with_packages()) <= PRELOADED_SERVERS_MAX:
             return
         from map_reduce.execution.shuffle.memory import memory_of_machine  # late: seldom needed
 
@@ -349,10 +360,10 @@ class WorkerSpawner:
         """
         if isinstance(process, ForkedProcess):
             fork_server = process.fork_server
-            if self._preloads:
-                with self._lock:
-                    if (better := self._preloaded_server(b"")) is not None:
-                        return fork_server is better
+            with self._lock:
+                fork_server.spares.discard(process)
+                if (better := self._preloaded_server(b"")) is not None:
+                    return fork_server is better and process.modules is better.modules
             if fork_server is not self._fork_server:
                 return False
             if job != self._fresh_for and not fork_server.is_fresh():
@@ -376,6 +387,7 @@ class WorkerSpawner:
             fork_server, overdue = process.fork_server, process.is_overdue
             with self._lock:
                 fork_server.users -= 1
+                fork_server.spares.discard(process)
                 if (
                     overdue and fork_server not in self._retired
                 ):  # for example because it is suspended
@@ -407,12 +419,12 @@ class WorkerSpawner:
         for fork_server in self._fork_servers():
             fork_server.disown()
 
+    def _servers_with_packages(self) -> list[ForkServer]:
+        return [server for entry in self._preloads.values() for server in entry.fork_servers()]
+
     def _fork_servers(self) -> list[ForkServer]:
-        preloaded = [
-            fork_server for entry in self._preloads.values() for fork_server in entry.fork_servers()
-        ]
         general = [] if self._fork_server is None else [self._fork_server]
-        return [*general, *preloaded, *self._retired]
+        return [*general, *self._servers_with_packages(), *self._retired]
 
     def _general_server(self, prestarted: PrestartedInterpreter | None = None) -> ForkServer | None:
         """The fork server to fork from, or None if there can be none. Call with the lock held."""
@@ -434,15 +446,18 @@ class WorkerSpawner:
         """Start no more processes from this fork server."""
         if fork_server is self._fork_server:
             self._fork_server = None
+        self._detach(fork_server)
+        if fork_server.users:
+            self._retired.add(fork_server)
+        else:
+            fork_server.end()
+
+    def _detach(self, fork_server: ForkServer) -> None:
         for preload in self._preloads.values():
             if fork_server is preload.fork_server:
                 preload.fork_server = None
             elif fork_server is preload.loading:
                 preload.loading = None
-        if fork_server.users:
-            self._retired.add(fork_server)
-        else:
-            fork_server.end()
 
     def _give_up(self, fork_server: ForkServer, status: int) -> None:
         self._possible = False
