@@ -4,6 +4,8 @@ Each batch holds one item. Items go to *lanes* (``execution/loops/lane.py``), wh
 in the same way as the attempts of a job's stage (``jobs/scheduling/call_shares.py``).
 
 1. While items are waiting, lanes are opened: one per slot, and at most one per concurrent call.
+   Each costs the script time, so a long loop *holds back* all but two, and opens them as its calls
+   take time. Their shares stay free meanwhile, so no more calls meet in one process for that.
 2. Once a lane has started, it gets the items that it can call immediately, plus enough to never
    wait for the script. The extra items are recalled if another lane is idle. Without a concurrency
    limit, each slot runs one call, so lanes are opened for the extra items too.
@@ -56,6 +58,17 @@ from map_reduce.messages.tally import Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
 
 CRASHES_UNTRACED = 2
+
+FIRST_LANES = 2
+
+FEW_ITEMS = 256
+"""A loop with no more items holds back no lane. With slow calls, it would notice the delay."""
+
+LANE_COST_S = 0.05
+"""About the time to open a lane. Whenever the calls have taken this long, another one is due."""
+
+SILENCE_S = 0.5
+"""If lanes have work, and none begins or answers for this long, all lanes are due."""
 
 AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
 """A lane gets enough items to stay busy for this time plus this number of round trips."""
@@ -132,6 +145,11 @@ class LaneScheduler(LoopScheduler):
         self._budget = None if limits.calls_max is None else CallBudget(limits)
         self._lanes: dict[AttemptId, _OpenLane] = {}
         self._lanes_opened = 0
+        # Calls would wait for the part of a rate or a budget that no lane has.
+        needs_all = limits.rate_per_s or self._budget or (settings.length or math.inf) <= FEW_ITEMS
+        self._lanes_due: float = math.inf if needs_all else FIRST_LANES
+        self._held_back = 0
+        self._heard_s = now_s()  # when a lane last answered, or none had work
         self._tokens: ObjectTokens = ()
         self._crashes: Counter[int] = Counter()  # that the items of these batches have met
         self._rescued: dict[int, bytes] = {}  # for the items of these batches
@@ -199,6 +217,10 @@ class LaneScheduler(LoopScheduler):
                 lane.answers_per_s, lane.answered = max(lately_per_s, lane.answered / passed_s), 0
         for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
             self._on_status(lane, lane.status)
+        if all(lane.is_idle for lane in lanes):
+            self._heard_s = now_s
+        elif now_s - self._heard_s > SILENCE_S:
+            self._lanes_due = math.inf
         self._rebalance()
         self._preempt_if_urgent()
         if self.ledger.peek() is None and not self._is_ending:
@@ -326,14 +348,16 @@ class LaneScheduler(LoopScheduler):
 
     def _find_waiting(self) -> MapTask | None:
         """Return an item that would begin sooner if there was a further lane."""
-        if (task := self.ledger.peek()) is not None or self._limits.concurrency:
+        if (task := self.ledger.peek()) is not None:
             return task
+        if self._limits.concurrency and not self._held_back:
+            return None
         queues = (islice(lane.items.values(), 1, None) for lane in self._lanes.values())
         return next(filter(self.ledger.is_open, chain.from_iterable(queues)), None)
 
     def _count_missing_lanes(self, task: MapTask) -> int:
         free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
-        items: float = len(self.ledger)
+        items: float = max(len(self.ledger), len(self._lanes) + self._held_back)
         if not self._lanes_opened:  # the first lane must not get the shares of all
             items = self._settings.length or math.inf
         wanted = min(items, self._limits.concurrency or math.inf)
@@ -341,7 +365,13 @@ class LaneScheduler(LoopScheduler):
 
     def _open_lanes(self, task: MapTask) -> None:
         now_s, budget, is_isolated = self._now_s(), self._budget, self._is_suspect(task)
+        if task.endings or self._crashes:  # it can need an isolated lane, or one on another node
+            self._lanes_due = math.inf
         for openings in range(self._shares.openings(self._count_missing_lanes(task), now_s), 0, -1):
+            if len(self._lanes) + 1 > self._lanes_due:
+                self._held_back = openings
+                return
+            self._held_back = min(self._held_back, openings - 1)
             node = min(self._choose_nodes(task), key=attrgetter("load"))
             id_ = AttemptId(self._settings.job_id, "map", self._lanes_opened, 0)
             self._lanes_opened += 1
@@ -377,10 +407,12 @@ class LaneScheduler(LoopScheduler):
         self.metrics.calls_started += started - lane.started
         self.metrics.calls_retried += retried - lane.retried
         lane.started, lane.retried = started, retried
+        if retried:  # the pauses between tries occupy a lane, too
+            self._lanes_due = math.inf
 
     def _rebalance(self) -> None:
         task = self._find_waiting()
-        missing = 0 if task is None else self._count_missing_lanes(task)
+        missing = self._held_back if task is None else self._count_missing_lanes(task)
         for id_, allowance in self._shares.rebalance(missing, self._now_s()):
             self._allow(self._lanes[id_], allowance)
         if self._budget is not None and (failure := self._budget.verdict()) is not None:
@@ -401,6 +433,9 @@ class LaneScheduler(LoopScheduler):
         lane.has_begun, lane.takes_items = True, not event.is_closing
         lane.store_s = event.store_s
         lane.answered += len(event.answers)
+        self._heard_s = self._now_s()
+        if event.answers:
+            self._lanes_due += math.inf if event.called_s is None else event.called_s / LANE_COST_S
         self.ledger.count(event.tally)
         self.metrics.add_lane_time(event.counts)
         self._count_calls(lane, event.counts.calls_started, event.counts.calls_retried)

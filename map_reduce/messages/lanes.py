@@ -77,6 +77,7 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
             its lanes do.
         rescued: what its node has found after its death. The end of the lane follows.
         store_s: how long its node has lately taken to store answers in the cache.
+        called_s: the time inside the function since its previous message; None if it is unknown.
     """
 
     lane: AttemptId
@@ -87,3 +88,4 @@ class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
     counts: Counts = Counts()
     rescued: tuple[RescuedAnswer, ...] = ()
     store_s: float = 0.0
+    called_s: float | None = None

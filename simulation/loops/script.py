@@ -87,7 +87,9 @@ class SimulatedLoop:
         self.code.name = "code"
         plan, now_s = judge.plan, self.world.time.now_s
         rules = TaskRules(skips=plan.skips, backups=plan.backups)
-        settings = LoopSettings(judge.job_id, rules, ATTEMPTS_MAX, ALLOWANCE_LEASE_S, plan.items)
+        # So few items get all lanes at once, unless their number is unknown.
+        length = None if plan.limits is not None and plan.items % 2 else plan.items
+        settings = LoopSettings(judge.job_id, rules, ATTEMPTS_MAX, ALLOWANCE_LEASE_S, length)
         settings = settings._replace(untaken_bytes_max=UNTAKEN_BYTES_MAX)
         self.scheduler: LoopScheduler = BatchScheduler(settings, now_s)
         if plan.limits is not None:

@@ -295,7 +295,8 @@ class SimulatedLane(LoopWorker):
 
     def _tell(self, answers: tuple[ItemAnswer, ...] = (), given_back: tuple[int, ...] = ()) -> None:
         news = answers, given_back, Tally(), self._is_closing, Counts(calls_started=self._started)
-        self._link.on_answers(LaneAnswers(self.order.attempt, *news))
+        called_s = sum(self.plan.item_s(answer.number) for answer in answers)
+        self._link.on_answers(LaneAnswers(self.order.attempt, *news, called_s=called_s))
 
 
 _CAUSES = {RAISES: "KeyError", EXHAUSTS: ""}

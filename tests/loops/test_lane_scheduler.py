@@ -3,6 +3,7 @@
 import pytest
 from loop_story import A, B, LoopStory, failed_at
 
+from map_reduce.loops.lanes import FEW_ITEMS, LANE_COST_S, SILENCE_S
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
@@ -72,6 +73,39 @@ def test_the_first_lanes_share_the_limits(concurrency, length, calls):
     _, *lanes = begin({A: 2, B: 1}, 1, concurrency, 6.0, length=length)
     assert [lane.allowance.calls for lane in lanes] == calls
     assert sum(lane.allowance.rate_per_s for lane in lanes) == pytest.approx(6)
+
+
+@pytest.mark.parametrize(("concurrency", "calls"), [(0, 1), (8, 1), (24, 3)])
+def test_lanes_are_opened_as_calls_take_time_and_their_shares_wait(concurrency, calls):
+    story, first, _ = begin({A: 8}, 100, concurrency)
+    for number, (costs, count) in enumerate([(0.1, 2), (3, 5), (100, 8)]):
+        first.report(wanted=50, started=1)
+        first.say(answers=(ItemAnswer(first.fed[number], DONE),), called_s=costs * LANE_COST_S)
+        story.tick(0.1)
+        assert [lane.allowance.calls for lane in lanes_of(story)] == [calls] * count
+
+
+def test_slow_calls_get_all_lanes_although_the_first_ones_have_all_items():
+    story, first, _ = begin({A: 8}, 4, 8)
+    story.tick(SILENCE_S + 0.1)
+    assert len(lanes_of(story)) == 8
+    lanes_of(story)[-1].begin()
+    story.tick(0.1)
+    assert first.feeds[-1].recalls
+
+
+def test_lanes_without_items_neither_open_others_nor_take_their_shares():
+    story, first, _ = begin({A: 8}, 1, 8)
+    first.say(answers=(ItemAnswer(0, DONE),), called_s=0.0)
+    story.tick(SILENCE_S + 0.1)
+    story.add(*[1] * 20)
+    story.tick(0.1)
+    assert [lane.allowance.calls for lane in lanes_of(story)] == [1, 1]
+
+
+def test_few_items_get_all_lanes_at_once():
+    _, *lanes = begin({A: 8}, 1, 8, length=FEW_ITEMS)
+    assert len(lanes) == 8
 
 
 def test_a_lane_gets_items_when_it_has_begun_and_another_for_each_answer():

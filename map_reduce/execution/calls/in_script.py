@@ -74,6 +74,10 @@ class ScriptInvoker:
         self._hand_over(partial(_make_call, call, contextvars.copy_context(), outcome))
         return await asyncio.wrap_future(outcome)
 
+    def take_called_s(self) -> float:
+        """The script has only one lane, so the time of its calls decides nothing."""
+        return 0.0
+
 
 def _make_call(
     call: Callable[[], Any], of_call: contextvars.Context, outcome: Future[ResultOrError]

@@ -128,6 +128,7 @@ class Invoker:
     """
 
     def __init__(self, *, is_serial: bool) -> None:
+        self._called_s = 0.0
         self._threads_max = 1 if is_serial else CONCURRENCY_MAX
         self._threads = ThreadPoolExecutor(self._threads_max, "call")
         self._running = _RunningCalls()
@@ -166,13 +167,25 @@ class Invoker:
     ) -> None:
         if outcome.done():  # it was given up while it waited for this thread
             return
+        began_s = time.perf_counter()
         try:
             self._returned.append((outcome, (read_iterator(function(*arguments)), None)))
         except BaseException as error:  # noqa: BLE001  it is the outcome of the record
             self._returned.append((outcome, (None, error)))
+        self._count_time(began_s)
         if not self._has_woken_loop:  # calls that end together share one wake-up
             self._has_woken_loop = True
             outcome.get_loop().call_soon_threadsafe(self._take_returned)
+
+    def _count_time(self, began_s: float) -> None:
+        took_s = time.perf_counter() - began_s
+        self._called_s += took_s
+
+    def take_called_s(self) -> float:
+        """Return about how long the calls took that have ended since this was last asked."""
+        called_s = self._called_s
+        self._called_s -= called_s
+        return called_s
 
     def _take_returned(self) -> None:
         self._has_woken_loop = False
@@ -189,6 +202,7 @@ class Invoker:
             task.cancel()
 
     async def _conclude_awaited(self, begin: Callable[[], Any], outcome: _Outcome) -> None:
+        began_s = time.perf_counter()
         try:
             result = begin()
             if inspect.isawaitable(result):
@@ -198,3 +212,4 @@ class Invoker:
             self._running.conclude(outcome, (read_iterator(result), None))
         except BaseException as error:  # noqa: BLE001  it is the outcome of the record
             self._running.conclude(outcome, (None, error))
+        self._count_time(began_s)

@@ -310,6 +310,7 @@ class _LaneCaller(CallRunner):
 
     def _answer(self, call: RecordCall) -> None:
         fed, outbox = self._items.pop(call), self._outbox
+        outbox.called_s += self._invoker.take_called_s()
         outbox.journal(call)
         outcome = self._answerer.conclude(fed, call)
         is_skipped = isinstance(outcome, MapOutput) and bool(outcome.tally.left_out)

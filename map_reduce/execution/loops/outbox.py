@@ -41,6 +41,7 @@ class LaneOutbox:
     Attributes:
         is_closing: whether the lane takes no further items.
         tokens: are stored with the answers that are added from now on.
+        called_s: the time inside the function since the previous message.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class LaneOutbox:
     ) -> None:
         self.is_closing = self._was_closing = False
         self.tokens: ObjectTokens = ()
+        self.called_s = 0.0
         self._lane = lane
         self._tracker = tracker
         self._journal_path = journal_path
@@ -142,7 +144,11 @@ class LaneOutbox:
         news = tuple(self._answers), tuple(self._given_back)
         self._answers, self._given_back, self._counters = [], [], Counter()
         self._size_bytes, self._is_urgent, self._was_closing = 0, False, self.is_closing
-        self._send(LaneAnswers(self._lane, *news, tally, self.is_closing, self._take_counts()))
+        counts = self._take_counts()
+        self._send(
+            LaneAnswers(self._lane, *news, tally, self.is_closing, counts, called_s=self.called_s)
+        )
+        self.called_s = 0.0
         self._sent_s = time.monotonic()  # only now, since sending can take longer than GROUP_S
 
     def _take_counts(self) -> Counts:

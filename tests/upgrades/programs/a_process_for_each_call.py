@@ -1,0 +1,16 @@
+"""With a slot for each concurrent call, calls share no globals. Works since 0.6.0."""
+
+import os
+import time
+
+from map_reduce import ServerInterface
+
+
+def remember(number):
+    os.environ["CURRENT_ITEM"] = str(number)
+    time.sleep(0.001)
+    return int(os.environ["CURRENT_ITEM"])
+
+
+with ServerInterface("embedded", slots=4, quiet=True) as server:
+    print(list(server.map(remember, range(300), concurrency=4))[:100])
