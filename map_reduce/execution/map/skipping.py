@@ -190,7 +190,8 @@ class _Batched(_Unbatched):
             length = choose_length(results[count:], start_s)
 
     def _raise_if_final(self, failure: UserCodeFailure) -> None:
-        if failure.is_out_of_memory or failure.affects_whole_job:
+        # A batch that is out of memory is searched too: only a single record can be skipped.
+        if failure.affects_whole_job:
             raise failure
         if self._has_escaped:
             raise ItemsEscaped(failure)

@@ -256,6 +256,11 @@ def test_memory_is_bounded_where_the_job_says_so(server):
     assert "MemoryError" in handle.skipped[0].error
 
 
+def test_a_record_that_runs_out_of_memory_in_a_batch_is_skipped(server):
+    sizes = server.read([1, 1 << 50, 2], options=Options(on_bad_record="skip"))
+    assert sizes.map_batches(lambda batch: ["a" * size for size in batch]).collect() == ["a", "aa"]
+
+
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="no such bound elsewhere")
 def test_memory_that_is_reserved_and_not_used_does_not_count(server):
     def reserving(number, mebibytes):
