@@ -10,7 +10,7 @@ from datetime import date
 import pytest
 
 from map_reduce import Csv, Options, Parquet, reducers
-from map_reduce.client.pipeline import pruning
+from map_reduce.client.pipeline import later_steps, pruning, safe_steps
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.jobs.scheduling import stages
 
@@ -196,7 +196,7 @@ def test_with_bad_records_only_stored_rows_are_read_whole(read, sales, shops, mo
     sales = read(sales, options=SKIP)
     counts = sales.filter(price).count_by("id")
     assert notes(counts) == ["2 of 5 columns: id, Unit Price"]
-    assert notes(sales.sort("id").select("id")) == [STORED]
+    assert notes(sales.sort("id").map(invert)) == [STORED]
     assert notes(sales.join(shops, on="id", how="semi").select("id")) == [
         "1 of 4 columns: id",
         "1 of 5 columns: id",
@@ -242,6 +242,46 @@ def test_bad_records_are_the_same_without_pruning(
     assert all("'day'" in record for record in saved)
     monkeypatch.setattr(pruning, "prune_columns", lambda last, *_, **__: last)
     assert pruned == run_with_bad_records(pipeline)
+
+
+def merge(sales, shops, how="inner"):
+    return sales.filter(invert).join(shops, on="id", how=how, merge=True)
+
+
+SAFE = {
+    "sum": lambda *sides: merge(*sides).aggregate("size", sum=("Unit Price", reducers.sum)),
+    "no key": lambda *sides: merge(*sides).aggregate(n=reducers.count),
+    "outer": lambda *sides: merge(*sides, "outer").count_by("size").map(lambda pair: 1 / pair[0]),
+    "select": lambda *sides: merge(*sides, "left").select("note", "size"),
+    "sort": lambda sales, _: sales.assign(x=invert).sort("note").limit(5).select("x"),
+}
+
+
+@pytest.mark.parametrize("broadcasts", [True, False])
+@pytest.mark.parametrize("name", SAFE)
+def test_rows_that_cannot_fail_later_are_stored_as_without_the_option(
+    read, sales, shops, name, broadcasts, monkeypatch
+):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
+    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    plain = SAFE[name](sales, shops)
+    skipping = read(plain, options=SKIP)
+    assert notes(skipping) == notes(plain)
+    results, saved, _ = run_with_bad_records(skipping)
+    assert sum("'day'" in record for record in saved) == 4
+    monkeypatch.setattr(safe_steps, "STEPS_MAX", 0)
+    assert STORED in notes(skipping)
+    assert [results, saved] == run_with_bad_records(skipping)[:2]
+
+
+def test_rows_that_can_lack_a_column_are_stored_whole(read, sales, shops, tmp_path, ending):
+    sales = read(sales, options=SKIP)
+    write(tmp_path / f"mixed/a.{ending}", SHOPS)
+    kind = type(write(tmp_path / f"mixed/b.{ending}", [{"id": 1, "city": "F"}]))
+    assert STORED in notes(merge(sales, read(kind(tmp_path / "mixed/*"))).count_by("size"))
+    changed = sales.filter(lambda row: row.pop("note"))
+    assert STORED in notes(merge(changed, shops).count_by("note"))
+    assert STORED in notes(merge(sales.assign(x=lambda row: [row["id"]]), shops).count_by("x"))
 
 
 def test_a_filter_does_not_change_the_source_of_a_bad_pair(read, sales, shops):

@@ -150,4 +150,4 @@ def test_with_bad_records_only_a_feed_that_stores_no_rows_leaves_columns_out(sal
         return feed.unread
 
     assert unread(sales.filter(price).count_by("id")) == ("city", "note", "user")
-    assert unread(sales.sort("id").select("id")) == ()
+    assert unread(sales.sort("id").map(price)) == ()

@@ -85,7 +85,7 @@ class TestAfterABorder:
         assert run(make(read, [0, 2, *BAD]).map(check)) == ([0, 2], BAD[:1], 2)
 
     def test_a_second_run_with_the_cache_keeps_within_the_limit(self, read, make):
-        pipeline = make(read, rule="skip:1", cache=True, seed=1).map(check).sort()
+        pipeline = make(read, rule="skip:1", cache=True).map(check).sort()
         assert run(pipeline) == run(pipeline) == (GOOD, BAD, len(GOOD))
 
     def test_items_that_cannot_wait_for_their_source_stay(self, read, make, monkeypatch):
@@ -112,6 +112,12 @@ def test_a_bad_pair_in_a_batch(read):
 def test_an_error_before_the_join_still_costs_its_record(read):
     numbers = read([[1, 4], [2]], options=Options(on_bad_record="skip")).flat_map(list).map(check)
     assert run(numbers.join(read([1, 2]), on=key, how="left").map(sum)) == ([4], [4], 1)
+
+
+def test_a_join_separates_the_items_of_a_flat_map(read):
+    numbers = read([NUMBERS], options=Options(on_bad_record="skip:1")).flat_map(list)
+    kept = numbers.join(read([0, 1, 2]), on=key, how="semi")
+    assert run(kept.map(check)) == (GOOD, BAD, len(GOOD))
 
 
 def test_take_skips_what_collect_skips(read):

@@ -65,13 +65,16 @@ def compile_plan(
                                             each keeps its entries. Batches for calls are cut by
                                             content. Joins, sorts and distinct keep their forms.
                   on_bad_record             Filters do not count for the choice of a join's stored
-                                            side, which decides what a bad pair takes with it.
+                                            side, which decides how a limit counts bad pairs.
     feed_pruning  on_bad_record, stable     Runs only then, for the feeds that store no rows.
     old_batches   stable                    Keeps the batches of 0.3 if their results are cached.
     stored groups cache                     Steps on groups get a stage that can be stored.
     later_steps   on_bad_record, stable     Left out: only map tasks skip single items, and only
                                             they keep their work if a later step changes.
     ============  ========================  =======================================================
+
+    If no step can fail for a stored row (``safe_steps.py``), ``on_bad_record`` changes neither the
+    columns nor the sides, and joins get their later steps.
 
     The runner adds only what needs the data itself, such as its format (``recognition.py``).
 
@@ -131,17 +134,26 @@ def _run_passes(
     is_cached, is_stable = bool(options.cache), bool(stable_for)
     if is_cached and not is_stable:
         options = replace(options, cache=False)
-    whole_for = stable_for or ("" if options.skip is None else _BAD_RECORDS)
-    shows_items = not isinstance(output, plan.CountItems)
-    pruned = _with_fewer_columns(last, action, shows_items, whole_for)
-    placed = _with_places(pruned, options, shows_items)
     skips = options.skip is not None
-    planned = plan_pipeline(placed, action, output, *operations, is_stable=is_stable, skips=skips)
+    can_skip_late = skips and (is_stable or not _are_stored_rows_safe(last, output, operations))
+    whole_for = stable_for or (_BAD_RECORDS if can_skip_late else "")
+    shows_items = not isinstance(output, plan.CountItems)
+    pruned = _with_fewer_columns(last, action, shows_items, whole_for, skips)
+    placed = _with_places(pruned, options, shows_items)
+    planned = plan_pipeline(
+        placed,
+        action,
+        output,
+        *operations,
+        is_stable=is_stable,
+        skips=skips,
+        keeps_sides=can_skip_late,
+    )
     stages = planned.plan
-    if whole_for and pruned is not last:
+    if (whole_for or skips) and pruned is not last:
         from map_reduce.client.pipeline.feed_pruning import prune_feeds
 
-        stages = prune_feeds(planned, pruned)
+        stages = prune_feeds(planned, pruned, stores_whole=bool(whole_for))
     if any(stage.recuts_batches for stage in stages.stages):
         from map_reduce.client.cache.old_batches import keep_old_batches
 
@@ -151,7 +163,7 @@ def _run_passes(
     if len(stages.stages) > 1 and not whole_for:
         from map_reduce.client.pipeline import later_steps
 
-        stages = later_steps.with_later_steps(stages)
+        stages = later_steps.with_later_steps(stages, only_joins=skips)
     return planned._replace(plan=stages)
 
 
@@ -180,15 +192,32 @@ def has_limit_or_persist(last: steps.Step) -> bool:
     return any(isinstance(step, kinds) for step in steps.in_running_order(last))
 
 
+def _reads_table(last: steps.Step) -> bool:
+    return any(source.is_table for source in steps.list_sources(steps.in_running_order(last)))
+
+
+def _are_stored_rows_safe(
+    last: steps.Step, output: plan.StageOutput, operations: tuple[plan.ItemOperation, ...]
+) -> bool:
+    if not _reads_table(last):
+        return False
+    from map_reduce.client.pipeline.safe_steps import are_stored_rows_safe
+
+    is_action_safe = not operations and isinstance(output, plan.StoreItems | plan.CountItems)
+    return are_stored_rows_safe(last, is_action_safe=is_action_safe)
+
+
 def _with_fewer_columns(
-    last: steps.Step, action: steps.Step, shows_items: bool, whole_for: str
+    last: steps.Step, action: steps.Step, shows_items: bool, whole_for: str, skips: bool
 ) -> steps.Step:
     """Return the step without the columns of its tables that nothing can see."""
-    if not any(source.is_table for source in steps.list_sources(steps.in_running_order(last))):
+    if not _reads_table(last):
         return last
     from map_reduce.client.pipeline import pruning
 
-    return pruning.prune_columns(last, action, shows_items=shows_items, whole_for=whole_for)
+    return pruning.prune_columns(
+        last, action, shows_items=shows_items, whole_for=whole_for, skips=skips
+    )
 
 
 def _with_places(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:

@@ -6,7 +6,7 @@ plan for the cache, entries must stay valid whichever columns later steps use (`
 A task that encounters a bad record starts over and reads complete rows (``execution/map/task.py``).
 A later stage cannot do that, because it has only what was stored. A feed therefore prunes columns
 only if this does not change its output, which means that the rows end within the feed, as they do
-at ``select`` or ``aggregate``.
+at ``select`` or ``aggregate``, or if no later stage can fail for a row (``safe_steps.py``).
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ from map_reduce.client.pipeline.pruning import PrunedSource, ends_rows
 from map_reduce.execution.pipeline import plan
 
 
-def prune_feeds(planned: Planned, last: steps.Step) -> plan.PipelinePlan:
+def prune_feeds(planned: Planned, last: steps.Step, *, stores_whole: bool) -> plan.PipelinePlan:
     """Return the plan with the unread columns of its feeds.
 
     Args:
         last: the result of ``prune_columns``, from which the plan was made.
+        stores_whole: whether stored rows must stay complete.
     """
     ending = {
         id(step.operation.function)
@@ -43,7 +44,7 @@ def prune_feeds(planned: Planned, last: steps.Step) -> plan.PipelinePlan:
     def prune(feed: plan.Feed, output: plan.StageOutput) -> plan.Feed:
         source = None if feed.input.stage else planned.sources[feed.input.source]
         has_end = isinstance(output, plan.CountItems) or any(map(is_end, feed.operations))
-        if has_end and isinstance(source, PrunedSource):
+        if (has_end or not stores_whole) and isinstance(source, PrunedSource):
             return replace(feed, unread=source.unread)
         return feed
 

@@ -22,14 +22,18 @@ _FUNCTIONS = (plan.MapItems, plan.FilterItems, *_EXPANDING)
 _KEYS = (plan.KeyItems, plan.KeyForJoin)
 
 
-def with_later_steps(pipeline: plan.PipelinePlan) -> plan.PipelinePlan:
-    """Return the plan with operations in its reduce tasks."""
-    stages = (_extend(stage, number, pipeline) for number, stage in enumerate(pipeline.stages, 1))
+def with_later_steps(pipeline: plan.PipelinePlan, only_joins: bool = False) -> plan.PipelinePlan:
+    """Return the plan with operations in its reduce tasks, or only in those of its joins."""
+    kind = plan.JoinGroups if only_joins else plan.Shuffle
+    stages = (
+        _extend(stage, number, pipeline) if isinstance(stage.output, kind) else stage
+        for number, stage in enumerate(pipeline.stages, 1)
+    )
     return replace(pipeline, stages=tuple(stages))
 
 
 def _extend(stage: plan.PlannedStage, number: int, whole: plan.PipelinePlan) -> plan.PlannedStage:
-    if not isinstance(stage.output, plan.Shuffle) or isinstance(stage.output, plan.CollectGroups):
+    if isinstance(stage.output, plan.CollectGroups):
         return stage  # the planner has given groups their operations, since they can be too large
     readers = [
         (feed, later.output)

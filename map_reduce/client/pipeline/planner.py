@@ -21,6 +21,7 @@ Joins are planned in ``join_planner.py``, and steps with ``dedupe`` in ``dedupe.
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -73,32 +74,40 @@ def plan_pipeline(
     *operations: ItemOperation,
     is_stable: bool = False,
     skips: bool = False,
+    keeps_sides: bool = False,
 ) -> Planned:
     """Plan the steps up to ``last``.
 
     Args:
         action: names what is done with their items, which is ``operations`` and then ``output``.
         is_stable: whether to make the stable plan (``compiling.py``).
-        skips: whether bad records are skipped. The side of a join that is not broadcast is the
-            source of a bad pair, and all its pairs go with it. So a filter must not change it.
+        skips: whether bad records are skipped.
+        keeps_sides: whether filters must not change which side of a join is broadcast. The other
+            side has the sources of bad pairs, which a limit counts.
 
     Raises:
         ConfigError: the plan would have too many stages.
     """
+    new_planner = partial(_Planner, last, output, is_stable, skips, keeps_sides)
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         # Shuffles would need all calls. If it can, ``preview.py`` finds the equal items instead.
-        planned = _Planner(last, output, is_stable, skips, dedupes=False).finish(
-            action, output, operations
-        )
+        planned = new_planner(dedupes=False).finish(action, output, operations)
         stages = planned.plan.stages
         if not any(one.call and one.call.policy.dedupe for one in stages[: find_head(stages)]):
             return planned
-    return _Planner(last, output, is_stable, skips, dedupes=True).finish(action, output, operations)
+    return new_planner(dedupes=True).finish(action, output, operations)
 
 
 class _Planner(StageBuilder):
     def __init__(
-        self, last: steps.Step, output: StageOutput, is_stable: bool, skips: bool, *, dedupes: bool
+        self,
+        last: steps.Step,
+        output: StageOutput,
+        is_stable: bool,
+        skips: bool,
+        keeps_sides: bool,
+        *,
+        dedupes: bool,
     ) -> None:
         super().__init__(is_stable)
         self._dedupes = dedupes
@@ -111,7 +120,7 @@ class _Planner(StageBuilder):
         consumers = Counter(earlier for step in ordered for earlier in step.inputs)
         self._limits = _find_limits(ordered, consumers)
         shows_order = not isinstance(output, plan.CountItems)
-        self._seen_orders = {*ordered} if skips else find_seen_orders(ordered, shows_order)
+        self._seen_orders = {*ordered} if keeps_sides else find_seen_orders(ordered, shows_order)
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])

@@ -61,14 +61,21 @@ class PrunedSource(PipelineSource):
     Args:
         note: lines for ``explain``.
         whole_for: if given, only some feeds leave the columns out; it says why.
+        skips: whether bad rows are read again, so that the input has to keep all columns.
     """
 
     def __init__(
-        self, whole: PipelineSource, unread: tuple[str, ...], *note: str, whole_for: str = ""
+        self,
+        whole: PipelineSource,
+        unread: tuple[str, ...],
+        *note: str,
+        whole_for: str = "",
+        skips: bool = False,
     ) -> None:
         self._whole = whole
         self.unread = unread
         self._note = note
+        self._is_pruned_by_feeds = skips or bool(whole_for)
         self._whole_for = whole_for
 
     def __getattr__(self, name: str) -> Any:
@@ -89,19 +96,22 @@ class PrunedSource(PipelineSource):
         return self._note
 
     def _prune(self, data: AnyInput) -> AnyInput:
-        is_pruned = self.unread and not self._whole_for and isinstance(data, FileInput)
+        is_pruned = self.unread and not self._is_pruned_by_feeds and isinstance(data, FileInput)
         return cast(FileInput, data).with_rows(unread=self.unread) if is_pruned else data
 
 
-def prune_columns(last: Step, action: Step, *, shows_items: bool, whole_for: str) -> Step:
+def prune_columns(
+    last: Step, action: Step, *, shows_items: bool, whole_for: str, skips: bool = False
+) -> Step:
     """Return a step with the same items as ``last``, as far as the action can see them.
 
     Args:
         shows_items: whether the action's result depends on more than the number of the items.
         whole_for: the reason why stored rows have to stay whole, or "".
+        skips: whether bad records are skipped.
     """
     ordered = steps.in_running_order(last)
-    pruner = _Pruner(ordered, whole_for=whole_for)
+    pruner = _Pruner(ordered, whole_for=whole_for, skips=skips)
     pruner.find_needs({(): (action.name, _SELECT_FIRST)} if shows_items else {})
     warn_of_mixed_columns(ordered, pruner.is_seen)
     # Further steps would change keys of the cache, and the items that bad records show.
@@ -115,7 +125,8 @@ def ends_rows(step: Step) -> bool:
 
 
 class _Pruner:
-    def __init__(self, ordered: list[Step], *, whole_for: str) -> None:
+    def __init__(self, ordered: list[Step], *, whole_for: str, skips: bool) -> None:
+        self._skips = skips
         self._whole_for = whole_for
         self.needs: defaultdict[Step, Need] = defaultdict(dict)
         self._steps = ordered
@@ -312,7 +323,7 @@ class _Pruner:
         read = [name for name in names if name not in unread]
         listed = shortened(", ".join(read), LISTED_CHARACTERS_MAX)
         note = f"{len(read)} of {len(names)} columns: {listed}"
-        return PrunedSource(source, unread, note, whole_for=self._whole_for)
+        return PrunedSource(source, unread, note, whole_for=self._whole_for, skips=self._skips)
 
 
 def _find_union(step: Step) -> RowUnion | None:

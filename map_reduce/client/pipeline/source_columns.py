@@ -13,7 +13,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.cutting import open_input, to_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError
-from map_reduce.files import Files, Parquet
+from map_reduce.files import Csv, Files, Parquet
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.util.column_names import find_name
@@ -79,6 +79,30 @@ def has_one_schema(data: Files[Any, Any]) -> bool:
         if not files.pipes and len(files.paths) <= COMPARED_FILES_MAX:
             return len({_read_file(files, path, True) for path in files.paths} - {UNKNOWN}) <= 1
     return False
+
+
+def has_same_columns(data: Any) -> bool:
+    """Whether all rows of a table are known to have the same columns, and their types if the files
+    store them. Many files are not compared, nor are the members of archives."""
+    if not isinstance(data, Csv):
+        return isinstance(data, Files) and has_one_schema(data)
+    with no_warnings(), suppress(InputError, OSError):
+        files = describe_input(data, skip_unreadable=True)
+        assert isinstance(files, FileInput)
+        if not files.pipes and len(files.paths) <= COMPARED_FILES_MAX:
+            headers = {_read_header(files, path) for path in files.paths}
+            return len(headers) == 1 and all(headers)
+    return False
+
+
+def _read_header(files: FileInput, path: str) -> tuple[str, ...]:
+    """Return () for an archive."""
+    with (
+        open_input(path, files) as (_, whole, _),
+        closing(read_text_streams(whole, BEGINNING_BYTES)) as texts,
+    ):
+        text = next(texts, None)
+        return text.format.rows.columns if text and text.path == whole.path else ()
 
 
 def _untyped(names: Iterable[Any]) -> Schema:

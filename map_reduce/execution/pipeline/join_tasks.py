@@ -34,6 +34,10 @@ class BroadcastJoin:
         has_tuples = any(type(key) is tuple for key in self._some_keys)
         self._empty_keys = {*filter(has_empty_cell, keys)} if has_tuples else keys.keys() & {""}
 
+    @property
+    def has_repeated_keys(self) -> bool:
+        return bool(self._table.later)
+
     def begin_task(
         self, operation: plan.ProbeBroadcast
     ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], None]]:

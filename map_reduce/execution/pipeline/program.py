@@ -8,7 +8,7 @@ from functools import cached_property, partial
 from operator import itemgetter
 from pathlib import Path
 from types import GeneratorType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from map_reduce import maps, reducers
 from map_reduce.counters import TaskFunction
@@ -37,6 +37,9 @@ from map_reduce.readers.columns.cells import FigureFields
 from map_reduce.util import text_traps
 from map_reduce.util.user_warnings import Warnings
 from map_reduce.writers.columns import JOB, PIPELINE
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
 """The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
@@ -294,15 +297,26 @@ class _StageProgram:
         load = partial(ShuffledJoin, output, [*map(_written_key, sides)], task.samples)
         return self._once("join", load).begin_task([side.packs for side in sides])
 
-    def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
+    def _load_side(self, operation: plan.ProbeBroadcast, task: StageTask) -> BroadcastJoin:
         from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
 
         stage, side = operation.stage, self._stages[operation.stage - 1]
         load = partial(
             BroadcastJoin, operation, _written_key(side), task.outputs[stage], side.packs
         )
-        table = running_as(operation.label, lambda: self._once(stage, load))()
-        probe, lookup, check = table.begin_task(operation)
+        side_table: BroadcastJoin = running_as(operation.label, lambda: self._once(stage, load))()
+        return side_table
+
+    def _can_multiply(self, operations: tuple[plan.ItemOperation, ...], task: StageTask) -> bool:
+        """Whether several items can reach the border after these operations together. If not, a
+        bad item has no others to take along, and the border would only cost time."""
+        last = operations[-1]
+        if isinstance(last, plan.ProbeBroadcast) and self._load_side(last, task).has_repeated_keys:
+            return True
+        return _expands(operations)
+
+    def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
+        probe, lookup, check = self._load_side(operation, task).begin_task(operation)
         if lookup is None or task.note_step:
             chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
         else:
@@ -399,14 +413,12 @@ class _StageProgram:
     ) -> ItemChain:
         """Return the chain of some operations. ``batchers`` gets theirs, the last one first."""
         chain = end
-        expands = False
-        for operation in reversed(operations):
+        for at, operation in reversed([*enumerate(operations, 1)]):
             label = operation.label
-            if skipper is not None and _is_border(operation) and chain.counts:
+            if skipper and _is_border(operation) and self._can_multiply(operations[:at], task):
                 from map_reduce.execution.pipeline.separate_items import separate
 
-                chain = separate(chain, skipper, expands)
-            expands |= isinstance(operation, _EXPANDING)
+                chain = separate(chain, skipper, _expands(operations[at:]))
             if isinstance(operation, plan.MapBatches):
                 size = operation.size if has_batches else 1
                 function = _traced(operation.function, label, task, expands=True)
@@ -507,6 +519,10 @@ def _divide(
 def _is_border(operation: plan.ItemOperation) -> bool:
     """Whether each of its results can fail alone (``separate_items.py``)."""
     return isinstance(operation, plan.ProbeBroadcast) or isinstance(operation.label, BorderLabel)
+
+
+def _expands(operations: tuple[plan.ItemOperation, ...]) -> bool:
+    return any(isinstance(operation, _EXPANDING) for operation in operations)
 
 
 def _new_skipper(operations: tuple[plan.ItemOperation, ...]) -> ItemSkipper | None:

@@ -1,0 +1,31 @@
+"""A row whose pairs are all bad is one bad record, and a join keeps within its limit.
+
+Works since 0.6.0.
+"""
+
+from pathlib import Path
+
+from map_reduce import Csv, Options, ServerInterface, reducers
+
+Path("shops.csv").write_text("shop,rent,city\n1,10,Oslo\n2,n/a,Rome\n3,30,Pune\n")
+Path("orders.csv").write_text("shop,note\n" + "".join(f"{n % 3 + 1},n{n}\n" for n in range(12)))
+
+
+def rent(row):
+    return int(row["rent"])
+
+
+def show_run(case, pipeline):
+    run = pipeline.start()
+    print(case, sorted(map(repr, run.result())), run.skipped_total)
+    print(case, "has skipped", [(bad.record, bad.source) for bad in run.bad_records()])
+
+
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    shops = server.read(Csv("shops.csv"), options=Options(on_bad_record="skip:1"))
+    orders = server.read(Csv("orders.csv"))
+    show_run("after a join", shops.join(orders, on="shop", how="left", merge=True).map(rent))
+    rows = shops.assign(rent=rent).join(orders, on="shop", merge=True)
+    show_run("before a join", rows.aggregate("shop", total=("rent", reducers.sum)))
+    groups = shops.group_by("shop").flat_map(lambda group: group[1] * 3)
+    show_run("after a group", groups.rebalance().map(rent))
