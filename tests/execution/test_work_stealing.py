@@ -492,3 +492,42 @@ def test_a_batch_is_completed_unless_that_takes_long(records, begun, seconds, ke
         window.leave()
     assert mapped == numbers[:kept]
     assert (window.rest and window.rest.first) == kept
+
+
+@pytest.mark.parametrize(
+    ("reduce", "combine", "has_idle_slots", "is_shared"),
+    [
+        (as_list, None, True, True),
+        (reducers.sum, None, True, True),
+        (reducers.sum, None, False, False),
+        (total, total, True, False),  # its sums of floats would change
+    ],
+)
+def test_quick_records_are_given_to_idle_slots_unless_a_combiner_would_notice(
+    reduce: Any, combine: Any, has_idle_slots: bool, is_shared: bool, tmp_path: Path
+) -> None:
+    tracker = ProgressTracker()
+
+    def share(key: Any, value: Any) -> Any:
+        tracker.window.give_back(time.monotonic() + LATER_S, has_idle_slots=has_idle_slots)
+        return [(0, value)]
+
+    work = MapWork(items_split([0.1] * 10), 1, patience_s=10 * LATER_S)
+    functions = assemble(share, reduce, combine)
+    outcome, _ = attempt(work, functions, tmp_path / "map", tracker=tracker)
+    assert isinstance(outcome, MapOutput)
+    assert outcome.counts.records_in == (1 if is_shared else 10)
+    if outcome.rest is not None:
+        assert (outcome.rest.expected, outcome.rest.is_for_idle_slots) == (10, True)
+
+
+def test_idle_slots_do_not_change_the_order_of_a_job_with_one_task(tmp_path: Path) -> None:
+    tracker = ProgressTracker()
+
+    def share(key: Any, value: Any) -> Any:
+        tracker.window.give_back(time.monotonic() + LATER_S, has_idle_slots=True)
+        return [(value, 1)]
+
+    work = WholeWork(items_split([*"cab"]), patience_s=10 * LATER_S)
+    done = attempt(work, assemble(share, total, None), tmp_path / "whole", tracker=tracker)
+    assert results_of(*done) == [("c", 1), ("a", 1), ("b", 1)]

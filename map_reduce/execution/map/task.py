@@ -162,8 +162,9 @@ class MapPhase:
         note = self._note
         self._tracker.window.batch_records = self._functions.batch_records
         self._tracker.window.has_frames = self._functions.recut is not None
-        has_cached_batches = self._reader is not None and self._functions.has_batches
-        self._tracker.window.shows_borders = self._functions.shows_borders or has_cached_batches
+        # A job's only task gives its keys in the order of the input, and a shuffle would not.
+        shows_order = isinstance(self._work, WholeWork) and not self._functions.sorts
+        self._tracker.window.shows_borders = self._functions.shows_borders or shows_order
         wanted, grouper = self._find_wanted_cells(), None
         if wanted is not None and wanted.scans:
             grouper = self._new_grouper(wanted.function)

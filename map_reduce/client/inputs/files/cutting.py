@@ -63,7 +63,8 @@ cut, and only if there are few files."""
 
 
 SCANNED_PARTS_MAX = 8
-"""For a compressed file or an array: the process that reads the last part has to read all of it."""
+"""For a compressed file or an array: the process that reads the last part has to read all of it.
+Cache keys depend on these cuts. Idle slots divide long parts further while the job runs."""
 
 
 FAST_COMPRESSIONS = ("gzip", "zstd", "lz4")
