@@ -78,14 +78,14 @@ class ItemColumns:
         return unpack_columns, (self.shapes, self.layouts, self.shape_numbers, self.cells)
 
 
-class _Column:
+class _WholeColumn:
     """Stands for one cell of all items of a shape."""
 
     def __init__(self, cells: list[Any]) -> None:
         self.cells = cells
 
 
-class _NotPlain(Exception):
+class _NotPackable(Exception):
     """The items have to stay as they are."""
 
 
@@ -95,7 +95,7 @@ def pack_columns(items: list[Any]) -> ItemColumns | None:
         return None
     try:
         return _pack(items)
-    except (_NotPlain, OutputError, RecursionError):
+    except (_NotPackable, OutputError, RecursionError):
         return None  # if something is wrong with an item, the script explains it
 
 
@@ -104,7 +104,7 @@ def _pack(items: list[Any]) -> ItemColumns:
     for at, shape in enumerate(map(_find_shape, items)):
         positions_of_shapes[shape].append(at)
     if len(items) < ROWS_PER_SHAPE_MIN * len(positions_of_shapes):
-        raise _NotPlain
+        raise _NotPackable
     shapes = []
     layouts = []
     shape_numbers = [0] * len(items)
@@ -113,8 +113,8 @@ def _pack(items: list[Any]) -> ItemColumns:
         layout, parts = split_item(_transpose(shape, [items[at] for at in positions]))
         filled = {one: part for one, part in zip(layout, parts, strict=True) if part is not None}
         for column, part in filled.items():
-            if type(part) is not _Column or not _are_plain(part.cells):
-                raise _NotPlain
+            if type(part) is not _WholeColumn or not _are_plain(part.cells):
+                raise _NotPackable
             _place(part.cells, positions, cells[column])
         _place([number] * len(positions), positions, shape_numbers)
         shapes.append((shape, [*filled]))
@@ -132,7 +132,7 @@ def _place(values: list[Any], positions: list[int], target: list[Any]) -> None:
 
 
 def _find_shape(value: Any, is_item: bool = True) -> Shape:
-    kind = type(value)
+    kind: Any = type(value)
     if kind is dict:
         return (dict, *value)
     if kind in _PLAIN:
@@ -161,23 +161,23 @@ def _shape_of_class(kind: Any) -> Shape:
 
 
 def _transpose(shape: Shape, values: list[Any]) -> Any:
-    """Return one value with the columns of these, and a :class:`_Column` for each cell."""
+    """Return one value with the columns of these, and a :class:`_WholeColumn` for each cell."""
     if shape is None:
         return None
     if shape == _CELL:
-        return _Column(values)
+        return _WholeColumn(values)
     kind, *parts = shape
     if kind in (tuple, list):
         return kind(_transpose(part, _pick(at, values)) for at, part in enumerate(parts))
     if issubclass(kind, tuple):
-        return {name: _Column(_pick(at, values)) for at, name in enumerate(parts)}
+        return {name: _WholeColumn(_pick(at, values)) for at, name in enumerate(parts)}
     if kind is not dict:
         values = [*map(vars, values)]
         if {*map(frozenset, values)} != {frozenset(parts)}:
-            raise _NotPlain
+            raise _NotPackable
     if not kinds_of([*chain.from_iterable(values)]) <= {str}:  # 1 equals True, but is another name
-        raise _NotPlain
-    return {name: _Column(_pick(name, values)) for name in parts}
+        raise _NotPackable
+    return {name: _WholeColumn(_pick(name, values)) for name in parts}
 
 
 def _pick(key: int | str, values: list[Any]) -> list[Any]:
@@ -187,7 +187,7 @@ def _pick(key: int | str, values: list[Any]) -> list[Any]:
 def _are_plain(cells: list[Any]) -> bool:
     """Whether all cells are single values of well-known types, or flat collections of such."""
     for kind in kinds_of(cells) - _PLAIN:
-        own = [cell for cell in cells if type(cell) is kind]
+        own: list[Any] = [cell for cell in cells if type(cell) is kind]
         if kind in (list, tuple, dict):
             contents = chain.from_iterable(map(dict.values, own) if kind is dict else own)
             if not _PLAIN.issuperset(map(type, contents)):
