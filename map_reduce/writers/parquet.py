@@ -90,7 +90,7 @@ def align_schemas(
 
     written = {path: read_schema(path).remove_metadata() for path in paths}
     schemas = {
-        path: file_schema if names is None else renamed(file_schema.empty_table(), path).schema
+        path: file_schema if names is None else renamed(_empty_table(file_schema), path).schema
         for path, file_schema in written.items()
     }
     filled = [
@@ -108,6 +108,11 @@ def align_schemas(
         if not (file_schema == written[path] and are_read_alike(file_schema, schema)):
             fetch(path)
             _rewrite(path, schema, partial(renamed, path=path))
+
+
+def _empty_table(schema: Any) -> Any:
+    """Unlike ``schema.empty_table()``, this does not import pandas."""
+    return require_pyarrow().Table.from_batches([], schema)
 
 
 def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
@@ -139,7 +144,7 @@ def join_parquet(paths: Sequence[Path], joined: Path) -> None:
     """Write the rows of files with equal columns into one. Raises OSError."""
 
     def tables() -> Iterable[Any]:
-        yield read_schema(paths[0]).empty_table()  # the files can have no rows
+        yield _empty_table(read_schema(paths[0]))  # the files can have no rows
         for path in paths:
             yield from read_tables(path)
 
@@ -265,6 +270,7 @@ def _dictionary_columns(group: Sequence[Any]) -> list[str] | bool:
     """Return the columns that repeat values in the tables of a file's first group; True for all.
 
     For other columns, a dictionary in each group takes most of the time, and makes the file larger.
+    Another choice changes the bytes of saved files, and so the cache keys of jobs that read them.
     """
     import pyarrow as pa
 

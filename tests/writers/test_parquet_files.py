@@ -1,10 +1,14 @@
 """How the columns of saved Parquet files are encoded."""
 
+import subprocess
+import sys
+
+import numpy as np
 import pytest
 
 from map_reduce.errors import OutputError
 from map_reduce.writers import parquet as writer
-from map_reduce.writers.items import items_to_table
+from map_reduce.writers.items import item_to_table_row, items_to_table
 
 pa = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
@@ -54,3 +58,29 @@ def test_a_lack_of_memory_is_no_error_of_conversion(monkeypatch):
 def test_json_is_advised_only_if_it_can_hold_the_row(value, advice):
     with pytest.raises(OutputError, match=advice):
         items_to_table([{"x": value}])
+
+
+@pytest.mark.parametrize("code", "?bBhHiIlLqQefd")
+def test_numbers_and_vectors_of_numpy_need_no_trial(code, monkeypatch):
+    vector = np.array([0, 1, -1]).astype(code)
+    row = {"vector": vector[::2], "empty": vector[:0], "number": vector[-1]}
+    assert items_to_table([row])["vector"].to_pylist() == [vector[::2].tolist()]
+    monkeypatch.delattr("map_reduce.writers.items.table_of_columns")
+    assert len(item_to_table_row(row)[1]) == 3
+
+
+@pytest.mark.parametrize("code", ["complex64", ">f4"])
+def test_other_vectors_fail_at_their_row(code):
+    with pytest.raises(OutputError, match="column 'vector'"):
+        item_to_table_row({"vector": np.ones(2, code)})
+
+
+@pytest.mark.long
+def test_aligning_files_does_not_import_pandas(tmp_path):
+    parquet.write_table(pa.table({"a": [1]}), tmp_path / "a.parquet")
+    program = (
+        "import pathlib, sys; from map_reduce.writers.parquet import align_schemas;"
+        "path = pathlib.Path(sys.argv[1]); align_schemas([path], {path: ['a']});"
+        "assert 'pandas' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program, tmp_path / "a.parquet"], check=True)
