@@ -67,7 +67,7 @@ FEW_ITEMS = 256
 LANE_COST_S = 0.05
 """About the time to open a lane. Whenever the calls have taken this long, another one is due."""
 
-SILENCE_S = 0.5
+SLOW_ANSWER_S = 0.5
 """If lanes have work, and none begins or answers for this long, all lanes are due."""
 
 AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
@@ -219,7 +219,7 @@ class LaneScheduler(LoopScheduler):
             self._on_status(lane, lane.status)
         if all(lane.is_idle for lane in lanes):
             self._heard_s = now_s
-        elif now_s - self._heard_s > SILENCE_S:
+        elif now_s - self._heard_s > SLOW_ANSWER_S:
             self._lanes_due = math.inf
         self._rebalance()
         self._preempt_if_urgent()

@@ -12,6 +12,9 @@ FORK = b"F"
 """To the fork server, with four descriptors: a handle, and the worker's connection, lifeline and
 error file."""
 
+FORK_WITH_PIPELINES = b"P"
+"""The same, if the worker may need this library's modules for pipelines."""
+
 IMPORT = b"I"
 """To a fork server with packages, with the names of further modules."""
 

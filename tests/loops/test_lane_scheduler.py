@@ -3,7 +3,7 @@
 import pytest
 from loop_story import A, B, LoopStory, failed_at
 
-from map_reduce.loops.lanes import FEW_ITEMS, LANE_COST_S, SILENCE_S
+from map_reduce.loops.lanes import FEW_ITEMS, LANE_COST_S, SLOW_ANSWER_S
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
@@ -87,7 +87,7 @@ def test_lanes_are_opened_as_calls_take_time_and_their_shares_wait(concurrency, 
 
 def test_slow_calls_get_all_lanes_although_the_first_ones_have_all_items():
     story, first, _ = begin({A: 8}, 4, 8)
-    story.tick(SILENCE_S + 0.1)
+    story.tick(SLOW_ANSWER_S + 0.1)
     assert len(lanes_of(story)) == 8
     lanes_of(story)[-1].begin()
     story.tick(0.1)
@@ -97,7 +97,7 @@ def test_slow_calls_get_all_lanes_although_the_first_ones_have_all_items():
 def test_lanes_without_items_neither_open_others_nor_take_their_shares():
     story, first, _ = begin({A: 8}, 1, 8)
     first.say(answers=(ItemAnswer(0, DONE),), called_s=0.0)
-    story.tick(SILENCE_S + 0.1)
+    story.tick(SLOW_ANSWER_S + 0.1)
     story.add(*[1] * 20)
     story.tick(0.1)
     assert [lane.allowance.calls for lane in lanes_of(story)] == [1, 1]

@@ -178,6 +178,23 @@ def test_the_fork_server_imports_all_library_modules_that_a_job_needs(
     assert in_job <= in_fork_server
 
 
+LOOPS_AROUND_A_PIPELINE = """
+import sys
+from map_reduce import ServerInterface
+def has_it(_):
+    return "map_reduce.execution.pipeline.program" in sys.modules
+with ServerInterface(quiet=True, slots=1) as server:
+    for _ in range(2):
+        print(any(any(list(server.map(has_it, [0]))) for _ in range(4)))
+        server.read([0]).collect()
+"""
+
+
+def test_the_modules_for_pipelines_are_shared_once_the_script_runs_one() -> None:
+    printed = subprocess.check_output([sys.executable, "-c", LOOPS_AROUND_A_PIPELINE], text=True)
+    assert printed.split() == ["False", "True"]
+
+
 def test_a_worker_without_its_fork_server_ends_with_the_pool(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch) as pool:
         start(pool, order(telling(gate, forever), [0]))

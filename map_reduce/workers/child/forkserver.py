@@ -31,6 +31,7 @@ from map_reduce.workers.child.preload import (
     end_threads,
     find_threaded_packages,
     import_optional_parts,
+    import_pipeline_parts,
     is_fork_safe,
     preload_modules,
     reseed_generators,
@@ -41,6 +42,7 @@ from map_reduce.workers.forkserver_protocol import (
     DESCRIPTORS_PER_FORK,
     ENDED,
     FORK,
+    FORK_WITH_PIPELINES,
     FORKED,
     HAS_THREADS,
     IMPORT,
@@ -182,12 +184,12 @@ class ForkServerLoop:
         if message.startswith(IMPORT):
             self._preloaded_bytes += _import_packages(message[1:].decode())
             self._oom_guard = _make_oom_guard()
-            self._forks = 0  # further parts of this library can be of use
             gc.freeze()
             self._requests.send(SERVING)
             return True
-        if message != FORK:
+        if message not in (FORK, FORK_WITH_PIPELINES):
             return False
+        self._import_parts(with_pipelines=message == FORK_WITH_PIPELINES)
         if len(os.listdir("/proc/self/task")) > 1:
             _exit_unless_fork_safe()
         handle = socket.socket(fileno=descriptors[0])
@@ -198,11 +200,18 @@ class ForkServerLoop:
             os.close(descriptor)
         return True
 
-    def _fork(self, handle: socket.socket, connection: int, lifeline: int, errors: int) -> bool:
+    def _import_parts(self, *, with_pipelines: bool) -> None:
+        """Before a fork, import the parts of this library that workers can share."""
+        known = len(sys.modules)
         self._forks += 1
         if self._forks == SMALL_SCRIPT_FORKS + 1:
             import_optional_parts()
+        if self._forks > SMALL_SCRIPT_FORKS and with_pipelines:
+            import_pipeline_parts()
+        if len(sys.modules) > known:
             gc.freeze()
+
+    def _fork(self, handle: socket.socket, connection: int, lifeline: int, errors: int) -> bool:
         try:
             pid = os.fork()
         except OSError as error:

@@ -107,21 +107,26 @@ def import_optional_parts() -> None:
     import map_reduce.execution.map.column_groups
     import map_reduce.execution.map.sort_sample
     import map_reduce.execution.map.wrappers
-    import map_reduce.execution.pipeline.program
     import map_reduce.execution.text_batches
     import map_reduce.pickling.pickler
     import map_reduce.pickling.results
     import map_reduce.readers.columns.text
-    import map_reduce.readers.frames
-    import map_reduce.writers.item_columns
+    import map_reduce.readers.frames  # noqa: F401
     from map_reduce.pickling.cloudpickle_internals import load_cloudpickle
+
+    load_cloudpickle()
+    known_secrets()  # it keeps its answer, and the pattern that it has compiled
+
+
+def import_pipeline_parts() -> None:
+    """Do the same for the parts that run pipelines, and that write their tables."""
+    import map_reduce.execution.pipeline.program
+    import map_reduce.writers.item_columns
 
     if "pyarrow.parquet" in sys.modules:
         import map_reduce.execution.pipeline.staging
         import map_reduce.writers.items
         import map_reduce.writers.parquet  # noqa: F401
-    load_cloudpickle()
-    known_secrets()  # it keeps its answer, and the pattern that it has compiled
 
 
 def is_fork_safe() -> bool:

@@ -37,6 +37,7 @@ import msgspec
 from map_reduce.workers.forkserver_protocol import (
     ENDED,
     FORK,
+    FORK_WITH_PIPELINES,
     FORKED,
     HAS_THREADS,
     IMPORT,
@@ -150,7 +151,9 @@ class ForkServer:
         with self._lock:
             return self._process.await_end()
 
-    def fork(self, connection: int, lifeline: int, errors: int) -> ForkedProcess:
+    def fork(
+        self, connection: int, lifeline: int, errors: int, with_pipelines: bool = False
+    ) -> ForkedProcess:
         """Request a worker process with these descriptors. It starts some time later.
 
         Raises:
@@ -160,7 +163,8 @@ class ForkServer:
         with contextlib.ExitStack() as undo, contextlib.closing(server_end):
             undo.callback(handle.close)
             descriptors = [server_end.fileno(), connection, lifeline, errors]
-            socket.send_fds(self._requests, [FORK], descriptors)
+            request = FORK_WITH_PIPELINES if with_pipelines else FORK
+            socket.send_fds(self._requests, [request], descriptors)
             undo.pop_all()
         return ForkedProcess(self, handle)
 

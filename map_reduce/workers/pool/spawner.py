@@ -53,6 +53,9 @@ PRELOAD_MEMORY_SHARE = 4
 _COMPANIONS = {"pandas": ("numpy", "pyarrow"), "pyarrow": ("numpy", "pyarrow.parquet")}
 """The modules that come with the packages for tables, which the script may not have imported."""
 
+_PIPELINE_MODULE = "map_reduce.execution.pipeline.program"
+"""A script that runs pipelines has imported it."""
+
 AWAITED_FAILURES_MAX = 2
 """After this many fork servers have failed, no job waits for another. A slot has one more try."""
 
@@ -174,13 +177,17 @@ class WorkerSpawner:
         Raises:
             OSError: the process cannot be started.
         """
+        # Needless imports would cost time, and could run a user's file with a module's name.
+        with_pipelines = not self._in_script or _PIPELINE_MODULE in sys.modules
         with self._lock:
             while (
                 fork_server := (None if imports is None else self._preloaded_server(imports))
                 or self._general_server()
             ) is not None:
                 try:
-                    forked = fork_server.fork(connection.fileno(), lifeline.child_end, errors)
+                    forked = fork_server.fork(
+                        connection.fileno(), lifeline.child_end, errors, with_pipelines
+                    )
                 except ConnectionError:  # it has just ended
                     if not fork_server.await_end():
                         break

@@ -1,14 +1,13 @@
 """With a slot for each concurrent call, calls share no globals. Works since 0.6.0."""
 
 import os
-import time
 
 from map_reduce import ServerInterface
 
 
 def remember(number):
     os.environ["CURRENT_ITEM"] = str(number)
-    time.sleep(0.001)
+    os.listdir()  # lets other threads run
     return int(os.environ["CURRENT_ITEM"])
 
 
