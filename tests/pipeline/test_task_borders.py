@@ -10,6 +10,7 @@ from map_reduce.execution.batches import Batch
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.task_borders import shows_borders
 from map_reduce.execution.work_stealing import RecordWindow, RemainingRecords
+from map_reduce.writers.file_limits import FileLimits
 
 
 @pytest.mark.parametrize(
@@ -27,6 +28,12 @@ from map_reduce.execution.work_stealing import RecordWindow, RemainingRecords
 def test_steps_on_batches_can_notice_the_ends_of_tasks(build, expected):
     planned = plan_pipeline(build(read([1, 2]))._step, ACTION, plan.StoreItems())
     assert shows_borders(planned.plan.stages) is expected
+
+
+@pytest.mark.parametrize("rows", [None, 100])
+def test_files_with_a_limit_stay_full(rows):
+    output = plan.WriteFiles("csv", limits=FileLimits(rows))
+    assert shows_borders(plan_pipeline(read([1])._step, ACTION, output).plan.stages) is bool(rows)
 
 
 @pytest.mark.parametrize(("size", "first"), [(1000, 6000), (100_000, None)])

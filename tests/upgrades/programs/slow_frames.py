@@ -3,8 +3,6 @@
 Works since 0.5.0.
 """
 
-import time
-
 import pyarrow as pa
 from pyarrow import parquet
 
@@ -12,7 +10,7 @@ from map_reduce import Parquet, ServerInterface
 
 
 def describe(frame):
-    time.sleep(0.1)
+    sum(range(10_000_000))  # long enough for the task to be divided
     return [{"first": frame["n"][0].as_py(), "rows": len(frame)}]
 
 
