@@ -33,21 +33,19 @@ class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Change or renew the attempt's share of its stage's concurrency and rate. -> Done, No"""
+    """Change or renew the attempt's share of its stage's concurrency and rate. -> Done, No
+
+    ``has_idle_slots``: the attempt should share a long rest of its work. That is no order of its
+    own, because a node of version 0.6 could not read the batch with it.
+    """
 
     attempt: AttemptId
     epoch: int
     allowance: Allowance
+    has_idle_slots: bool = False
 
 
-class ShareAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Tell an attempt that slots are idle, so that it shares a long rest. -> Done, No"""
-
-    attempt: AttemptId
-    epoch: int
-
-
-Order = StartAttempt | StopAttempt | AllowCalls | ShareAttempt
+Order = StartAttempt | StopAttempt | AllowCalls
 
 
 class OrderAttempts(NodeRequest, frozen=True):

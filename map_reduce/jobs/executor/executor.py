@@ -68,7 +68,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.messages.orders import ShareAttempt
 from map_reduce.system.files import discard_file
 from map_reduce.transport import Clock
 from map_reduce.transport.batching import answer_each
@@ -182,8 +181,6 @@ class Executor:
     def _handle_order(self, order: Order) -> Answer:
         if isinstance(order, AllowCalls):
             return self.allow(order)
-        if isinstance(order, ShareAttempt):
-            return self.share(order)
         return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
 
     def start(self, order: StartAttempt) -> Answer:
@@ -262,19 +259,12 @@ class Executor:
         with self._lock:
             refusal = self._state.check_epoch(order)
             link = self._state.call_links.get(order.attempt)
+            if order.has_idle_slots and refusal is None and order.attempt in self._state.orders:
+                self._state.sharing.add(order.attempt)  # its slot looks after each report
         if refusal is not None:
             return refusal
         if link is not None:
             link.allow(order.allowance)
-        return Done()
-
-    def share(self, order: ShareAttempt) -> Answer:
-        """Note that slots are idle. The attempt learns of it after its next report."""
-        with self._lock:
-            if (refusal := self._state.check_epoch(order)) is not None:
-                return refusal
-            if order.attempt in self._state.orders:
-                self._state.sharing.add(order.attempt)
         return Done()
 
     def end_job(self, job_id: str, *, blocks: bool) -> None:

@@ -64,7 +64,6 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.orders import ShareAttempt
 from map_reduce.messages.timeouts import INQUIRE_S, SLOW_S_MAX, TASKS_SILENT_S
 
 if TYPE_CHECKING:
@@ -244,7 +243,7 @@ class ExecutorState:
             return outcome.kept is not None or self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
-    def check_epoch(self, message: StopAttempt | AllowCalls | ShareAttempt) -> No | None:
+    def check_epoch(self, message: StopAttempt | AllowCalls) -> No | None:
         """Return a refusal if the order is from an earlier master."""
         job = self._jobs.get(message.attempt.job_id)
         if job is not None and message.epoch < job.epoch:

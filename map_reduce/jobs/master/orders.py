@@ -14,6 +14,7 @@ from map_reduce.jobs.scheduling.effects import Allow, Share, Start, Stop, Withdr
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, AttemptWithdrawn, Event
 from map_reduce.jobs.scheduling.tasks import NO_STAGE, StageTasks
 from map_reduce.messages import (
+    Allowance,
     AllowCalls,
     Answer,
     AttemptId,
@@ -27,7 +28,6 @@ from map_reduce.messages import (
     StopAttempt,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.orders import ShareAttempt
 
 log = logging.getLogger(__name__)
 
@@ -105,8 +105,9 @@ class Orders:
 
     def share(self, effect: Share) -> None:
         """Send word of idle slots with the next :meth:`flush`. The answer does not matter."""
-        order = ShareAttempt(effect.attempt, self._epoch)
-        self._post.put(effect.node.address, (ShareAttempt, effect.attempt), order, lambda _: None)
+        outdated = Allowance(version=-1)  # so the attempt keeps the one that it has
+        order = AllowCalls(effect.attempt, self._epoch, outdated, has_idle_slots=True)
+        self._post.put(effect.node.address, (Share, effect.attempt), order, lambda _: None)
 
     def flush(self) -> None:
         self._post.flush()

@@ -3,7 +3,6 @@
 Works since 0.5.0.
 """
 
-import time
 import zlib
 from pathlib import Path
 
@@ -11,8 +10,7 @@ from map_reduce import Files, ServerInterface, reducers
 
 
 def invert(line):
-    if line.endswith("99"):
-        time.sleep(0.004)
+    sum(range(3000))
     return 1 / (int(line) + 1)
 
 
