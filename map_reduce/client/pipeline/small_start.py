@@ -13,8 +13,8 @@ import sys
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput
-from map_reduce.execution.functions import reducers_show_borders
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.task_borders import shows_borders
 from map_reduce.job import Options
 
 _ITEM_BY_ITEM = (
@@ -30,9 +30,10 @@ _ITEM_BY_ITEM = (
 
 def can_begin_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
     """Whether the items of the result are the same for any tasks. Its parts are not."""
-    if options.cache or options.seed is not None:
+    if options.cache or options.seed is not None or shows_borders(pipeline.stages):
         return False
-    return all(map(_suits_any_tasks, pipeline.stages))
+    operations = (operation for stage in pipeline.stages for operation in stage.operations)
+    return all(isinstance(operation, _ITEM_BY_ITEM) for operation in operations)
 
 
 def with_few_chunks(data: AnyInput) -> AnyInput:
@@ -41,10 +42,3 @@ def with_few_chunks(data: AnyInput) -> AnyInput:
     if not isinstance(data, ItemInput) or "map_reduce.workers.per_worker" in sys.modules:
         return data
     return replace(data, begins_small=True)
-
-
-def _suits_any_tasks(stage: plan.PlannedStage) -> bool:
-    end = stage.output
-    if isinstance(end, plan.ReduceGroups) and reducers_show_borders(end.reduce, end.combine):
-        return False
-    return all(isinstance(operation, _ITEM_BY_ITEM) for operation in stage.operations)
