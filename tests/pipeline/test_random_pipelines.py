@@ -102,7 +102,7 @@ def steps_in_small_reduce_tasks(monkeypatch):
 @pytest.mark.long
 @seeds(2, 10)
 def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
-    monkeypatch.setattr(later_steps, "with_later_steps", lambda plan: plan)
+    monkeypatch.setattr(later_steps, "with_later_steps", lambda plan, **_: plan)
     for seed in seeds:
         check(draw_case(server, 3000 + 2 * seed + broadcasts), 3000 + 2 * seed + broadcasts)
 
