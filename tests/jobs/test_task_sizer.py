@@ -313,6 +313,12 @@ def test_heavy_lines_need_no_task_for_each_batch_that_is_read():
     assert cluster.tasks < 3000 / 4 / 2
 
 
+def test_a_slow_first_line_does_not_divide_the_unread_ones():
+    cluster = Cluster([[0.1] + [0.00001] * 10_000], 1, text=True)
+    cluster.run()
+    assert max(task.first for task in cluster.scheduler.ledger.map_tasks()) == BATCH
+
+
 def test_all_of_it_ends_on_one_slot_as_well():
     assert Cluster([[0.5] * 12], 1).run() <= 1.05 * 6
 

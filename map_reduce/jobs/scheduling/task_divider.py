@@ -131,8 +131,9 @@ class TaskDivider:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
             unread = self._ledger.part(left, rest.known, known_bytes)
             self._requeue(left, queue)
+        is_slow = rest.record_s > HEAVY_S and rest.first > 1  # the first one can load a model
         # Each part reports its slow records again, with the time that it takes to reach them.
-        parts = max(PARTS_PER_SLOT, slots) if rest.record_s > HEAVY_S else 1
+        parts = max(PARTS_PER_SLOT, slots) if is_slow else 1
         self._queue_long_parts(unread, rest, queue, parts, HEAVY_S)
 
     def _queue_long_parts(
