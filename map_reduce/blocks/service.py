@@ -1,7 +1,8 @@
 """Store and read blocks on the ring, from a client or a node.
 
 A block is acknowledged once a majority of its replica group has checked its digest and stored it. A
-reader takes it from any replica that answers, and checks the digest again.
+reader takes it from any replica that answers, and checks the digest again. A compressed block is
+stored and sent as it is, and decompressed for the reader.
 
 If several nodes have just died, no majority answers until the ring has dropped them. So storing is
 retried for a while, each time on the current group.
@@ -34,9 +35,10 @@ from map_reduce.errors import BlockCorruptError, BlockMissingError, Refused, Unr
 from map_reduce.messages import BULK, BlockRef
 from map_reduce.messages.identifiers import UNCHECKED, Identifier, Member, digest_of, identifier_of
 from map_reduce.ring.placement import BlockPlacement, replica_group
-from map_reduce.system.files import delete_file, discard_file
+from map_reduce.system.files import DELETABLE, delete_file, discard_file
 from map_reduce.transport import Ask
 from map_reduce.transport.peers import Peers, perform
+from map_reduce.util.compression import decompress, decompress_file
 from map_reduce.util.scratch import copy_file
 
 T = TypeVar("T")
@@ -193,7 +195,8 @@ class RingBlocks:
         except Unreachable:
             return {}
         sources = (min(line, key=lambda at: self._peers.is_silent(at.address)) for line in lines)
-        return download(self._peers, dict(zip(refs, sources, strict=True)))
+        fetched = download(self._peers, dict(zip(refs, sources, strict=True)))
+        return {ref: _content_of(ref, data) for ref, data in fetched.items()}
 
     def get(self, ref: BlockRef) -> bytes:
         """The block's bytes.
@@ -202,8 +205,8 @@ class RingBlocks:
             BlockMissingError: no replica that answers has an undamaged copy.
         """
         buffer = _MemoryBuffer()
-        self._read(ref, buffer)
-        return buffer.data
+        self._read(ref.stored, buffer)
+        return _content_of(ref, buffer.data)
 
     def fetch(self, ref: BlockRef, path: Path) -> Path:
         """Write the block's bytes to ``path`` and return it. The file belongs to the caller.
@@ -212,8 +215,17 @@ class RingBlocks:
             BlockMissingError: no replica that answers has an undamaged copy.
         """
         delete_file(path)  # it can be a hard link to a file of the store
-        path.touch()
-        self._read(ref, _FileBuffer(path))
+        if not ref.plain_bytes:
+            path.touch()
+            self._read(ref, _FileBuffer(path))
+            return path
+        compressed = path.with_name(f"{path.name}-compressed")
+        try:
+            self.fetch(ref.stored, compressed)
+            with open(compressed, "rb", opener=DELETABLE) as source, open(path, "wb") as file:
+                file.writelines(decompress_file(source, ref.plain_bytes, f"block {ref.name}"))
+        finally:
+            discard_file(compressed)
         return path
 
     def _read(self, ref: BlockRef, buffer: _Buffer) -> None:
@@ -263,6 +275,10 @@ class RingBlocks:
             case Throttle():
                 return None  # users need not wait
         raise AssertionError(f"{effect} is not asked for in storing and reading")
+
+
+def _content_of(ref: BlockRef, data: bytes) -> bytes:
+    return decompress(data, ref.plain_bytes, f"block {ref.name}") if ref.plain_bytes else data
 
 
 class _MemoryBuffer:

@@ -9,6 +9,7 @@ this code itself has a defect.
                            with limits for calls: these run ahead of map (``calls/attempt.py``)
                            as a probe: read ─▶ map only the doubtful records (``map/probe.py``)
           ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
+                           before ``save``: ─▶ files (``pipeline/early_save.py``)
           ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
                            others, as MapWork
           ── SampleWork ─▶ read ─▶ map ─▶ keys that define the ranges of a sorted job
@@ -26,10 +27,11 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -94,6 +96,7 @@ from map_reduce.messages.work import (
     MapOutput,
     MapWork,
     Outcome,
+    OutputT,
     PartSpan,
     ReduceOutput,
     ReduceWork,
@@ -113,8 +116,6 @@ if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
     from map_reduce.execution.cache import reader as cached_reader
     from map_reduce.execution.calls import attempt as call_attempt
-
-OutputT = TypeVar("OutputT", MapOutput, ReduceOutput)
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
@@ -156,6 +157,7 @@ def run_attempt(
     if order.search is not None:
         tracker.window.rest = order.search.rest
     advice = memory_advice(order.rules.memory_mb_max)
+    run_next = partial(run_attempt, tracker=tracker, functions=functions, node=node)
     try:
         if isinstance(order.work, CountWork):
             from map_reduce.readers.line_counts import count_lines
@@ -182,7 +184,14 @@ def run_attempt(
                 records = order.skipping.probe, order.work.split, local.split
                 return probe_records(*records, functions, tracker, gauge), None
             arguments = order, local, output, tracker, functions, counters, gauge, small
-            return _Attempt(*arguments).run(attempt, node)
+            task = _Attempt(*arguments)
+            outcome, path = task.run(attempt, node)
+        if task.saving_input and path and isinstance(outcome, ReduceOutput):
+            from map_reduce.execution.pipeline.early_save import save_part
+
+            tracker.begin_piece(tracker.records, tracker.bytes_in)
+            return save_part(outcome, path, task.saving_input, order, local, run_next)
+        return outcome, path
     except UserCodeFailure as failure:
         failure.name_step(functions.step)
         is_out_of_memory = failure.is_out_of_memory
@@ -243,6 +252,7 @@ class _Attempt:
         gauge: SpillGauge,
         small: bytearray | None,
     ) -> None:
+        self.saving_input = functions.saving_input
         self._buffer = small
         self._counters = counters
         self._gauge = gauge
@@ -273,6 +283,7 @@ class _Attempt:
 
     def run(self, attempt: AttemptId, node: str) -> tuple[Outcome, Path | None]:
         work = self._work
+        small = self._buffer
         with closing(self._bad_file):
             if self._calls is not None:
                 result = self._run_with_calls(self._calls)
@@ -284,12 +295,19 @@ class _Attempt:
             self._bad_file.hand_over(self._tracker.on_entry)
         outcome, path = result
         if isinstance(outcome, MapOutput):
-            return self._with_steps(replace(outcome, unconfirmed=unconfirmed)), path
+            return self._finish(replace(outcome, unconfirmed=unconfirmed), path, small), path
         if isinstance(outcome, ReduceOutput):
-            return self._with_steps(replace(outcome, unconfirmed=unconfirmed)), path
+            return self._finish(replace(outcome, unconfirmed=unconfirmed), path), path
         return result
 
-    def _with_steps(self, output: OutputT) -> OutputT:
+    def _finish(
+        self, output: OutputT, path: Path | None, small: bytearray | None = None
+    ) -> OutputT:
+        """Make an output ready for the node: compress it, and add the counts of steps."""
+        if self._local.compresses:
+            from map_reduce.execution.output_compression import compress_output
+
+            output = compress_output(output, path, small, self._tracker)
         if not (steps := self._tracker.steps):
             return output
         return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
@@ -331,7 +349,7 @@ class _Attempt:
                 doubts.check()
             # The last output has the time and the memory of the whole attempt.
             counts = replace(output.counts, user_s=0.0, memory_bytes_max=0)
-            piece = self._with_steps(calls.add_to(replace(output, counts=counts)))
+            piece = self._finish(calls.add_to(replace(output, counts=counts)), path)
             self._bad_file.hand_over(tracker.on_entry, f"-{first}")
             hand_over_piece(piece, self._output, path is not None, tracker.on_entry)
             first, bytes_in = end, bytes_in + counts.bytes_in
@@ -526,6 +544,8 @@ class _Attempt:
             for partition in tracker.partitions:
                 task.add(sources.segments(partition))
             output, path = self._finish_reduce(task, task.values_in, task.bytes_in, 0)
+        if task.results.defers:
+            self.saving_input = None
         return replace(output, last_partition=tracker.partitions.last), path
 
     def _map_and_reduce(self, work: WholeWork) -> tuple[MapOutput | ReduceOutput, Path | None]:

@@ -44,8 +44,8 @@ class LocalInput(NamedTuple):
     lists; None if it could not be fetched, or belongs to another attempt. ``journals``: the
     outcomes of calls that earlier attempts have made for its split. ``has_answers``: whether the
     cache has answers of its function, which it can ask its node for.
-    ``gaps``: the blocks that are left out of the split
-    and the side inputs, in order.
+    ``gaps``: the blocks that are left out of the split and the side inputs, in order.
+    ``compresses``: whether the attempt compresses its output.
     """
 
     functions: Path | None = None
@@ -57,6 +57,7 @@ class LocalInput(NamedTuple):
     journals: tuple[Path, ...] = ()
     has_answers: bool = False
     gaps: tuple[LocalGap, ...] = ()
+    compresses: bool = False
 
 
 OPEN_JOURNAL_FILE = "open-journal"

@@ -14,12 +14,26 @@ from map_reduce.messages.base import Count
 _Split = TypeVar("_Split", bound="Split")
 
 
-class BlockRef(msgspec.Struct, frozen=True, array_like=True):
-    """A block's name, its length and the digest of its bytes (``messages/identifiers.py``)."""
+class BlockRef(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """A block's name, its length and the digest of its bytes (``messages/identifiers.py``).
+
+    If the bytes are compressed, ``plain_bytes`` is the length of the original ones; otherwise 0.
+    """
 
     name: str
     size_bytes: Count
     digest: bytes
+    plain_bytes: Count = 0
+
+    @property
+    def content_bytes(self) -> int:
+        """The length that a reader gets. Plans use it, so that compression does not change them."""
+        return self.plain_bytes or self.size_bytes
+
+    @property
+    def stored(self) -> "BlockRef":
+        """The block as stores and transfers know it: they do not look into its bytes."""
+        return BlockRef(self.name, self.size_bytes, self.digest)
 
 
 class InlineItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -354,7 +368,9 @@ def get_split_bytes(split: Split) -> int:
     if isinstance(split, UnreadFiles):
         return 0
     if pieces := get_split_pieces(split):
-        return sum(len(piece) if isinstance(piece, bytes) else piece.size_bytes for piece in pieces)
+        return sum(
+            len(piece) if isinstance(piece, bytes) else piece.content_bytes for piece in pieces
+        )
     if (block := get_split_block(split)) is not None:
-        return block.size_bytes
+        return block.content_bytes
     return len(split.data if isinstance(split, InlineItems) else split.inline)  # type: ignore[union-attr]

@@ -1,7 +1,7 @@
 """The attempts that worker processes receive, and the outcomes that they return."""
 
 from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
@@ -99,16 +99,20 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def size_bytes(self) -> int:
-        return len(self.inline) if self.ref is None else self.ref.size_bytes
+        return len(self.inline) if self.ref is None else self.ref.content_bytes
 
 
 def parts_to_splits(
-    parts: Iterable[OutputPart], *, as_items: bool = False, has_origins: bool = False
+    parts: Iterable[OutputPart],
+    *,
+    as_items: bool = False,
+    has_origins: bool = False,
+    index: int = 0,
 ) -> tuple[PartItems, ...]:
     """Return the parts as the input of another job or stage, in order: a split for each block, and
-    one for neighbours that are small enough to be sent with an order. See :class:`PartItems`."""
+    one for neighbours that are small enough to be sent with an order. ``index`` is that of the
+    first item. See :class:`PartItems`."""
     splits: list[PartItems] = []
-    index = 0
     for part in parts:
         last = splits[-1] if splits else None
         inline = part.inline if last is None else last.inline + part.inline
@@ -474,7 +478,8 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """The node that made the output serves it as ``name``. Its partitions follow one another, with
     the lengths ``sizes``. ``rest``: the records that were given back and are not in it. In a stage
     without a shuffle it is empty, and the task's items are ``kept`` in the ring. An output that
-    is ``unconfirmed`` must not count until probes have confirmed its doubtful records."""
+    is ``unconfirmed`` must not count until probes have confirmed its doubtful records. If it is
+    compressed, ``sizes`` are the original lengths, and ``stored_sizes`` those in its block."""
 
     name: str
     sizes: tuple[Count, ...]
@@ -484,6 +489,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     kept: KeptOutput | None = None
     streak: FailureStreak | None = None  # in a stage with limits for calls
     unconfirmed: Unconfirmed | None = None
+    stored_sizes: tuple[Count, ...] = ()
 
 
 def get_piece_span(output: MapOutput) -> PartSpan:
@@ -535,6 +541,8 @@ class Probed(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 Outcome = MapOutput | ReduceOutput | Checked | Sampled | Counted | Failed | Probed
+
+OutputT = TypeVar("OutputT", MapOutput, ReduceOutput)
 
 
 class Running(msgspec.Struct, frozen=True, array_like=True):

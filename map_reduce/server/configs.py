@@ -310,7 +310,7 @@ class NodeConfig(_Settings):
         "seconds after which a lost node's records are moved",
     )
     compression: int = _setting(
-        1, "COMPRESSION", 0, 1, "1: compress data if the network is slow; 0: never"
+        1, "COMPRESSION", 0, 2, "compress data; 0: never, 1: except on loopback, 2: always"
     )
     deleted_jobs_max: int = _setting(
         100_000,

@@ -71,6 +71,7 @@ from map_reduce.transport.clock import MonotonicClock
 from map_reduce.transport.deadlines import LoadAllowance
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import PeriodicThread
+from map_reduce.util import compression
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``build_parts``
@@ -353,6 +354,7 @@ def _build_executor(
     printed, done = local.lending.printed, local.lending.done
     fetched = local.scratch.path / "fetched"  # made when it is needed
     driver = ThreadDriver(peers, ring.records, ring.blocks)
+    is_local = base.is_standalone or peers.member.address.is_loopback
     attempts = Executor(
         me=peers,
         driver=driver,
@@ -374,6 +376,7 @@ def _build_executor(
             local.store,
             ring.blocks.choose,
             digests=not base.is_standalone,
+            compresses=compression.is_wanted(config.compression, is_local=is_local),
             no_room=(lambda: "") if base.is_embedded else local.room.refusal,
         ),
         masters=MasterContact(

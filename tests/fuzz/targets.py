@@ -144,7 +144,7 @@ def greeting(data: bytes) -> None:
         nonce = _check_hello(text, "control", words_max=3)
     except CallerRejected:
         return
-    assert text.startswith("map-reduce/7 control")
+    assert text.startswith("map-reduce/8 control")
     assert " " not in nonce
 
 

@@ -59,7 +59,7 @@ class ResultReader:
         part = next((part for part in status.parts if part.records), None)
         if part is None or saved_format(status):
             return ()
-        if part.ref and part.ref.size_bytes > PREVIEW_BYTES_MAX:
+        if part.ref and part.size_bytes > PREVIEW_BYTES_MAX:
             return ()
         return next(read_part_pairs(part, self._session, self._job_id), [])
 

@@ -142,7 +142,7 @@ class CachedAttempt:
             own = CachedSplit(member.key, member.place, stamps=member.stamps)
             self._cache = replace(self._cache, split=own)
             ref = get_split_block(split)
-            self._member = range(offset, offset + (0 if ref is None else ref.size_bytes))
+            self._member = range(offset, offset + (0 if ref is None else ref.content_bytes))
             offset = self._member.stop
             self._restore(cached, entry)
 

@@ -15,23 +15,27 @@ each key. A key can occur several times, each time with later values
 ``hashes`` is the fingerprint (``keys.py``), modulo 2**64, of the keys in the process that wrote
 them. If a reader computes another one, the keys' hashes differ between processes, and equal keys
 may be in different partitions.
+
+A compressed segment begins with "MRz1". Its body is the pickle's length and the compressed pickle.
 """
 
 from __future__ import annotations
 
-import functools
 import struct
 import zlib
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from map_reduce.errors import BlockCorruptError
 from map_reduce.execution.shuffle.keys import fingerprint_keys
 from map_reduce.execution.shuffle.serialization import dump_lists, load
+from map_reduce.util.compression import compress, decompress, import_zlib
 from map_reduce.util.native import compiled
 
 MAGIC, SUMS_MAGIC = b"MRs1", b"MRs+"
 """The first bytes of a segment; see :func:`mark_as_sums`."""
+
+_MAGICS = (MAGIC, SUMS_MAGIC, b"MRz1", b"MRz+")
+_LENGTH_BYTES = 8
 
 HEADER = struct.Struct("<4sIQQQQI")
 _COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body
@@ -51,6 +55,7 @@ class SegmentHeader(NamedTuple):
     body_bytes: int
     crc: int
     added: bool = False
+    is_compressed: bool = False
 
 
 _Lists = tuple[list[Any], "list[int] | None", list[Any]]
@@ -122,6 +127,15 @@ def mark_as_sums(segment: bytes) -> bytes:
     return b"".join((SUMS_MAGIC, memoryview(segment)[len(MAGIC) :]))
 
 
+def compress_segment(header: SegmentHeader, body: bytes) -> tuple[bytes, bytes]:
+    """Return the encoded header and the body of a segment, compressed if it shrinks."""
+    if (compressed := compress(body)) is None:
+        return HEADER.pack(_MAGICS[header.added], *header[:6]), body
+    body = len(body).to_bytes(_LENGTH_BYTES, "little") + compressed
+    fields = (*header[:4], len(body))
+    return HEADER.pack(_MAGICS[2 + header.added], *fields, _checksum(fields, body)), body
+
+
 def read_header(data: bytes, source: str) -> SegmentHeader:
     """Read the header at the start of ``data``.
 
@@ -131,33 +145,27 @@ def read_header(data: bytes, source: str) -> SegmentHeader:
     if len(data) < HEADER.size:
         raise BlockCorruptError(f"{source} ends within the header of a segment")
     magic, *fields = HEADER.unpack_from(data)
-    if magic not in (MAGIC, SUMS_MAGIC):
+    if magic not in _MAGICS:
         raise BlockCorruptError(f"{source} has no segment where one should begin")
-    return SegmentHeader._make((*fields, magic == SUMS_MAGIC))
+    return SegmentHeader._make((*fields, magic.endswith(b"+"), magic.startswith(b"MRz")))
 
 
 def decode_segment(header: SegmentHeader, body: bytes | memoryview, source: str) -> Segment:
     """Decode a segment.
 
     Raises:
-        BlockCorruptError: header and body do not match their checksum.
+        BlockCorruptError: header and body do not match their checksum, or their stated size.
     """
     if _checksum(header[:5], body) != header.crc:
         raise BlockCorruptError(
             f"partition {header.partition} of {source} does not match its checksum"
         )
+    if header.is_compressed:
+        size_bytes = int.from_bytes(body[:_LENGTH_BYTES], "little")
+        body = decompress(body[_LENGTH_BYTES:], size_bytes, source)
     return Segment.packed(body)
 
 
 def _checksum(fields: tuple[int, ...], body: bytes | memoryview) -> int:
-    crc32 = zlib.crc32 if len(body) < LONG_BYTES else _fastest_crc32()
+    crc32 = zlib.crc32 if len(body) < LONG_BYTES else import_zlib().crc32
     return crc32(body, zlib.crc32(_COVERED.pack(*fields)))
-
-
-@functools.cache
-def _fastest_crc32() -> Callable[[bytes | memoryview, int], int]:
-    try:
-        from isal import isal_zlib  # late: small jobs would not make up for the import
-    except ImportError:  # not available for all machines
-        return zlib.crc32
-    return isal_zlib.crc32

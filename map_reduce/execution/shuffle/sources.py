@@ -120,6 +120,9 @@ class ShuffleReader:
                     segment = decode_segment(header, data, name)
                 except BlockCorruptError as error:
                     raise UnusableSources([number], error) from error
+                del data  # if it is compressed, the segment does not need it
+                if header.is_compressed:  # readers judge their memory by this size
+                    header = header._replace(body_bytes=len(segment.body))
                 if added and not header.added and not _INTS.issuperset(map(type, segment.values)):
                     raise self._unusable_sums(self._names[added[0]], name)
                 yield header, segment, name

@@ -391,7 +391,9 @@ class Executor:
         try:
             gave_back = partial(self._reporter.report_rest, order)
             wrote = partial(self._keep_lines, order)
-            local = local._replace(digests=self._outputs.digests)
+            local = local._replace(
+                digests=self._outputs.digests, compresses=self._outputs.compresses
+            )
             assignment = Assignment(order, local, ended, gave_back, wrote)
             assignment.has_idle_slots = lambda: order.attempt in self._state.sharing
             with self._lock:

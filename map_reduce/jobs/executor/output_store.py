@@ -2,7 +2,8 @@
 
 This node serves a map output itself. A large result is stored in its replica group, and a small one
 travels inline with the report. In a stage without a shuffle, the output of a map task is a result.
-The results of all stages but the last are intermediate blocks, which have fewer copies.
+The results of all stages but the last are intermediate blocks, which have fewer copies, unless
+they are finished files.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ class OutputStore:
         store: the node's own blocks.
         choose_name: chooses one of several names under which to store a number of bytes.
         digests: whether results need digests; see :class:`~map_reduce.blocks.service.RingBlocks`.
+        compresses: whether workers compress their output.
         no_room: returns why the node cannot store more output now, or "" if it can.
     """
 
@@ -61,9 +63,11 @@ class OutputStore:
         choose_name: Callable[[Sequence[str], int], str],
         *,
         digests: bool = True,
+        compresses: bool = False,
         no_room: Callable[[], str] = lambda: "",
     ) -> None:
         self.digests = digests
+        self.compresses = compresses
         self.no_room = no_room
         self._store = store
         self._choose_name = choose_name
@@ -128,8 +132,10 @@ class OutputStore:
     def _put_file(self, order: StartAttempt, part: OutputPart, path: Path) -> Steps[OutputPart]:
         assert part.ref is not None
         choices = [_result_name(order, part, choice) for choice in range(CHOICES)]
-        ref = msgspec.structs.replace(part.ref, name=self._choose_name(choices, part.size_bytes))
-        yield PutFile(ref, str(path))
+        ref = msgspec.structs.replace(
+            part.ref, name=self._choose_name(choices, part.ref.size_bytes)
+        )
+        yield PutFile(ref.stored, str(path))
         return msgspec.structs.replace(part, ref=ref)
 
     def discard(self, outcome: Outcome) -> None:
@@ -156,6 +162,8 @@ class OutputStore:
 
 
 def _result_name(order: StartAttempt, part: OutputPart, choice: int = 0) -> str:
+    if part.form and order.is_intermediate:
+        return names.saved_result(order.attempt, choice)
     piece = _piece_end(part)
     return names.result(order.attempt, choice, intermediate=order.is_intermediate, piece=piece)
 

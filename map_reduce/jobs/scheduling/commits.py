@@ -189,6 +189,7 @@ def map_wins(ledger: Ledger, tasks: list[MapTask]) -> list[MapWin]:
             first=task.first,
             last=task.last,
             kept=task.output.kept,
+            stored_sizes=task.output.stored_sizes(),
         )
         for task in tasks
         if task.winner is not None and task.output is not None

@@ -285,6 +285,8 @@ class Ledger:
         if isinstance(task, MapTask) and isinstance(outcome, MapOutput):
             if (outcome.kept is not None) != self.stage.is_map_only:
                 return False
+            if len(outcome.stored_sizes) not in (0, self.partitions):
+                return False
             return len(outcome.sizes) == self.partitions and min(outcome.sizes) >= 0
         may_reduce = self.is_single or not isinstance(task, MapTask)
         return may_reduce and isinstance(outcome, ReduceOutput)
@@ -302,9 +304,7 @@ class Ledger:
         task.winner, task.held = winner, None
         tally = self.tally.add(task.phase, task.rank, output.tally)
         if isinstance(task, MapTask) and isinstance(output, MapOutput):
-            task.output = StoredOutput(
-                node, output.name, output.sizes, output.counts, tally, output.kept
-            )
+            task.output = StoredOutput(node, output, tally)
             task.settled, task.lost = True, None
             self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
             self.maps_missing -= 1

@@ -109,7 +109,9 @@ class LossTracker:
         winner, lost, tally = task.lost
         if task.state is TaskState.PENDING:
             task.step(TaskStep.STARTED)
-        output = MapOutput(lost.name, tuple(lost.sizes()), lost.counts, tally)
+        output = MapOutput(
+            lost.name, tuple(lost.sizes()), lost.counts, tally, stored_sizes=lost.stored_sizes()
+        )
         self._ledger.commit(task, winner, node.member, output)
         node.outputs[task], node.restored[lost.name] = None, False
         self._commits.won(task, now_s)

@@ -39,7 +39,9 @@ def restore(
         if task is None:
             continue  # it overlaps another win, which must not happen; a new run is right
         task.step(TaskStep.STARTED)
-        output = MapOutput(win.name, win.sizes, win.counts, win.tally, kept=win.kept)
+        output = MapOutput(
+            win.name, win.sizes, win.counts, win.tally, kept=win.kept, stored_sizes=win.stored_sizes
+        )
         ledger.commit(task, win.attempt(spec.job_id, stage), win.node, output)
     if written.cuts is not None:
         ledger.cut_reduce(written.cuts)

@@ -77,7 +77,9 @@ def _measure(split: Split, cached: CachedSplit | None) -> int:
     if cached is None or [(each.first, each.last) for each in cached.ranges] != [(0, None)]:
         return GROUP_BYTES_MAX + 1
     block = get_split_block(split)
-    sent_bytes = len(msgspec.msgpack.encode((split, cached))) + (block.size_bytes if block else 0)
+    sent_bytes = len(msgspec.msgpack.encode((split, cached))) + (
+        block.content_bytes if block else 0
+    )
     return sent_bytes + cached.ranges[0].entry.size_bytes
 
 

@@ -87,6 +87,7 @@ class MapWin(msgspec.Struct, frozen=True, array_like=True):
     first: int = 0
     last: int | None = None
     kept: KeptOutput | None = None
+    stored_sizes: tuple[int, ...] = ()
 
     def attempt(self, job_id: str, stage: int = 0) -> AttemptId:
         return AttemptId(job_id, "map", self.task, self.number, self.epoch, self.first, stage)

@@ -27,7 +27,6 @@ from map_reduce.messages import (
     AttemptId,
     CallLimits,
     Counts,
-    KeptOutput,
     MapOutput,
     OutputPart,
     ReduceOutput,
@@ -277,23 +276,16 @@ def still_pending(tasks: Iterable[Task]) -> list[Task]:
 class StoredOutput:
     """Where a map task's output is, and where each partition begins in it."""
 
-    __slots__ = ("counts", "kept", "name", "node", "offsets", "tally")
+    __slots__ = ("_plain_sizes", "counts", "kept", "name", "node", "offsets", "tally")
 
-    def __init__(
-        self,
-        node: Member,
-        name: str,
-        sizes: Iterable[int],
-        counts: Counts,
-        tally: Tally,
-        kept: KeptOutput | None = None,
-    ) -> None:
-        self.kept = kept  # in the ring, so it is never lost
+    def __init__(self, node: Member, output: MapOutput, tally: Tally) -> None:
+        self.kept = output.kept  # in the ring, so it is never lost
         self.node = node
-        self.name = name
-        self.counts = counts
+        self.name = output.name
+        self.counts = output.counts
         self.tally = tally
-        self.offsets = array("Q", accumulate(sizes, initial=0))
+        self.offsets = array("Q", accumulate(output.stored_sizes or output.sizes, initial=0))
+        self._plain_sizes = array("Q", output.sizes) if output.stored_sizes else None
 
     @property
     def size_bytes(self) -> int:
@@ -303,8 +295,15 @@ class StoredOutput:
         return self.offsets[last] - self.offsets[first]
 
     def sizes(self) -> list[int]:
-        offsets = self.offsets
-        return [end - start for start, end in pairwise(offsets)]
+        """The sizes of the partitions before any compression."""
+        return list(self._plain_sizes or self._lengths())
+
+    def stored_sizes(self) -> tuple[int, ...]:
+        """As in :class:`MapOutput`."""
+        return self._lengths() if self._plain_sizes else ()
+
+    def _lengths(self) -> tuple[int, ...]:
+        return tuple(end - start for start, end in pairwise(self.offsets))
 
     def source(self, first: int, last: int) -> Source | None:
         """The place of partitions first … last - 1, or None if they are empty."""
