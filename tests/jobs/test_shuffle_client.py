@@ -6,12 +6,13 @@ import os
 import random
 import threading
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 from guards import guard, guarded
 from transport_in_memory import MemoryNetwork, MemoryTransport
-from waiting import eventually
+from waiting import eventually, take_time
 
 from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.errors import (
@@ -42,6 +43,7 @@ from map_reduce.messages import (
     Ranges,
     ReduceWork,
     Request,
+    SideInput,
     Source,
     StartAttempt,
     TaskRules,
@@ -576,3 +578,24 @@ def test_a_job_can_end_while_its_side_inputs_are_deleted(tmp_path, monkeypatch):
         patch.setattr(os, "scandir", scan_too_late)
         fetcher.forget_stages("job", [1])
     assert not folder.exists()
+
+
+def test_attempts_that_begin_together_fetch_a_side_input_once(tmp_path, monkeypatch):
+    fetched = []
+    fetcher = NodeInputFetcher(None, None, None, None, tmp_path, None, lambda: 0.0)
+    side = SideInput(1, BlockRef(f"{JOB}/parts/1.1", 0, b""))
+    together = threading.Barrier(4)
+
+    def list_pieces(side):
+        fetched.append(side)
+        take_time(0.05)
+        return [b"small ", b"side"]
+
+    def fetch(task):
+        together.wait()
+        return fetcher._fetch_side_input(order_of([], task), side).read_bytes()
+
+    monkeypatch.setattr(fetcher, "_list_pieces", list_pieces)
+    with ThreadPoolExecutor(4) as threads:
+        assert [*threads.map(fetch, range(4))] == [b"small side"] * 4
+    assert fetched == [side]

@@ -49,7 +49,7 @@ from map_reduce.messages.local_files import (
     LocalInput,
     LocalSource,
 )
-from map_reduce.system.files import discard_file, remove_tree, replace_equal_file, replace_file
+from map_reduce.system.files import discard_file, remove_tree, replace_file
 from map_reduce.transport.peers import Peers
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class NodeInputFetcher:
         self._scratch = scratch
         self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
         self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
-        self._functions_locks: dict[str, threading.Lock] = {}  # by job
+        self._shared_locks: dict[str, threading.Lock] = {}  # by job
 
     def _job_folder(self, job_id: str) -> Path:
         """The folder for everything that is fetched for a job or a check. It belongs to this node
@@ -159,7 +159,7 @@ class NodeInputFetcher:
             attempt for attempt in tuple(self._attempts_with_folder) if attempt.job_id == job_id
         ]:
             self._attempts_with_folder.discard(attempt)
-        self._functions_locks.pop(job_id, None)
+        self._shared_locks.pop(job_id, None)
         if job_id in self._jobs_with_folder:
             self._jobs_with_folder.discard(job_id)
             remove_tree(self._job_folder(job_id))
@@ -215,7 +215,7 @@ class NodeInputFetcher:
                 if isinstance(piece, bytes):
                     offset += len(piece)
                 elif self._is_needed(piece):
-                    offset += piece.size_bytes
+                    offset += piece.content_bytes
                 else:
                     yield LocalGap(path, offset, piece.name)
 
@@ -228,7 +228,7 @@ class NodeInputFetcher:
             for piece in pieces:
                 if isinstance(piece, bytes):
                     file.write(piece)
-                elif self._is_needed(piece) and piece.size_bytes <= PIECE_IN_MEMORY_BYTES_MAX:
+                elif self._is_needed(piece) and piece.content_bytes <= PIECE_IN_MEMORY_BYTES_MAX:
                     file.write(self._blocks.get(piece))
                 elif self._is_needed(piece):
                     fetched = self._blocks.fetch(piece, path.with_name("piece"))
@@ -268,10 +268,14 @@ class NodeInputFetcher:
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Join the parts of a side input in one file, which later attempts use too."""
         path = self._side_input_path(order.attempt.job_id, side)
-        if path.exists():
-            return path
-        unfinished = self._join(self._list_pieces(side), self._make_folder(order) / "side")
-        replace_equal_file(unfinished, path)  # simultaneous fetches write equal files
+        return self._fetch_shared(order, path, lambda new: self._join(self._list_pieces(side), new))
+
+    def _fetch_shared(self, order: StartAttempt, path: Path, write: Callable[[Path], Path]) -> Path:
+        """Fetch a file once for all attempts of a job. Besides saving traffic, this lets workers
+        share large arrays, for which they must map the very same file."""
+        with self._shared_locks.setdefault(order.attempt.job_id, threading.Lock()):
+            if not path.exists():
+                replace_file(write(self._make_folder(order) / "shared"), path)
         return path
 
     def _list_pieces(self, side: SideInput) -> Sequence[bytes | BlockRef]:
@@ -309,12 +313,7 @@ class NodeInputFetcher:
         if order.functions.ref is None:
             return None
         path = self._functions_path(order.attempt.job_id)
-        # One fetch at a time: workers share large arrays only if they map the very same file.
-        with self._functions_locks.setdefault(order.attempt.job_id, threading.Lock()):
-            if not path.exists():
-                unfinished = self._make_folder(order) / "functions"
-                replace_file(self._blocks.fetch(order.functions.ref, unfinished), path)
-        return path
+        return self._fetch_shared(order, path, partial(self._blocks.fetch, order.functions.ref))
 
     def _functions_path(self, job_id: str) -> Path:
         return self._job_folder(job_id) / "functions"
