@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.system.files import disk_bytes
+from map_reduce.util.full_disks import describe_refusal, format_mib
 
 KEEP_SHARE_MAX = 0.1
 """At most this part of a small disk is kept free."""
@@ -67,9 +68,12 @@ class DiskSpaceMonitor:
         self._keep_bytes = keep_mb << 20
         self._measure = measure
         self._full: frozenset[Path] = frozenset()
+        self.make_room: Callable[[], None] = lambda: None
+        """Deletes dispensable data if room is short. It is called before each decision."""
 
     def refusal(self, more_bytes: int = 0) -> str:
         """Return why new data of this size is refused, or "" if it is accepted."""
+        self.make_room()
         for folder in self._folders:
             try:
                 disk = self._measure(folder)
@@ -81,19 +85,10 @@ class DiskSpaceMonitor:
             keep_bytes = self._kept_free(disk)
             if folder in self._full:
                 keep_bytes = int(RESUME_FACTOR * keep_bytes)
-            if disk.free_bytes - more_bytes < keep_bytes and more_bytes:
-                return (
-                    f"{_mib(more_bytes)} do not fit on the disk of {folder}: "
-                    f"{_mib(disk.free_bytes)} are free, of which the node reserves "
-                    f"{_mib(keep_bytes)}"
-                )
-            if disk.free_bytes < keep_bytes:
-                self._full |= {folder}
-                return (
-                    f"the disk of {folder} is full: {_mib(disk.free_bytes)} are free, and the "
-                    f"node accepts no new data below {_mib(keep_bytes)}; release jobs, or delete "
-                    "files"
-                )
+            if disk.free_bytes - more_bytes < keep_bytes:
+                if not more_bytes:
+                    self._full |= {folder}
+                return describe_refusal(folder, disk.free_bytes, keep_bytes, more_bytes)
             self._full -= {folder}
         return ""
 
@@ -103,10 +98,14 @@ class DiskSpaceMonitor:
             return refusal
         for folder in self._folders:
             disk = self._disk(folder)
-            warn_bytes = min(int(WARN_SHARE * disk.total_bytes), WARN_BYTES_MAX)
-            if disk.free_bytes < max(warn_bytes, 2 * self._kept_free(disk)):
-                return f"the disk of {folder} is nearly full: {_mib(disk.free_bytes)} are free"
+            if self._spare(disk) < 0:
+                free = format_mib(disk.free_bytes)
+                return f"the disk of {folder} is nearly full: {free} are free"
         return ""
+
+    def spare_bytes(self) -> int:
+        """How much can be written before a disk is nearly full."""
+        return min(self._spare(self._disk(folder)) for folder in self._folders)
 
     def free_bytes(self) -> int:
         """Free bytes of the disk that has the least."""
@@ -128,9 +127,9 @@ class DiskSpaceMonitor:
         except OSError:  # as refusal says
             return DiskSpace(0, 0)
 
+    def _spare(self, disk: DiskSpace) -> int:
+        warn_bytes = min(int(WARN_SHARE * disk.total_bytes), WARN_BYTES_MAX)
+        return disk.free_bytes - max(warn_bytes, 2 * self._kept_free(disk))
+
     def _kept_free(self, disk: DiskSpace) -> int:
         return min(self._keep_bytes, int(KEEP_SHARE_MAX * disk.total_bytes))
-
-
-def _mib(size_bytes: int) -> str:
-    return f"{size_bytes / (1 << 20):,.0f} MiB"

@@ -22,10 +22,9 @@ from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.client.step_table import SAMPLED_S_MIN, StepInfo, format_step_lines, list_steps
 from map_reduce.job import Job
 from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
-from map_reduce.jobs.scheduling.stats import spread
+from map_reduce.jobs.scheduling.stats import count_copied, spread
 from map_reduce.jobs.scheduling.tally import NO_TALLY
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread, Tally
-from map_reduce.ring.placement import intermediate_copies
 from map_reduce.util.plurals import format_count
 
 TIME_SHARE_HIGH, ADVISED_CPU_S_MIN = 0.6, 5.0
@@ -106,8 +105,6 @@ class JobReport(msgspec.Struct, frozen=True):
         """``replicas``: how many copies of a block the cluster keeps if it has enough nodes."""
         progress, figures = job.progress, job.figures
         time_s = progress.elapsed_s if time_s is None else time_s
-        copies = max(1, min(replicas, figures.nodes))
-        saved_bytes = figures.intermediate_bytes * (copies - intermediate_copies(copies))
         tasks_s = figures.map_s.total + figures.reduce_s.total
         return cls(
             job_id=job.job_id,
@@ -121,7 +118,9 @@ class JobReport(msgspec.Struct, frozen=True):
             shuffled_bytes=figures.shuffled_bytes,
             spilled_bytes=figures.spilled_bytes,
             stored_bytes=figures.stored_bytes,
-            replicated_bytes=figures.stored_bytes * (copies - 1) - saved_bytes,
+            replicated_bytes=count_copied(
+                figures.stored_bytes, figures.intermediate_bytes, figures.nodes, replicas
+            ),
             tasks=progress.map_tasks_total + progress.reduce_tasks_total,
             attempts=figures.attempts,
             repeated=figures.repeated,
@@ -304,6 +303,11 @@ class Explanation:
         types: for each ``Csv(…, types="infer")``, the argument that names what was inferred.
         steps: the steps of a pipeline that have run, with their items and their time.
         records_reused: the records, of all stages, whose output came from the cache.
+        uploaded_bytes: input and functions that the script has sent to a cluster, counted once.
+        copied_bytes: the further copies of that data, of the data between stages, and of the
+            results.
+        shuffle_moved_bytes: the shuffle. These three sizes are those after compression, and 0 in
+            an estimate.
     """
 
     kind: str
@@ -329,6 +333,9 @@ class Explanation:
     steps: tuple[StepInfo, ...] = ()
     records_reused: int = 0
     writing_share: float | None = None
+    uploaded_bytes: int = 0
+    copied_bytes: int = 0
+    shuffle_moved_bytes: int = 0
 
     def _with_types(self, types: tuple[str, ...]) -> Explanation:
         """Return the same with these inferred types."""
@@ -345,9 +352,15 @@ class Explanation:
             lines += [f"  {line}" for line in format_stage_lines(self.stages)]
             if steps := format_step_lines(self.steps, has_reused=bool(self.records_reused)):
                 lines += ["", *(f"  {line}" for line in steps), ""]
-            rows = [("input", format_size(self.input_bytes), ""), *self._time_rows()]
+            rows = [("input", format_size(self.input_bytes), "")]
         else:
-            rows = [*self._phase_rows(), *self._time_rows()]
+            rows = self._phase_rows()
+        is_compressed = 0 < self.shuffle_moved_bytes < self.shuffled_bytes
+        if self.uploaded_bytes or self.copied_bytes or is_compressed:
+            sizes = self.uploaded_bytes, self.copied_bytes, self.shuffle_moved_bytes
+            parts = "uploaded {}, copied {}, shuffled {}".format(*map(format_size, sizes))
+            rows.append(("moved", format_size(sum(sizes)), parts))
+        rows += self._time_rows()
         rows += [("cache", self.cache, "")] if self.cache else []
         rows += [("inferred", types, "") for types in self.types]
         lines += [f"  {name:<8} {value:<30} {detail}".rstrip() for name, value, detail in rows]
@@ -419,7 +432,13 @@ def explain_measured(
         stages=list_stages(progress),
         steps=list_steps(tally.steps),
     )
-    return dataclasses.replace(explanation, functions=function_times(tally.stacks))
+    return dataclasses.replace(
+        explanation,
+        functions=function_times(tally.stacks),
+        uploaded_bytes=figures.uploaded_bytes,
+        copied_bytes=figures.copied_bytes,
+        shuffle_moved_bytes=figures.shuffle_moved_bytes,
+    )
 
 
 def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
@@ -538,12 +557,6 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
         advice.append(
             f"one map task took {format_duration(explanation.map_tasks.largest)}, the median one "
             f"{format_duration(explanation.map_tasks.median)}"
-        )
-    if 0 < explanation.splits.count < explanation.slots and explanation.input_bytes > 1 << 20:
-        advice.append(
-            f"there are {explanation.slots} slots and "
-            f"{format_count(explanation.splits.count, 'split')}: a compressed "
-            "file is a single split, so use several files"
         )
     return advice + _advice_on_time(explanation, combines)
 

@@ -86,6 +86,9 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     intermediate_bytes: int = 0  # of stored_bytes, data between stages, which has fewer copies
     calls_charged: int = 0  # against a calls_max, with all that lost attempts were allowed
     writing_s: float = 0.0  # of grouping_s, in encoding and writing results
+    uploaded_bytes: int = 0  # of input and functions, that the script has sent: one copy
+    copied_bytes: int = 0  # the further copies of these, and of the outputs of all stages
+    shuffle_moved_bytes: int = 0  # shuffled_bytes after compression
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -98,7 +101,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     combines: bool
     splits: tuple[Split, ...]
     partitions: int
-    readers: tuple[Address, ...]  # nodes that can open the files of splits; () = any
+    readers: tuple[Address, ...]  # known to see the files of splits; others check first; () = all
     input_bytes: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]  # 0 if unknown
     python: str
     submitted_at_s: float  # the client's wall clock, for people
@@ -111,6 +114,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     warnings: tuple[tuple[str, str], ...] = ()  # from the submission, as in ``Tally``
     dataset: tuple[Split, ...] | None = None  # of the dataset that the job owns; for clients
     input_ends: tuple[Count, ...] = ()  # of a job with a seed: the index after each input's splits
+    uploaded_bytes: int = 0  # as in ``Figures``
 
 
 class SubmitJob(ClientRequest, frozen=True):

@@ -90,3 +90,14 @@ def test_advice_does_not_compare_the_tasks_of_different_stages():
     (skew,) = advice(SMALL_SIDE, SKIPPED, SHUFFLED)
     assert skew.startswith("in stage 2, one partition has 90%")
     assert "combiner" not in skew
+
+
+def test_few_splits_are_not_blamed_on_compression():
+    figures = Figures(input_bytes=2 << 20, split_bytes=Spread(1, 2e6, 2e6, 2e6), slots=8)
+    assert explain_measured(figures, Progress("done"), combines=None).advice == ()
+
+
+def test_all_that_a_run_has_moved_is_added_up():
+    figures = Figures(uploaded_bytes=1000, copied_bytes=4000, shuffle_moved_bytes=500)
+    text = " ".join(str(explain_measured(figures, Progress("done"), combines=None)).split())
+    assert "moved 5.5 kB uploaded 1 kB, copied 4 kB, shuffled 500 B" in text

@@ -1,20 +1,26 @@
 """The cost of a job: each task that counts is counted once, whichever node was its master."""
 
+from pathlib import Path
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of, sizes_of
 
-from map_reduce.jobs.scheduling.stats import spread
+from map_reduce.jobs.scheduling.events import AttemptRefused
+from map_reduce.jobs.scheduling.stats import estimate_room, spread
 from map_reduce.messages import (
     BlockItems,
     BlockRef,
     Counts,
+    Figures,
     MapOutput,
     OutputPart,
+    Progress,
     ReduceOutput,
     Spread,
 )
+from map_reduce.util.full_disks import describe_refusal
 
 
 def counts(task):
@@ -109,6 +115,30 @@ def test_only_blocks_of_the_job_itself_count_as_stored(name, stored):
     assert result.split_bytes == Spread(1, 700.0, 700.0, 700.0)
     assert result.map_s.count == 1
     assert result.reduce_s.count == result.shuffled_bytes == 0
+
+
+def test_the_room_for_a_stage_is_that_of_its_input_its_shuffle_and_its_results():
+    spec = job(BlockItems(BlockRef("job/input/0", 700, b""), 10, 0, False))
+    mapping = Figures(stored_bytes=700, shuffle_moved_bytes=100, nodes=8)
+    assert estimate_room(spec, mapping, Progress("map", 1, 4), 5) == 5 * 700 + 400
+    reducing = Figures(stored_bytes=730, intermediate_bytes=30, shuffle_moved_bytes=400, nodes=8)
+    assert estimate_room(spec, reducing, Progress("reduce", 4, 4, 1, 2), 5) == 3900 + 3 * 60
+
+
+@pytest.mark.parametrize("is_full", [True, False])
+def test_a_job_that_full_disks_have_ended_says_how_much_room_it_needs(is_full):
+    reason = describe_refusal(Path("data"), 200 << 20, 256 << 20, 0) if is_full else "no answer"
+    whole = BlockItems(BlockRef("job/input/0", 70 << 20, b""), 10, 0, False)
+    cluster = cluster_of([whole], member(1), member(2))
+    while cluster.ending is None:
+        while cluster.starts:
+            start = cluster.starts.pop()
+            cluster.feed(AttemptRefused(start.attempt, start.node, False, reason))
+        cluster.wait(1)
+    message = cluster.ending.failure.message
+    assert ("56 MiB more must be free" in message) == is_full
+    assert ("at least 140 MiB on the disks of 2 nodes" in message) == is_full
+    assert ("reach each other" in message) != is_full
 
 
 @given(st.lists(st.integers(0, 10**12)))

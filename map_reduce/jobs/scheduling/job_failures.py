@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from map_reduce.errors import (
     BadRecordsError,
     ClusterError,
@@ -17,6 +19,7 @@ from map_reduce.errors import (
 from map_reduce.jobs.scheduling.tasks import Task
 from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.util.full_disks import format_mib, quotes_refusal
 from map_reduce.util.plurals import format_count
 
 CANCELLED = "the job was cancelled"
@@ -101,8 +104,25 @@ def lost_too_often(task: Task, last: str) -> Failure:
     return Failure(
         ClusterError.__name__,
         f"{task.phase} task {task.index} was lost {task.losses} times because of its nodes, the "
-        f"last time because {last}. Check that the nodes stay up and can reach each other, then "
-        "submit the job again.",
+        f"last time because {last}. {_advise_on_nodes(last)}",
+    )
+
+
+def _advise_on_nodes(reason: str) -> str:
+    if quotes_refusal(reason):
+        return "Submit the job again when the disks have room."
+    return "Check that the nodes stay up and can reach each other, then submit the job again."
+
+
+def with_needed_room(last: Failure, needed_bytes: float, nodes: int) -> Failure:
+    """If full disks have ended a job, add how much room it needs, if that is known."""
+    if not (needed_bytes and nodes and quotes_refusal(last.message)):
+        return last
+    return replace(
+        last,
+        message=f"{last.message}\nJudging by its finished tasks, the job needs at least "
+        f"{format_mib(needed_bytes)} on the disks of {format_count(nodes, 'node')}, copies "
+        f"included: {format_mib(needed_bytes / nodes)} for each node.",
     )
 
 
@@ -140,8 +160,7 @@ def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -
         last = f" The last to refuse was {node}: {reason or 'it gave no reason'}."
     return Failure(
         Refused.__name__,
-        f"for {seconds:g} s no node has accepted a task of the job.{last} Check that the nodes "
-        "can reach each other, then submit the job again.",
+        f"for {seconds:g} s no node has accepted a task of the job.{last} {_advise_on_nodes(last)}",
     )
 
 

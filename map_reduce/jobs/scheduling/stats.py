@@ -13,12 +13,14 @@ from map_reduce.messages import (
     Counts,
     Figures,
     JobSpec,
+    Progress,
     Spread,
     get_split_block,
     get_split_bytes,
     get_split_pieces,
     names,
 )
+from map_reduce.ring.placement import intermediate_copies
 
 
 class InputFigures(NamedTuple):
@@ -28,6 +30,7 @@ class InputFigures(NamedTuple):
     stored_bytes: int
     cache: str = ""
     intermediate_bytes: int = 0
+    uploaded_bytes: int = 0
 
     @classmethod
     def of(cls, spec: JobSpec) -> InputFigures:
@@ -43,14 +46,16 @@ class InputFigures(NamedTuple):
             stored_bytes,
             cache,
             _intermediate_bytes(refs),
+            spec.uploaded_bytes,
         )
 
 
 def compute_figures(
-    input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: NodeTable
+    input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: NodeTable, replicas: int
 ) -> Figures:
     """The metrics of the committed tasks. Takes time in proportion to the number of tasks."""
-    maps = [task.output.counts for task in ledger.map_tasks() if task.output is not None]
+    outputs = [task.output for task in ledger.map_tasks() if task.output is not None]
+    maps = [output.counts for output in outputs]
     done = [task for task in ledger.finals if task.winner_node is not None]
     finals = [task.counts for task in done]
     reading = maps if ledger.maps else finals
@@ -59,6 +64,7 @@ def compute_figures(
     attempts, repeated = ledger.attempt_counts.total(tasks)
     reduces = [task for task in ledger.finals[ledger.replaced :] if isinstance(task, ReduceTask)]
     results = [part.ref for part in ledger.parts() if part.ref is not None]
+    new_bytes = input_figures.uploaded_bytes + sum(ref.size_bytes for ref in results)
     return Figures(
         cpu_s=sum(count.user_s for count in counts),
         watched_s=sum(count.watched_s for count in counts),
@@ -68,6 +74,7 @@ def compute_figures(
         writing_s=sum(count.writing_s for count in counts),
         input_bytes=sum(count.bytes_in for count in reading),
         shuffled_bytes=sum(ledger.partition_bytes),
+        shuffle_moved_bytes=sum(output.size_bytes for output in outputs),
         spilled_bytes=sum(count.spilled_bytes for count in counts),
         stored_bytes=input_figures.stored_bytes + sum(ref.size_bytes for ref in results),
         intermediate_bytes=input_figures.intermediate_bytes + _intermediate_bytes(results),
@@ -86,7 +93,30 @@ def compute_figures(
         entries_unusable=sum(count.entries_unusable for count in maps),
         calls_started=sum(count.calls_started for count in maps),
         calls_retried=sum(count.calls_retried for count in maps),
+        uploaded_bytes=input_figures.uploaded_bytes,
+        copied_bytes=count_copied(new_bytes, _intermediate_bytes(results), len(nodes), replicas),
     )
+
+
+def count_copied(size_bytes: int, intermediate_bytes: int, nodes: int, replicas: int) -> int:
+    """The size of all but the first copy of some blocks, a part of which lie between stages."""
+    copies = max(1, min(replicas, nodes))
+    return size_bytes * (copies - 1) - intermediate_bytes * (copies - intermediate_copies(copies))
+
+
+def estimate_room(spec: JobSpec, figures: Figures, progress: Progress, replicas: int) -> float:
+    """The bytes on all disks at the end of a stage, if its other tasks write as much as those that
+    are done. Nothing is known about results until the first one is stored."""
+
+    def with_copies(of: InputFigures | Figures) -> int:
+        copied = count_copied(of.stored_bytes, of.intermediate_bytes, figures.nodes, replicas)
+        return of.stored_bytes + copied
+
+    mapped = progress.mapped_fraction or 1.0
+    written = progress.reduce_tasks_done / max(1, progress.reduce_tasks_total) or mapped
+    input_bytes = with_copies(InputFigures.of(spec))
+    result_bytes = with_copies(figures) - input_bytes
+    return input_bytes + figures.shuffle_moved_bytes / mapped + result_bytes / written
 
 
 def spread(values: Iterable[float]) -> Spread:
