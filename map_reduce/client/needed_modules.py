@@ -15,6 +15,7 @@ from map_reduce.errors import InputError
 from map_reduce.job import Job
 from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split
 from map_reduce.readers.storage.local import is_address
+from map_reduce.shipping.function_state import keeps_state
 from map_reduce.shipping.modules import UsedModules
 
 if TYPE_CHECKING:
@@ -68,6 +69,8 @@ def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[Neede
 def list_table_packages(work: Job | PipelinePlan) -> set[str]:
     """Return the packages that tasks import, if they are installed, to make frames and tables."""
     packages = {need.module for need in list_for_work(work, UsedModules())} - {_ZSTD}
+    if packages and keeps_state(work):
+        return set()  # a function can set ``os.environ`` or ``sys.path`` for its own imports
     if "pyarrow" in packages:
         packages.add("pandas")  # pyarrow imports it when it makes an array of Python's values
     return packages

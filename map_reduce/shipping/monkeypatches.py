@@ -78,7 +78,7 @@ _INTERPRETER_ATTRIBUTES = frozenset(
 _SETTINGS_MODULES = frozenset(("locale", "decimal", "numpy", "pandas", "warnings", "random", "csv"))
 """Modules whose settings ``pickling/process_settings.py`` copies."""
 
-_MUTATING_METHODS = frozenset(
+MUTATING_METHODS = frozenset(
     (
         "add",
         "append",
@@ -167,7 +167,7 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
             continue
         place, value = resolved
         if use is NameUse.SETS or (
-            type(value) in _CONTAINERS and (changes or path[-1] in _MUTATING_METHODS)
+            type(value) in _CONTAINERS and (changes or path[-1] in MUTATING_METHODS)
         ):
             yield place, value
         elif not changes and issubclass(type(value), type):

@@ -93,6 +93,11 @@ def look_up_format(format: str) -> FileFormat:
     return FORMATS[split_format(format)[0]]
 
 
+def is_plain_text(format: str) -> bool:
+    """Whether joining files in this format gives exactly the bytes that one task would write."""
+    return look_up_format(format).kind in ("text", "csv") and not split_format(format)[1]
+
+
 def file_ending(format: str) -> str:
     """Return the ending of files in this format, such as ``txt.gz``."""
     return ".".join(filter(None, (look_up_format(format).suffix, split_format(format)[1])))

@@ -1,16 +1,17 @@
-"""Idle slots share a task only if the functions of later steps get the same batches."""
+"""Idle slots share a task only if no result can show that."""
 
 import time
 
 import pytest
 from planning import ACTION, read
 
+from map_reduce import ServerInterface
 from map_reduce.client.pipeline.planner import plan_pipeline
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.program import PipelineProgram
 from map_reduce.execution.pipeline.task_borders import shows_borders
 from map_reduce.execution.work_stealing import RecordWindow, RemainingRecords
-from map_reduce.writers.file_limits import FileLimits
 
 
 @pytest.mark.parametrize(
@@ -30,10 +31,35 @@ def test_steps_on_batches_can_notice_the_ends_of_tasks(build, expected):
     assert shows_borders(planned.plan.stages) is expected
 
 
-@pytest.mark.parametrize("rows", [None, 100])
-def test_files_with_a_limit_stay_full(rows):
-    output = plan.WriteFiles("csv", limits=FileLimits(rows))
-    assert shows_borders(plan_pipeline(read([1])._step, ACTION, output).plan.stages) is bool(rows)
+@pytest.mark.parametrize(
+    ("run", "expected"),
+    [
+        (lambda rows, out: rows.collect(), True),
+        (lambda rows, out: list(rows), True),
+        (lambda rows, out: rows.map(lambda row, seen=[]: seen.append(row)).collect(), False),
+        (lambda rows, out: rows.persist().count(), False),
+        (lambda rows, out: rows.start().result(), False),
+        (lambda rows, out: rows.save(out, format="csv"), True),
+        (lambda rows, out: rows.save(out, format="csv.gz"), False),
+        (lambda rows, out: rows.save(out, format="csv", rows_per_file=5), False),
+        (lambda rows, out: rows.sort("n").save(out, format="csv"), False),
+        (lambda rows, out: rows.count_by("n").save(out, format="csv"), False),
+        (lambda rows, out: rows.sort("n").save(out, format="csv", single_file=True), True),
+    ],
+)
+def test_a_task_is_shared_only_if_nothing_keeps_its_ends(run, expected, tmp_path, monkeypatch):
+    for_task = PipelineProgram.for_task
+    shared = []
+
+    def note(program, task):
+        functions = for_task(program, task)
+        shared.append(not functions.shows_borders)
+        return functions
+
+    monkeypatch.setattr(PipelineProgram, "for_task", note)
+    with ServerInterface("inline", quiet=True) as server:
+        run(server.read([{"n": 1}]).map(dict), tmp_path / "out")
+    assert shared[0] is expected
 
 
 @pytest.mark.parametrize(("size", "first"), [(1000, 6000), (100_000, None)])

@@ -10,7 +10,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
@@ -413,7 +413,10 @@ class Actions(Generic[T_co]):
 
         with saving.staging_in(folder, storage_options, options, header, job_continues) as staging:
             limits = options.limits.with_room_for(header)
-            handle = self._run_to_write(format, options.partition_by, "", staging, schema, limits)
+            can_join = partial(saving.can_join_exactly, folder, format, options)
+            handle = self._run_to_write(
+                format, options.partition_by, "", staging, schema, limits, can_join
+            )
             yield handle
             handle.release()
 
@@ -425,6 +428,7 @@ class Actions(Generic[T_co]):
         staging: Staging | None = None,
         schema: Schema = UNKNOWN,
         limits: FileLimits = NO_LIMITS,
+        can_join: Callable[[Planned], bool] = lambda planned: False,
     ) -> PipelineHandle[T_co]:
         """Start a run whose tasks write files."""
         typed = UNKNOWN
@@ -437,9 +441,10 @@ class Actions(Generic[T_co]):
         output = plan.WriteFiles(format, schema=typed, limits=limits)
         if partition_by:
             output = plan.WritePartitions(format, partition_by, schema=typed, limits=limits)
-        return self._with_schema(
-            self._run(name_call("save", format), output, name, staging), schema
-        )
+        with one_run():
+            planned = self._plan(name_call("save", format), output)
+            handle = self._start(planned._replace(joins_parts=can_join(planned)), name, staging)
+        return self._with_schema(handle, schema)
 
     def _with_schema(
         self, handle: PipelineHandle[U], schema: Schema = UNKNOWN
@@ -509,11 +514,9 @@ class Actions(Generic[T_co]):
         handle._earlier_jobs = planned.earlier_jobs
         return handle
 
-    def _run(
-        self, action: str, output: plan.StageOutput, name: str = "", staging: Staging | None = None
-    ) -> PipelineHandle[Any]:
+    def _run(self, action: str, output: plan.StageOutput) -> PipelineHandle[Any]:
         with one_run():
-            return self._start(self._plan(action, output), name, staging)
+            return self._start(self._plan(action, output))
 
     def _run_for_script(self, action: str, output: plan.StageOutput) -> PipelineHandle[Any]:
         with one_run():

@@ -36,6 +36,7 @@ from map_reduce.files import Parquet
 from map_reduce.job import TTL_S_MAX, Job, Options
 from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
+from map_reduce.shipping.function_state import keeps_state
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.redaction import redact_links
 
@@ -86,7 +87,7 @@ class PipelineRunner:
             datasets.append(store(items, for_cache))
             return datasets[-1]
 
-        source = PipelineSource(data, store_and_note)
+        source = PipelineSource(data, store_and_note, has_cluster=not self.session.is_embedded)
         weakref.finalize(source, release_in_a_thread, datasets).atexit = False
         return source
 
@@ -106,10 +107,14 @@ class PipelineRunner:
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
-            if not (for_cache or skips):  # entries and bad records are counted in record batches
+            # Parts that stay become the tasks of later jobs, and the cache knows files by bytes.
+            hides_parts = planned.is_for_script or planned.has_loop or planned.joins_parts
+            can_share = hides_parts and not keeps_state(plan)
+            # Entries and bad records are counted in record batches.
+            if can_share and not (for_cache or skips):
                 plan = with_frames_as_records(plan)
             # The workers of an engine give no partitions back.
-            can_widen = planned.is_for_script and not self.session.uses_engine
+            can_widen = can_share and planned.is_for_script and not self.session.uses_engine
             begins_small = can_widen and can_begin_small(plan, options)
             return self.submit(
                 plan,
@@ -122,6 +127,7 @@ class PipelineRunner:
                 streams=planned.streams,
                 has_loop=planned.has_loop,
                 is_for_table=planned.is_for_table,
+                can_share=can_share,
                 begins_small=begins_small,
             )
 
@@ -170,12 +176,18 @@ class PipelineRunner:
         streams: bool = False,
         has_loop: bool = False,
         is_for_table: bool = False,
+        can_share: bool = False,
         begins_small: bool = False,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
         program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
         program.is_for_table = is_for_table
+        program.can_share = can_share
+        # The cache keeps the items of a stage, an engine can lose its parts, and in inline mode
+        # the first error of an item has to reach the debugger.
+        keeps_items = options.cache or self.session.uses_engine or self.session.inline
+        program.saves_early = not keeps_items
         if options.backups is None:  # a second attempt would call functions twice
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)

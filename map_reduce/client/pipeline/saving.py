@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.finding.listing import encode_storage_options
+from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.results.destinations import locate_folder
 from map_reduce.client.results.fetch import fetch_ahead, open_parts
 from map_reduce.client.results.publishing import Destination
@@ -39,11 +40,23 @@ from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
-from map_reduce.writers.formats import Header, item_encoder, look_up_format
+from map_reduce.writers.formats import Header, is_plain_text, item_encoder, look_up_format
 
 ITEMS_AT_FIRST, ITEMS_AT_A_TIME = 1 << 6, 1 << 12
 
 BYTES_AT_A_TIME = 16 << 20
+
+
+def can_join_exactly(
+    folder: str | os.PathLike[str], format: str, options: SaveOptions, planned: Planned
+) -> bool:
+    """Whether the saved files get the same bytes, however the tasks of the plan are divided."""
+    if any(options.limits) or not is_plain_text(format):
+        return False
+    # The outputs of divided tasks have other sizes, and so later tasks end at other items.
+    first, *later = planned.plan.stages
+    keeps_splits = not later and first.for_nodes().is_map_only
+    return options.single_file or (keeps_splits and not is_address(locate_folder(folder)))
 
 
 @contextmanager

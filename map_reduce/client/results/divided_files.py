@@ -15,7 +15,7 @@ from typing import NamedTuple
 from map_reduce.writers.file_limits import FileLimits
 
 SMALL_FILE_BYTES = 1 << 20
-"""Files of this average size stay as they are, since the script would have to copy them."""
+"""Files of this average size are large. The script would need long to fetch or encode them."""
 
 
 class TaskFile(NamedTuple):
@@ -35,10 +35,12 @@ def group_by_source(files: Iterable[TaskFile]) -> list[list[TaskFile]]:
     return [*groups.values()]
 
 
-def choose_joins(files: Iterable[TaskFile], limits: FileLimits) -> Iterator[list[Path]]:
+def choose_joins(
+    files: Iterable[TaskFile], limits: FileLimits, *, joins_large: bool = False
+) -> Iterator[list[Path]]:
     """Yield the paths that become each saved file."""
     for group in group_by_source(files):
-        if sum(file.size_bytes for file in group) < SMALL_FILE_BYTES * len(group):
+        if joins_large or sum(file.size_bytes for file in group) < SMALL_FILE_BYTES * len(group):
             yield from _fill(group, limits)
         else:
             yield from ([file.path] for file in group)

@@ -59,6 +59,12 @@ class PipelineProgram(StagedFunctions):
     """Whether the items become a table. It is no part of the plan, so keys of the cache do not have
     it, and a node that does not know it simply stores items."""
 
+    can_share = False
+    """Whether the script lets idle slots share quick records. It is no part of the plan either."""
+
+    saves_early = False
+    """Whether reduce tasks may write the files of the last stage (``early_save.py``)."""
+
     def __init__(self, pipeline: plan.PipelinePlan) -> None:
         self.plan = pipeline
         self._stage: _StageProgram | None = None  # the last one that this process has worked for
@@ -78,8 +84,14 @@ class PipelineProgram(StagedFunctions):
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         if self._stage is None or self._stage.key != (task.stage, task.side_ends):
-            self._stage = _StageProgram(task, self.plan, self.is_for_table)
-        return self._stage.for_task(task)
+            self._stage = _StageProgram(task, self)
+        functions = self._stage.for_task(task)
+        # After a crash, the last stage gets the items, since it can name the one that is the cause.
+        if not self.saves_early or task.input is not None or task.note_step:
+            return functions
+        from map_reduce.execution.pipeline.early_save import find_saving_input
+
+        return functions._replace(saving_input=find_saving_input(self.plan, task.stage))
 
     def __call__(self, step: int, arguments: Any) -> Any:
         labelled = next(part for part in list_parts(self.plan) if part.label.number == step)
@@ -145,9 +157,11 @@ class _FusedMap(DivisibleMap):
 class _StageProgram:
     """The functions of one stage. It reads each side input once for all tasks of its process."""
 
-    def __init__(self, task: StageTask, pipeline: plan.PipelinePlan, is_for_table: bool) -> None:
+    def __init__(self, task: StageTask, program: PipelineProgram) -> None:
+        pipeline = program.plan
         self.key = task.stage, task.side_ends
-        self._is_for_table = is_for_table and task.stage == len(pipeline.stages)
+        self._can_share = program.can_share
+        self._is_for_table = program.is_for_table and task.stage == len(pipeline.stages)
         self._stages = pipeline.stages
         self._stage = stage = pipeline.stages[task.stage - 1]
         self._side_values: dict[int | str, Any] = {}
@@ -201,7 +215,7 @@ class _StageProgram:
         return functions._replace(
             step=output.label if output.label.text else None,
             managed=self._managed,
-            shows_borders=shows_borders(self._stages[task.stage - 1 :]),
+            shows_borders=not self._can_share or shows_borders(self._stages[task.stage - 1 :]),
         )
 
     def _shuffle_functions(
@@ -261,7 +275,7 @@ class _StageProgram:
         count = StepCount(output.label)
         if task.meter is not None:
             task.meter.watch([count])
-        if shows_borders(self._stages[task.stage :]):
+        if not self._can_share or shows_borders(self._stages[task.stage :]):
             task = task._replace(has_idle_slots=lambda: False)
         return later_steps.LaterStepsWriter(writer, form, steps, later, task, count)
 

@@ -10,10 +10,8 @@ from map_reduce.execution.pipeline import plan
 
 
 def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:
-    """Whether a combiner of the user, a step on batches or a limit for files shows where the tasks
-    of the first stage end. Later stages count too: the parts of one are the tasks of the next."""
-    if isinstance(end := stages[-1].output, plan.WriteFiles) and any(end.limits):
-        return True  # the last file of each task is short
+    """Whether a combiner of the user or a step on batches shows where the tasks of the first stage
+    end. Later stages count too: the parts of one are the tasks of the next."""
     first, *later = stages
     groups = (stage.output for stage in stages if isinstance(stage.output, plan.ReduceGroups))
     return (

@@ -1,0 +1,101 @@
+"""Finds functions whose code shows that one call changes something for the next.
+
+Such a function notices which items meet in a process, and what was imported before its first call.
+Only the user's own code is read, so state in a file or in an installed package is not found.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping, MutableMapping
+from functools import partial
+from inspect import getattr_static
+from types import CodeType, FunctionType, MethodType
+from typing import Any
+
+from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_module
+from map_reduce.shipping.monkeypatches import MUTATING_METHODS
+from map_reduce.shipping.used_names import iter_scopes
+from map_reduce.util.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
+
+
+def keeps_state(work: object) -> bool:
+    """Whether a function of a plan or a job, or one that it names, changes an outer variable."""
+    waiting: list[Any] = [work]
+    seen: dict[object, Any] = {}  # the values stay alive, so that no others get their ids
+    while waiting:
+        value = waiting.pop()
+        is_method = type(value) is MethodType
+        function, owner = (value.__func__, value.__self__) if is_method else (value, None)
+        if (key := (id(function), id(owner))) in seen:
+            continue
+        seen[key] = value
+        if type(function) is FunctionType and _is_own(function):
+            variables = _list_variables(function, owner)
+            if _changes_variable(function.__code__, function.__globals__, variables, waiting):
+                return True
+        else:
+            waiting += _list_wrapped(value)
+    return False
+
+
+def _is_own(definition: FunctionType | type) -> bool:
+    return is_user_module(sys.modules.get(str(definition.__module__)))
+
+
+def _list_wrapped(value: Any) -> list[Any]:
+    """Return the parts of a value that can be functions which run in its place."""
+    kind = type(value)
+    if _is_own(kind):
+        return [_look_up(value, "__call__")]
+    if kind is partial:
+        return [value.func, *filter(callable, value.args)]
+    if kind is tuple:
+        return [*value]
+    if str(kind.__module__).partition(".")[0] == THIS_LIBRARY:
+        return [*gc.get_referents(value), *getattr(value, "__dict__", {}).values()]
+    return []
+
+
+def _list_variables(function: FunctionType, owner: object) -> dict[str, Any]:
+    """Return the values that all calls share, besides globals: cells, defaults and ``self``."""
+    code = function.__code__
+    arguments = code.co_varnames[: code.co_argcount]
+    variables = dict(zip(arguments[::-1], (function.__defaults__ or ())[::-1], strict=False))
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        variables[name] = next(iter(gc.get_referents(cell)), None)  # it can be empty
+    if owner is not None and arguments:
+        variables[arguments[0]] = owner
+    return variables
+
+
+def _changes_variable(
+    code: CodeType, globals_: Mapping[str, Any], variables: dict[str, Any], called: list[Any]
+) -> bool:
+    """Whether the code itself changes one. ``called`` gets the functions that it names."""
+    if find_rebound_names(code) & {*globals_, *code.co_freevars}:
+        return True
+    for scope, outer in iter_scopes([({**globals_, **variables}, code)]):
+        shared = frozenset({*variables, *scope.keys() - globals_.keys()})
+        for part in inner_code(outer):
+            for (first, *names), use in find_dotted_names(part, shared):
+                value = scope.get(first)
+                if use in (NameUse.SETS, NameUse.CHANGES_ITEM) or issubclass(type(value), Iterator):
+                    return True
+                for name in names:
+                    is_container = issubclass(type(value), list | set | deque | MutableMapping)
+                    if is_container and name in MUTATING_METHODS:
+                        return True
+                    value = _look_up(value, name)
+                if callable(value):
+                    called.append(value)
+    return False
+
+
+def _look_up(value: Any, name: str) -> Any:
+    """Return an attribute, or None, without running any code of its owner."""
+    found = getattr_static(value, name, None)
+    is_method = type(found) is FunctionType and found is getattr_static(type(value), name, None)
+    return MethodType(found, value) if is_method else found
