@@ -149,6 +149,13 @@ class FunctionCheck:
         log.log(level, text, self._job_id, CHECK_S_MAX)
         return None
 
+    def can_run_job(self, member: Member) -> bool:
+        """Whether the node is known to have slots, GPUs and packages for the job."""
+        capacity = self._session.loop_capacities.get(member)
+        if capacity is None or member in self._avoided:
+            return False
+        return capacity.slots > 0 and capacity.gpus >= (self._options.gpus_per_worker or 0)
+
     def list_lanes(self, readers: Sequence[Member]) -> list[Member]:
         """Return a node for each count of lines that can run at a time."""
         each = (

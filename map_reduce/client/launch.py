@@ -17,7 +17,12 @@ from msgspec.structs import replace
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
-from map_reduce.client.inputs.describe import describe_input, describe_inputs, pin_inputs
+from map_reduce.client.inputs.describe import (
+    describe_input,
+    describe_inputs,
+    pin_inputs,
+    searching_here,
+)
 from map_reduce.client.inputs.kinds import AnyInput, collect_converters
 from map_reduce.client.inputs.recognition import (
     list_inferred_types,
@@ -84,7 +89,8 @@ def start_job(
 
 def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
     """Return the job and its inputs, with what is recognised in their files."""
-    sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+    with searching_here(has_cluster=not session.is_embedded):
+        sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
     warn_of_named_partitions(sources, (job.map, job.combine, job.reduce))
     sources, function = recognise_inputs(session, sources, job.map)
     return job if function is job.map else replace(job, map=function), sources
@@ -116,7 +122,8 @@ def dataset_job(name: str, ttl_s: float, *, for_cache: bool = False) -> Job:
 def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
     """Store ``data`` in blocks that belong to a :func:`dataset_job`."""
     slots, loads = session.capacity()
-    source = with_types(session, describe_input(data))
+    with searching_here(has_cluster=not session.is_embedded):
+        source = with_types(session, describe_input(data))
     submitted, stored = submit_dataset(session, job, source, slots, loads)
     handle = JobHandle(session, submitted, job.name, show_progress=False, keeper=keeper)
     converters = collect_converters([source])

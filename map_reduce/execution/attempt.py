@@ -116,6 +116,7 @@ if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
     from map_reduce.execution.cache import reader as cached_reader
     from map_reduce.execution.calls import attempt as call_attempt
+    from map_reduce.execution.pipeline import early_save
 
 GC_THRESHOLD = (200_000, 20, 100)
 """Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
@@ -151,6 +152,13 @@ def run_attempt(
         large results, is empty: the node adds it. After a failure there is no file.
     """
     attempt = order.shown_attempt
+    if isinstance(order.work, MapWork | WholeWork) and order.work.checks_files:
+        from map_reduce.readers.storage.local import has_files_of
+
+        # All files come first, so that no function is called for records that another node gets.
+        if not has_files_of(order.work.split):
+            lack = Failure(ClusterError.__name__, f"node {node} does not see the input")
+            return Failed(lack, retry=True, lacks_files=True), None
     tracker.window = create_window(order.work)
     if isinstance(order.work, MapWork | WholeWork) and order.work.has_idle_slots:
         tracker.has_idle_slots = True
@@ -184,14 +192,7 @@ def run_attempt(
                 records = order.skipping.probe, order.work.split, local.split
                 return probe_records(*records, functions, tracker, gauge), None
             arguments = order, local, output, tracker, functions, counters, gauge, small
-            task = _Attempt(*arguments)
-            outcome, path = task.run(attempt, node)
-        if task.saving_input and path and isinstance(outcome, ReduceOutput):
-            from map_reduce.execution.pipeline.early_save import save_part
-
-            tracker.begin_piece(tracker.records, tracker.bytes_in)
-            return save_part(outcome, path, task.saving_input, order, local, run_next)
-        return outcome, path
+            return _Attempt(*arguments).run(attempt, node, run_next)
     except UserCodeFailure as failure:
         failure.name_step(functions.step)
         is_out_of_memory = failure.is_out_of_memory
@@ -252,7 +253,8 @@ class _Attempt:
         gauge: SpillGauge,
         small: bytearray | None,
     ) -> None:
-        self.saving_input = functions.saving_input
+        self._order = order
+        self._saving_input = functions.saving_input
         self._buffer = small
         self._counters = counters
         self._gauge = gauge
@@ -281,7 +283,9 @@ class _Attempt:
         self._note = tracker.note if order.careful else None
         self._start_s = time.process_time()
 
-    def run(self, attempt: AttemptId, node: str) -> tuple[Outcome, Path | None]:
+    def run(
+        self, attempt: AttemptId, node: str, run_next: early_save.RunAttempt
+    ) -> tuple[Outcome, Path | None]:
         work = self._work
         small = self._buffer
         with closing(self._bad_file):
@@ -297,17 +301,32 @@ class _Attempt:
         if isinstance(outcome, MapOutput):
             return self._finish(replace(outcome, unconfirmed=unconfirmed), path, small), path
         if isinstance(outcome, ReduceOutput):
-            return self._finish(replace(outcome, unconfirmed=unconfirmed), path), path
+            outcome = self._with_steps(replace(outcome, unconfirmed=unconfirmed))
+            if path and self._saving_input:
+                from map_reduce.execution.pipeline.early_save import save_part
+
+                self._tracker.begin_piece(self._tracker.records, self._tracker.bytes_in)
+                saving = self._saving_input, self._order, self._local, run_next
+                outcome, path = save_part(outcome, path, *saving)
+            return self._compressed(outcome, path), path
         return result
 
     def _finish(
         self, output: OutputT, path: Path | None, small: bytearray | None = None
     ) -> OutputT:
         """Make an output ready for the node: compress it, and add the counts of steps."""
+        return self._with_steps(self._compressed(output, path, small))
+
+    def _compressed(
+        self, output: OutputT, path: Path | None, small: bytearray | None = None
+    ) -> OutputT:
         if self._local.compresses:
             from map_reduce.execution.output_compression import compress_output
 
             output = compress_output(output, path, small, self._tracker)
+        return output
+
+    def _with_steps(self, output: OutputT) -> OutputT:
         if not (steps := self._tracker.steps):
             return output
         return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
@@ -545,7 +564,7 @@ class _Attempt:
                 task.add(sources.segments(partition))
             output, path = self._finish_reduce(task, task.values_in, task.bytes_in, 0)
         if task.results.defers:
-            self.saving_input = None
+            self._saving_input = None
         return replace(output, last_partition=tracker.partitions.last), path
 
     def _map_and_reduce(self, work: WholeWork) -> tuple[MapOutput | ReduceOutput, Path | None]:

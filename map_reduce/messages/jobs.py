@@ -19,7 +19,7 @@ from map_reduce.messages.stages import StagePlan, StageProgress
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Failure, Functions, OutputPart, TaskRules, WrittenLine
 
-SPEC_BYTES_MAX = 64 << 20
+SPEC_BYTES_MAX = 80 << 20
 """Limit for an encoded specification. Nodes hold a job's splits in memory, which takes about ten
 times the bytes. Without a limit, a client could fill a node's memory."""
 

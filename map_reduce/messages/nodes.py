@@ -27,6 +27,7 @@ class FileStamp(msgspec.Struct, frozen=True, array_like=True):
     inode: int
     size: int
     mtime_ns: int
+    fingerprint: int = 0  # as FileText's
 
 
 class CheckFiles(ClientRequest, frozen=True):
@@ -37,6 +38,7 @@ class CheckFiles(ClientRequest, frozen=True):
 
 class FilesSeen(Response, frozen=True):
     all_seen: bool
+    on_other_device: bool = False  # not ``all_seen``, but all files have their fingerprints
 
 
 class GetPackages(ClientRequest, frozen=True):

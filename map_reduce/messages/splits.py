@@ -193,6 +193,7 @@ class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
     text_start: int = 0
     text_end: int = 0  # 0: the end of the text
     is_numbered: bool = True  # False: the lines before it are not counted, and first_line is 0
+    fingerprint: int = 0  # of a local file (``readers/storage/local.py``); 0 if unknown
 
     @property
     def is_of_packed(self) -> bool:
@@ -216,6 +217,7 @@ class SmallFile(msgspec.Struct, frozen=True, array_like=True):
     mtime_ns: int
     compression: str = ""  # as TextFormat's
     ending: int = 0
+    fingerprint: int = 0
 
 
 class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -244,6 +246,7 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
                 text.file_size,
                 text.file_mtime_ns,
                 ending=text.ending,
+                fingerprint=text.fingerprint,
             )
             for text in texts
         )
@@ -267,6 +270,7 @@ def _split_for_file(text: FileText, path: str, file: SmallFile) -> FileText:
         file_size=file.size,
         file_mtime_ns=file.mtime_ns,
         ending=file.ending,
+        fingerprint=file.fingerprint,
     )
 
 
@@ -332,6 +336,13 @@ def get_split_pieces(split: Split) -> tuple[bytes | BlockRef, ...]:
     if isinstance(split, SplitGroup):
         return tuple(filter(None, map(get_split_block, split.splits)))
     return split.pieces if isinstance(split, PartItems) else ()
+
+
+def name_largest_block(split: Split) -> str:
+    """The name of the largest block that a node needs for a split; "" if it needs none."""
+    pieces = get_split_block(split), *get_split_pieces(split)
+    blocks = [piece for piece in pieces if isinstance(piece, BlockRef)]
+    return max(blocks, key=lambda block: block.size_bytes).name if blocks else ""
 
 
 def count_split_records(split: Split) -> int | None:

@@ -233,6 +233,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     calls: CallWork | None = None
     stores_soon: bool = False
     has_idle_slots: bool = False  # as in WholeWork
+    checks_files: bool = False  # as in WholeWork
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -308,6 +309,7 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     partitions: int = 1
     input: Count = 0  # as in MapWork
     has_idle_slots: bool = False  # if so, it also gives back quick records that take long together
+    checks_files: bool = False  # the client does not know whether this node has the split's files
 
 
 Work = CheckWork | SampleWork | CountWork | MapWork | LaneWork | ReduceWork | WholeWork
@@ -464,6 +466,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rest: Rest | None = None
     record: int = 0
     calls_started: Count | None = None
+    lacks_files: bool = False  # the result of ``checks_files``; no record was read
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):

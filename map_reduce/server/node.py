@@ -34,6 +34,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from map_reduce._version import PYTHON, VERSION, digest_code
+from map_reduce.blocks.writer import BlockWriter
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.effects import Steps
 from map_reduce.jobs.executor.links import ShuffleLinks
@@ -41,6 +42,8 @@ from map_reduce.jobs.executor.shuffle_service import shuffle_handlers
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import (
     AcceptNodes,
+    AttendParts,
+    BuildBlocks,
     CheckFiles,
     Cluster,
     Done,
@@ -170,6 +173,9 @@ class Node:
             self.blocks, self.records = parts.ring.blocks, parts.ring.records
             self.cache, self.outputs = parts.cache.store, parts.executor.printed
             self.repair = parts.repair.blocks
+            self._writer = BlockWriter(
+                parts.local.store, self.repair.refuses, self.repair.deletions, parts.local.kept
+            )
             self._answers = self._answer_table()
             self._start(join, found)
             self._closers.callback(self.stop_calls)  # first, while answers can still be stored
@@ -187,13 +193,23 @@ class Node:
             return
         # Late: a script's node needs none of these.
         from map_reduce.jobs.master.long_poll import LongPolls, holds_max
+        from map_reduce.server.clustered import start_builder
         from map_reduce.server.joining import RingJoiner
 
+        builder = start_builder(
+            self._writer, self.peers, self._parts.ring.directory, self.changes.note, self._closers
+        )
+        self._answers = {
+            **self._answers,
+            BuildBlocks: builder.handle,
+            AttendParts: lambda m: Done(),
+        }
         holds = self._holds = LongPolls(
             self.changes,
             self._parts.masters.has_news,
             self._parts.executor.attempts.has_verdict,
             self._lender.has_events,
+            builder.is_building,
             holds_max=holds_max(),
         )
         services = self._parts.repair.services
@@ -213,6 +229,8 @@ class Node:
         from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S  # late: see _start
         from map_reduce.server.hostnames import SeedResolver
 
+        kept = self._parts.local.kept
+        assert kept is not None
         ring = services.ring
         late = self._lateness.note
         loops = self._loops
@@ -236,6 +254,7 @@ class Node:
                 (services.health.step, lambda: HEALTH_INTERVAL_S),
                 (self._load.measure, lambda: LOAD_INTERVAL_S),
                 (partial(self._lender.clear_absent, holds.is_held), lambda: HEALTH_INTERVAL_S),
+                (partial(kept.clear_absent, holds.is_held), lambda: HEALTH_INTERVAL_S),
             )
         )
         if self.history.jobs_max:
@@ -316,7 +335,7 @@ class Node:
         return {
             **with_loops(self._parts.jobs.answers(), self._lender, self.peers.member),
             **block_handlers(
-                self._parts.local.store,
+                self._writer,
                 self.repair,
                 lambda steps: perform(steps, lambda effect: effect.call()),
                 submit=self._parts.masters.submit,
@@ -330,19 +349,19 @@ class Node:
             GetPastJobs: self.history.get_lines,
             GetOutput: self.outputs.get_lines,
             NewPastJobs: self.history.news,
-            CheckFiles: lambda m: FilesSeen(self._sees_files(m.files)),
+            CheckFiles: lambda m: self._check_files(m.files),
             GetPackages: self._describe_packages,
             GetNode: lambda m: self._status(),
             AcceptNodes: lambda m: self._accept_nodes(),
             StopNode: lambda m: self._request_stop(),
         }
 
-    def _sees_files(self, files: Sequence[FileStamp]) -> bool:
-        from map_reduce.server.shared_files import sees_file
+    def _check_files(self, files: Sequence[FileStamp]) -> FilesSeen:
+        from map_reduce.server.shared_files import check_files
 
-        remote = self._parts.local.remote_workers
-        sees = partial(sees_file, on_any_device=bool(self.cluster.shared_cache_folder))
-        return all(map(sees, files)) if remote is None else remote.sees(files)
+        if (remote := self._parts.local.remote_workers) is not None:
+            return FilesSeen(remote.sees(files))
+        return check_files(files, on_any_device=bool(self.cluster.shared_cache_folder))
 
     def _describe_packages(self, request: GetPackages) -> Message:
         from map_reduce.server.packages import describe_packages  # late: not for an embedded node

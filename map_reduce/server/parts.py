@@ -60,6 +60,7 @@ from map_reduce.server.job_outcomes import final_value, record_unreported_end
 from map_reduce.server.lending import LendingParts, RingHooks, open_lending
 from map_reduce.server.stores import (
     open_blocks,
+    open_kept_parts,
     open_records,
     open_restored_jobs,
 )
@@ -75,6 +76,7 @@ from map_reduce.util import compression
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:  # a node imports what it needs of these: see ``build_parts``
+    from map_reduce.blocks.kept import KeptParts
     from map_reduce.blocks.repair import BlockRepair
     from map_reduce.cache.ring_service import CacheService
     from map_reduce.cache.store import CacheStore
@@ -128,6 +130,7 @@ class NodeResources(NamedTuple):
     lending: LendingParts
     replica: LocalReplica
     room: DiskSpaceMonitor
+    kept: KeptParts | None
 
 
 class RingParts(NamedTuple):
@@ -252,11 +255,16 @@ def _open_resources(
     replica = LocalReplica(address, record_store)
     folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
     room = DiskSpaceMonitor(folders, config.disk_keep_mb)
+    kept = None
+    if not base.is_standalone:
+        kept = open_kept_parts(config.data_folder or scratch.path, room, base.clock.now_s)
+        closers.callback(kept.store.close)
     if lending is None:
-        ring = None if base.is_embedded else RingHooks(room.refusal, announce)
+        take_kept = None if kept is None else kept.take
+        ring = None if base.is_embedded else RingHooks(room.refusal, announce, take_kept)
         lending = open_lending(config, workers, base.changes, ring, get_cache)
         closers.callback(lending.history.close)
-    return NodeResources(peers, scratch, pool, remote_workers, store, lending, replica, room)
+    return NodeResources(peers, scratch, pool, remote_workers, store, lending, replica, room, kept)
 
 
 def _start_workers(base: NodeBase, address: Address) -> NodeWorkers:
@@ -460,6 +468,7 @@ def _build_masters(
             backups=bool(cluster.backups),
             allowance_lease_s=math.inf if base.is_embedded else ALLOWANCE_LEASE_S,
             reaches_attempts=local.remote_workers is None,
+            replicas=cluster.replicas,
         ),
         changes=base.changes,
         note_past=local.lending.history.note,

@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 
-from map_reduce.messages import FileStamp
+from map_reduce.messages import FilesSeen, FileStamp
+from map_reduce.readers.storage.local import has_file
 from map_reduce.system.files import file_identity
 from map_reduce.system.paths import long_form
+
+
+def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSeen:
+    """Answer a client. ``on_any_device``: see :func:`sees_file`."""
+    others = [stamp for stamp in stamps if not sees_file(stamp, on_any_device=on_any_device)]
+    if not others:
+        return FilesSeen(True)
+    return FilesSeen(False, all(has_file(stamp.path, stamp.fingerprint) for stamp in others))
 
 
 def sees_file(stamp: FileStamp, *, on_any_device: bool = False) -> bool:

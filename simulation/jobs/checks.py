@@ -141,8 +141,6 @@ def _check_attempts(scheduler: JobScheduler) -> None:
     assert len(on_nodes) == len(scheduler.attempts), "an attempt is in flight on no known node"
     for attempt in on_nodes:
         assert scheduler.attempts.get(attempt.id) is attempt, f"{attempt.id} is not in flight"
-        node = attempt.node
-        assert node.reader or not attempt.task.readers_only, f"{node.member} can't read the input"
 
 
 def _check_outputs(scheduler: JobScheduler) -> None:
@@ -344,6 +342,8 @@ class SchedulerCheck:
         room = node.slots + self._scheduler.nodes.queued_max(node)
         assert len(node.attempts) <= room, f"{start.node} has too much to do"
         attempt = self._scheduler.attempts.get(id_)
+        if attempt is not None and attempt.task.readers_only:
+            assert node.reader, f"{start.node} has said that it can't read the input"
         if attempt is not None and attempt.backup:
             self._check_backup(attempt)
         if isinstance(start.work, MapWork) and (id_.task, id_.first) in self._reduced:

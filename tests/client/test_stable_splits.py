@@ -23,7 +23,7 @@ from map_reduce.client.inputs.splitter import InputSplitter
 from map_reduce.client.inputs.stable import file_memo, file_parts, file_scans, item_parts
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages import BlockRef, BlockText, FilesSeen, FileTexts, PartItems
-from map_reduce.messages.identifiers import UNCHECKED
+from map_reduce.messages.identifiers import UNCHECKED, Address, Member
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_text_streams
 from map_reduce.readers.storage import stamps
@@ -70,7 +70,7 @@ class Cluster:
     is_quiet = True
 
     def listed_members(self):
-        return (SimpleNamespace(address=""),)
+        return (Member(Address("127.0.0.1", 1), 1),)
 
     def expect_work(self):
         pass

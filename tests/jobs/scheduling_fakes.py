@@ -169,6 +169,7 @@ class FakeCluster:
         self.backups = 0
         self.writes_at_once = True
         self.mixed = False
+        self.unlisted_readers: set[Member] = set()  # they see the files, unknown to the client
         self.useless: set[str] = set()  # names of map outputs
         self.records: dict[str, range] = {}  # that map outputs are of, by name
         self.batches: list[Commit] = []  # to be written
@@ -337,6 +338,8 @@ class FakeCluster:
     def _made(self, at: Member, attempt: AttemptId, work: Work) -> Outcome:
         node = self.nodes[at]
         rest = node.rests.get(attempt)
+        if getattr(work, "checks_files", False) and at not in self.unlisted_readers:
+            return Failed(Failure("ClusterError", "no such file"), True, lacks_files=True)
         if isinstance(work, WholeWork) and rest is not None:
             work = MapWork(work.split, work.partitions)
         if isinstance(work, MapWork):

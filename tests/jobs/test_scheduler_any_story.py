@@ -65,6 +65,7 @@ class AnyStory(RuleBasedStateMachine):
         spec = msgspec.structs.replace(job(*mixed, readers=where), rules=rules)
         self.cluster = FakeCluster(scheduler_of(spec))
         self.cluster.mixed = sums
+        self.cluster.unlisted_readers.add(member(0))
         self.lives = 1
         self.events = []
         self.cluster.join(*(member(port) for port in sorted(ports)), slots=slots)

@@ -31,6 +31,7 @@ from map_reduce.jobs.scheduling.events import (
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
+    BlockRef,
     Counts,
     Failed,
     Failure,
@@ -44,6 +45,7 @@ from map_reduce.messages import (
     Tally,
     WholeWork,
 )
+from map_reduce.messages.identifiers import identifier_of
 
 A, B, C = member(1), member(2), member(3)
 
@@ -177,15 +179,64 @@ def test_a_node_without_slots_gets_nothing_and_one_with_slots_later_does():
     assert len(cluster.all_starts) == 1
 
 
-def test_file_splits_go_to_their_readers_and_the_rest_to_anyone():
+def answer_checks(cluster):
+    """Let the nodes that the client has not named look for their files."""
+    while checks := [s for s in cluster.starts if getattr(s.work, "checks_files", False)]:
+        cluster.feed(cluster.take(checks[0]))
+        cluster.feed(cluster.end(checks[0].node, checks[0].attempt))
+
+
+def test_a_node_that_lacks_a_file_gets_only_other_splits_and_fails_nothing():
     of_files = (lines(0), lines(1), small_files("a.txt", "b.txt"))
-    cluster = cluster_of(*of_files, items(3), readers=(B.address,))
+    cluster = cluster_of(*of_files, items(3), readers=(B.address,), attempts_max=1, losses_max=0)
     cluster.join(A, B, slots=1)
-    assert [start.work.split for start in starts_on(cluster, A)] == [items(3)]
+    answer_checks(cluster)
+    assert [start.work.split for start in cluster.starts if start.node == A] == [items(3)]
     cluster.settle()
     by_split = {s.work.split: s.node for s in cluster.all_starts if isinstance(s.work, MapWork)}
     assert {by_split[split] for split in of_files} == {B}
+    assert not cluster.ending.progress.attempts_failed
     cluster.check_result()
+
+
+def test_a_node_that_joins_and_sees_the_files_can_replace_all_readers():
+    cluster = cluster_of(*map(lines, range(4)), readers=(B.address,))
+    cluster.unlisted_readers.add(A)
+    cluster.join(B, slots=1)
+    cluster.join(A, slots=1)
+    assert {(s.node, s.work.checks_files) for s in cluster.starts} == {(A, True), (B, False)}
+    cluster.crash(B)
+    cluster.settle()
+    cluster.check_result()
+
+
+TEN = [member(port) for port in range(1, 11)]
+
+
+def in_blocks(names):
+    return [items(index).in_block(BlockRef(name, 100, b"")) for index, name in enumerate(names)]
+
+
+def is_on_holder(start):
+    place = identifier_of(start.work.split.ref.name)
+    return start.node in sorted(TEN, key=lambda at: (at.identifier < place, at.identifier))[:5]
+
+
+def test_on_ten_nodes_most_tasks_run_where_their_block_is():
+    cluster = cluster_of(*in_blocks(f"job/input/{n}" for n in range(80)), replicas=5)
+    cluster.join(*TEN, slots=1)
+    cluster.settle("reduce")
+    maps = [start for start in cluster.all_starts if isinstance(start.work, MapWork)]
+    assert len(maps) == 80
+    assert sum(map(is_on_holder, maps)) >= 68  # by chance, 40 would
+
+
+@pytest.mark.parametrize("tasks", [5, 10])
+def test_holders_come_first_but_no_slot_stays_idle(tasks):
+    cluster = cluster_of(*in_blocks(["job/input/0"] * tasks), replicas=5)
+    cluster.join(*TEN, slots=1)
+    assert len({start.node for start in cluster.starts}) == tasks
+    assert sum(map(is_on_holder, cluster.starts)) == 5
 
 
 def test_without_named_readers_any_node_reads():
@@ -807,6 +858,7 @@ def test_nodes_that_come_and_go_do_not_keep_an_unreadable_job_alive():
     for incarnation in range(1, 40):
         if cluster.ending is None:
             cluster.join(member(3, incarnation))
+            answer_checks(cluster)
             cluster.wait(1)
             cluster.crash(member(3, incarnation))
     assert failure_of(cluster).kind == "InputMissingError"
@@ -865,6 +917,7 @@ def test_a_long_task_is_waited_for_as_long_as_its_node_names_it():
 def test_without_a_reader_the_job_fails_and_names_file_and_nodes(splits):
     cluster = cluster_of(*map(lines, range(splits)), readers=(B.address, C.address))
     cluster.join(A)
+    answer_checks(cluster)
     cluster.wait(NO_NODE_S_MAX + 3)
     failure = failure_of(cluster)
     assert failure.kind == "InputMissingError"
@@ -875,6 +928,7 @@ def test_without_a_reader_the_job_fails_and_names_file_and_nodes(splits):
 def test_of_many_readers_the_failure_names_some_and_counts_the_rest():
     cluster = cluster_of(lines(0), readers=tuple(member(port).address for port in range(10, 30)))
     cluster.join(A)
+    answer_checks(cluster)
     cluster.wait(NO_NODE_S_MAX + 3)
     assert "and 12 more nodes" in failure_of(cluster).message
 
@@ -890,7 +944,8 @@ def test_a_reader_that_comes_back_in_time_is_as_good_as_new():
 
 def test_lost_readers_do_no_harm_once_the_input_is_read():
     cluster = cluster_of(lines(0), items(1), items(2), items(3), readers=(B.address,))
-    cluster.join(A, B, slots=1)
+    cluster.join(B, slots=1)
+    cluster.join(A, slots=1)
     cluster.take_all()
     cluster.end_one("map", 0, MapOutput("x", (0,) * cluster.scheduler.ledger.partitions, Counts()))
     cluster.crash(B)

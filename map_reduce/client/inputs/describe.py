@@ -25,9 +25,10 @@ Files come in the order given, the matches of a pattern in the order of their na
 from __future__ import annotations
 
 import codecs
+import contextlib
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -64,6 +65,20 @@ def pin_inputs(data: Any) -> list[StoredInput]:
     for part in pinned:
         part.hold()
     return pinned
+
+
+@contextlib.contextmanager
+def searching_here(*, has_cluster: bool) -> Iterator[None]:
+    """Let the error for a missing local file say that the nodes of a cluster were not asked."""
+    try:
+        yield
+    except InputMissingError as error:
+        if not has_cluster or "://" in str(error):  # an address is the same on all machines
+            raise
+        raise InputMissingError(
+            f"{error}. Only this script's machine was searched. If only the nodes have the files, "
+            "run the script on a node, or pass their names to a function that opens them"
+        ) from None
 
 
 def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInput]:

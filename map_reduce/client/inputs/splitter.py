@@ -1,14 +1,13 @@
 """Splits the inputs of a job.
 
-Small data is put into the splits themselves. Files that all nodes can open are named by their
+Small data is put into the splits themselves. Files that the nodes can open are named by their
 paths. Everything else is stored in blocks.
 """
 
 from __future__ import annotations
 
 import itertools
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -55,11 +54,12 @@ if TYPE_CHECKING:
 SPEC_INLINE_BYTES_MAX = 64 << 10
 """Data up to this size is sent in a job's specification, more in blocks."""
 
-STAMPS_PER_MESSAGE_MAX = 2_000
+STAMPS_PER_MESSAGE_MAX = 500
+"""A node may have to open each of these files on a network disk before it answers."""
 
 
 class SplitInput(NamedTuple):
-    """An input after splitting. ``readers`` are the nodes that can open its files, if any.
+    """An input after splitting. ``readers`` are the nodes that are known to see its files.
     ``ends``: for each of several inputs, the index after its last split. ``contents``: for a job
     with a cache, one for each split; None for a split that cannot be recognised."""
 
@@ -113,6 +113,7 @@ class InputSplitter:
         self._stable = stable
         self._counter = counter
         self._file_bytes = 0  # of all inputs
+        self._readers: tuple[Member, ...] = ()  # they see all files so far that are not sent
 
     def prepare(
         self, source: AnyInput | SampleInput, *, keep_sample: bool
@@ -148,7 +149,7 @@ class InputSplitter:
         inputs = [self._with_converters(self._split_source(source), source) for source in sources]
         return SplitInput(
             tuple(split for part in inputs for split in part.splits),
-            next((part.readers for part in inputs if part.readers), ()),
+            self._readers,
             sum(part.input_bytes for part in inputs),
             tuple(itertools.accumulate(len(part.splits) for part in inputs)),
             tuple(content for part in inputs for content in part.contents),
@@ -285,45 +286,66 @@ class InputSplitter:
             from map_reduce.client.inputs.stable import file_parts
 
             plan, contents = file_parts.plan_stable_splits(files)
-            readers = self._find_readers(plan.stamps)
+            readers = self._find_readers(files, plan.stamps, plan.splits)
         else:
             from map_reduce.client.inputs.files import cutting
 
             cuts, contents = cutting.FileCuts(files, self._slots, self._file_bytes), ()
-            if readers := self._find_readers(cuts.stamps):
+            if readers := self._find_readers(files, cuts.stamps, cuts.parts()):
                 plan = cuts.plan(numbered=self._numbered, count=partial(self.count_lines, readers))
         if not readers:
             self._check()
             return self._split_source(self._store_files(files))
+        self._readers = readers
         splits = (*plan.splits, *_unread_splits(plan.unread))
         contents = self._one_for_each(splits, contents)
         return SplitInput(splits, readers, plan.total_bytes, contents=contents)
 
-    def _find_readers(self, stamps: tuple[FileStamp, ...]) -> tuple[Member, ...]:
-        """Return the nodes that read the files themselves; none if the files have to be sent."""
-        session, unable = self._session, threading.Event()
-
-        def can_read(member: Member) -> bool:
-            try:
-                if not unable.is_set() and self._can_read_files(member, stamps):
-                    return True
-            except ClusterError:
-                # Files that are sent have other splits, so a node's death would cost all entries.
-                if self._stable:
-                    return False
-            unable.set()
-            return False
-
+    def _find_readers(
+        self, files: FileInput, stamps: tuple[FileStamp, ...], splits: Iterable[Split]
+    ) -> tuple[Member, ...]:
+        """Return the nodes that see these files and the earlier ones; none if these are sent."""
+        session, check = self._session, self._counter
         members = session.with_retries(session.listed_members)
-        answers = map_at_once(can_read, members)
-        return () if unable.is_set() else tuple(itertools.compress(members, answers))
+        asked = zip(members, map_at_once(partial(self._ask_for, stamps), members), strict=True)
+        answers = {member: seen for member, seen in asked if seen is not None}
+        seeing = {at for at, seen in answers.items() if seen.all_seen or seen.on_other_device}
+        readers = tuple(member for member in self._readers or members if member in seeing)
+        # Files that are sent have other keys in the cache. So with a cache, a silent node must not
+        # decide, and no further rule may be added: either would lose all entries.
+        is_complete = self._stable or len(answers) == len(members)
+        if is_complete and all(seen.all_seen for seen in answers.values()):
+            return readers
+        if check is None:
+            return ()
+        from map_reduce.client.inputs.files import sending
 
-    def _can_read_files(self, member: Member, stamps: tuple[FileStamp, ...]) -> bool:
+        if session.uses_engine:
+            reason = "the engine's workers do not see it on the same device"
+        elif self._stable:
+            reason = sending.FOR_THE_CACHE
+        else:
+            able = [*filter(check.can_run_job, answers)]
+            reason = sending.find_reason_to_send(session, splits, able, readers)
+        if not reason:
+            return readers
+        sending.tell_of_sending(session, files, reason)
+        return ()
+
+    def _ask_for(self, stamps: tuple[FileStamp, ...], member: Member) -> FilesSeen | None:
+        """Return the node's answer for all of these files; None if it is silent."""
+        worst = FilesSeen(True)
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
             message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
-            if not self._session.peers.request(member.address, message, FilesSeen).all_seen:
-                return False
-        return True
+            try:
+                seen = self._session.peers.request(member.address, message, FilesSeen)
+            except ClusterError:
+                return None
+            if seen.on_other_device:
+                worst = seen
+            elif not seen.all_seen:
+                return seen
+        return worst
 
 
 def _check_table_rows(files: FileInput) -> None:

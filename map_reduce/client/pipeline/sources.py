@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
-from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.describe import describe_input, searching_here
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
 from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
@@ -50,7 +50,10 @@ class PipelineSource:
 
     unread: tuple[str, ...] = ()
 
-    def __init__(self, data: Any, store: Callable[[Any, bool], Dataset]) -> None:
+    def __init__(
+        self, data: Any, store: Callable[[Any, bool], Dataset], *, has_cluster: bool = False
+    ) -> None:
+        self._has_cluster = has_cluster
         self._is_read_once = isinstance(data, ReadOnce)
         data = data.files if self._is_read_once else data
         self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
@@ -62,6 +65,12 @@ class PipelineSource:
         self._rest = stable_items(data) if isinstance(data, Iterator) else None
         self._is_lost = False
 
+    def _find(
+        self, skip_unreadable: bool, names: dict[str, str] | None = None
+    ) -> ItemInput | FileInput:
+        with searching_here(has_cluster=self._has_cluster):
+            return describe_input(self._data, skip_unreadable, names)
+
     def size_bytes(self) -> float:
         """Return its approximate size, without reading it; infinite if that is unknown."""
         data = self._data
@@ -70,7 +79,7 @@ class PipelineSource:
         if isinstance(data, StoredInput | Iterator):
             return math.inf
         if isinstance(data, Files | str | os.PathLike) or _are_paths(data):
-            files = describe_input(data, skip_unreadable=True)
+            files = self._find(skip_unreadable=True)
             assert isinstance(files, FileInput)
             return math.inf if files.pipes else files.size_bytes
         length = find_length(data)
@@ -80,7 +89,7 @@ class PipelineSource:
         """Return the argument that names its types, if they are inferred. A pipe loses nothing."""
         data = self._data
         if isinstance(data, Csv) and data._is_inferred:
-            return list_inferred_types([with_types(None, describe_input(data, True))])
+            return list_inferred_types([with_types(None, self._find(skip_unreadable=True))])
         return list_inferred_types([data.as_source()]) if isinstance(data, Dataset) else ()
 
     @property
@@ -125,7 +134,7 @@ class PipelineSource:
             if self._rest is not None:
                 self._keep_in_cluster(chain(self._taken, self._rest), for_cache)
             elif self.stored is None:
-                described = describe_input(self._data, skip_unreadable, names)
+                described = self._find(skip_unreadable, names)
                 if not (isinstance(described, FileInput) and described.pipes):
                     return described
                 self._keep_in_cluster(self._data, for_cache)
@@ -135,7 +144,7 @@ class PipelineSource:
     def describe_beginning(self, skip_unreadable: bool) -> AnyInput:
         """Return an input of which only the beginning may be read. An iterator stays one."""
         if self._is_read_once:
-            return describe_input(self._data, skip_unreadable)
+            return self._find(skip_unreadable)
         if self._rest is None:
             return self.describe(skip_unreadable, {})
         self._check_not_lost()

@@ -59,9 +59,10 @@ from map_reduce.messages import (
     get_split_path,
 )
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.splits import name_largest_block
 
-SIZE_BYTES = 4
-"""The approximate size of one partition's size in a record."""
+SIZE_BYTES = 6
+"""The approximate size of a partition's sizes in a record, before and after compression."""
 
 
 class Ledger:
@@ -105,6 +106,7 @@ class Ledger:
                 size_bytes=get_split_bytes(split),
                 records=count_split_records(split),
                 readers_only=bool(get_split_path(split)),
+                block=name_largest_block(split),
             )
             for index, split in enumerate(spec.splits)
         ]
@@ -266,7 +268,8 @@ class Ledger:
         """The tally at the end of the stage, whose output is ``parts``; None if it has failed."""
         tally, earlier = self.tally.final(), self.stage.earlier
         records_skipped = tally.records_skipped - earlier.records_skipped
-        if parts is None or tally.total_loss or any(part.records for part in parts):
+        has_items = self.stage.saved_items or any(part.records for part in parts or ())
+        if parts is None or tally.total_loss or has_items:
             return tally
         if tally.keys_skipped > earlier.keys_skipped and not self.keys:
             return replace(tally, total_loss="keys")

@@ -8,16 +8,19 @@ changes, so finding room never requires a look at all nodes:
     resting   refused, unreachable or silent a moment ago: left alone for a while
     (none)    full, or a node without slots
 
-Both free and spare nodes are split into readers, which see the input files, and others.
+Both free and spare nodes are split into readers and others. Every node is a reader until it
+reports that it lacks an input file.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.tasks import NodeState
-from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
+from map_reduce.ring.placement import copies_wanted
 
 QUEUED_MAX = 1
 """How many attempts can wait in a node's queue when its slots are full."""
@@ -41,15 +44,14 @@ class NodeTable:
     """All nodes, grouped by room: a free slot, a place in the queue, or neither.
 
     Args:
-        readers: the nodes that see the job's input files; empty if all do or none needs to.
+        replicas: the size of a block's replica group.
         first: any number. It makes different jobs start with different nodes.
         near: the node to start with instead.
     """
 
-    def __init__(
-        self, readers: Iterable[Address], first: int = 0, near: Member | None = None
-    ) -> None:
-        self._readers = frozenset(readers)
+    def __init__(self, replicas: int, first: int = 0, near: Member | None = None) -> None:
+        self._replicas = replicas
+        self._ring: list[Identifier] = []
         self._first = first
         self._near = near
         self._members: dict[Member, NodeState] = {}
@@ -58,7 +60,6 @@ class NodeTable:
         self._usual_s: float | None = None  # how long a task has usually taken lately
         self.has_short_tasks = False
         self.slots_total = 0
-        self.readers_alive = 0
 
     def __iter__(self) -> Iterator[NodeState]:
         return iter(self._members.values())
@@ -91,14 +92,23 @@ class NodeTable:
         for member, slots in [*current.items()][first:] + [*current.items()][:first]:
             known = self._members.get(member)
             if known is None:
-                reader = not self._readers or member.address in self._readers
-                known = NodeState(member, slots, reader, now_s)
+                known = NodeState(member, slots, reader=True, heard_s=now_s)
                 self._members[member] = known
             known.slots = slots
             self.place(known)
         self.slots_total = sum(node.slots for node in self)
-        self.readers_alive = sum(node.reader and node.slots > 0 for node in self)
+        self._ring = sorted(member.identifier for member in current)
         return gone
+
+    @property
+    def has_readers(self) -> bool:
+        return any(self.able(readers_only=True))
+
+    def holds(self, node: NodeState, block: str) -> bool:
+        """Whether the ring puts a copy of this block on the node. The copy can be missing."""
+        ring = self._ring
+        steps = bisect_left(ring, node.member.identifier) - bisect_left(ring, identifier_of(block))
+        return steps % len(ring) < copies_wanted(block, min(self._replicas, len(ring)))
 
     def note_task_time(self, seconds: float) -> None:
         """Note how long a task has taken."""

@@ -24,7 +24,9 @@ The rules:
     (rule 8), only after their node has confirmed that they have not begun. Jobs do not know each
     other: each starts with its master's node if that has a free slot, otherwise with any node, and
     a node says if other jobs have its slots. Reduce tasks wait until no map output is missing,
-    since each needs all of them.
+    since each needs all of them. A node prefers tasks whose blocks it holds (``task_queue.py``).
+    Any node gets tasks that read files. Unless the client has found the files there, the node first
+    checks them; if it lacks one, the attempt does not count, and it gets no more such tasks.
 3.  **Divide.** An attempt gives back the records that it has not begun if slots are idle and much
     time is left, if the records are slow, or if its node preempts it. Its task keeps the others.
     For idle slots, the rest is cut into long parts at once (``task_divider.py``). Of slow records,
@@ -122,7 +124,7 @@ from map_reduce.jobs.scheduling.states import (
     TaskStep,
     next_state,
 )
-from map_reduce.jobs.scheduling.stats import InputFigures, compute_figures
+from map_reduce.jobs.scheduling.stats import InputFigures, compute_figures, estimate_room
 from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.jobs.scheduling.streaming import PartStream
 from map_reduce.jobs.scheduling.task_divider import TaskDivider, is_next_output
@@ -199,6 +201,7 @@ class SchedulerLimits(Struct, frozen=True, kw_only=True):
         allowance_lease_s: how long an attempt can use its share of the limits for calls without a
             renewal; infinite in a script, which can keep the node's threads from running.
         reaches_attempts: whether a running attempt can be told a new share; not on an engine.
+        replicas: the cluster's setting, which says which nodes hold a block.
     """
 
     attempts_max: int
@@ -211,6 +214,7 @@ class SchedulerLimits(Struct, frozen=True, kw_only=True):
     sources_per_event_max: int = 1 << 17
     allowance_lease_s: float = ALLOWANCE_LEASE_S
     reaches_attempts: bool = True
+    replicas: int = 5
 
 
 class JobScheduler:
@@ -245,7 +249,8 @@ class JobScheduler:
 
         self.phase = JobPhase.WAITING
         self.ledger = Ledger(stage, epoch)
-        self.nodes = NodeTable(spec.readers, zlib.crc32(spec.job_id.encode()), near)
+        self.nodes = NodeTable(limits.replicas, zlib.crc32(spec.job_id.encode()), near)
+        self._known_readers = frozenset(spec.readers)
         self.retry_policy = RetryPolicy(spec.rules, limits.attempts_max, self.ledger, self.nodes)
         self.map_queue = TaskQueue()
         self.final_queue = TaskQueue()
@@ -371,7 +376,7 @@ class JobScheduler:
         if self._input_figures is None:
             self._input_figures = InputFigures.of(self.spec)
         figures = compute_figures(
-            self._input_figures, self.spec.partitions, self.ledger, self.nodes
+            self._input_figures, self.spec.partitions, self.ledger, self.nodes, self.limits.replicas
         )
         if self.calls is None or self.calls.budget is None:
             return figures
@@ -480,12 +485,17 @@ class JobScheduler:
 
             failure = secrecy.conceal_failure(failure, secrets)
             tally = secrecy.conceal_tally(tally, secrets)
+        progress = self._progress.show(phase, self.ledger, self._real_s)
+        figures = self.figures()
+        if failure is not None:
+            needed_bytes = estimate_room(self.spec, figures, progress, self.limits.replicas)
+            failure = job_failures.with_needed_room(failure, needed_bytes, figures.nodes)
         self.ending = JobEnd(
-            self._progress.show(phase, self.ledger, self._real_s),
+            progress,
             parts,
             failure,
             tally=tally,
-            figures=self.figures(),
+            figures=figures,
             name=self.spec.name,
             submitted_at_s=self.spec.submitted_at_s,
             timeline=self.timeline.brief(self._now_s),
@@ -516,7 +526,8 @@ class JobScheduler:
 
     def _assign(self) -> None:
         maps, sources_max = self.ledger.maps_total, self.limits.sources_per_event_max
-        assigned = assign_tasks(self._queue, self.nodes, maps, sources_max)
+        in_order = self.stream is not None or self.calls is not None
+        assigned = assign_tasks(self._queue, self.nodes, maps, sources_max, in_order=in_order)
         if self.calls is None or not self.calls.shares.is_limited:
             for task, node in assigned:
                 self.divider.trim(task, self.map_queue, self.nodes.slots_total)
@@ -607,6 +618,9 @@ class JobScheduler:
             and self._offer_slots(self.attempts[id_])
         ):
             work = replace(work, has_idle_slots=True)
+        known = self._known_readers
+        if task.readers_only and known and node.member.address not in known:
+            work = replace(work, checks_files=True)
         careful = bool(task.endings or task.known_bad or task.unfit)
         self._effects.append(Start(node.member, id_, work, careful, self._skipping(task, node)))
 
@@ -747,6 +761,9 @@ class JobScheduler:
         if (attempt := self._on_pieces(event)) is None:
             return
         task, outcome = attempt.task, event.outcome
+        if isinstance(outcome, Failed) and outcome.lacks_files:
+            self._on_files_lacking(attempt)
+            return
         if task.held is not None or isinstance(outcome, Probed):
             self._on_probe_ended(attempt, outcome)
             return
@@ -779,6 +796,16 @@ class JobScheduler:
         else:
             failure = job_failures.wrong_output(attempt.id, event.node, outcome)
             self._on_attempt_failed(attempt, Failed(failure, retry=True))
+
+    def _on_files_lacking(self, attempt: Attempt) -> None:
+        """Rule 2. Leave this task, and all others that read files, to other nodes."""
+        attempt.node.reader = False
+        attempt.task.withdrawn += 1
+        if self.calls is not None:
+            self.calls.settle(attempt, 0)
+        self._drop(attempt, kind="", is_over=True)
+        self.nodes.wake(attempt.node)
+        self._back_to_pending(attempt.task)
 
     def _hold(self, held: HeldOutput) -> None:
         """Rule 5. Keep an unconfirmed output if probes can confirm it. Else its attempt fails."""

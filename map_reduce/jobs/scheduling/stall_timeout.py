@@ -45,7 +45,7 @@ class StallTimeout:
         bound_s, slots = self._no_node_s_max, nodes.slots_total
         if (gpus := self._spec.rules.gpus_per_worker) and not slots and self._is_new:
             bound_s = min(bound_s, GPU_WAIT_S)
-        unreadable = None if nodes.readers_alive else queue.first_needing_reader()
+        unreadable = None if nodes.has_readers else queue.first_needing_reader()
         failure: Failure | None = None
         if unreadable is None:
             self._readable_s = now_s

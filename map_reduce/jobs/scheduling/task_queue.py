@@ -4,6 +4,9 @@ Almost every task can run on any node, or on any node that sees the input files.
 have failed somewhere avoid certain nodes. They go first, since the rest of the job may wait for
 them; tasks that avoid the same nodes share a queue. So finding a node's next task means a look at
 a few queues, never at all tasks.
+
+Of the next tasks, a node takes the first whose block it holds. If there is none, other nodes with
+the same load choose before it. Then it takes the first task, so no slot stays idle for a block.
 """
 
 from __future__ import annotations
@@ -11,12 +14,15 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import chain, takewhile
+from itertools import chain, islice, takewhile
 from typing import NamedTuple
 
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.tasks import NodeState, ReduceTask, Task
 from map_reduce.messages.identifiers import Member
+
+LOOK_AHEAD = 32
+"""Among how many waiting tasks a node looks for one whose block it holds."""
 
 
 class NodeConstraints(NamedTuple):
@@ -102,12 +108,20 @@ class TaskQueue:
         """Whether a waiting task should run on this node."""
         return bool(self._queue_for(node, nodes))
 
-    def take(self, node: NodeState, nodes: NodeTable) -> Task | None:
-        """Remove and return the next task for this node, or None if there is none."""
+    def find_local(self, node: NodeState, nodes: NodeTable, look_ahead: int) -> int | None:
+        """The position of the first task for which this node fetches no block, or None."""
+        for position, task in enumerate(islice(self._queue_for(node, nodes), look_ahead)):
+            if not task.block or nodes.holds(node, task.block):
+                return position
+        return None
+
+    def take(self, node: NodeState, nodes: NodeTable, position: int) -> Task | None:
+        """Remove and return one of the tasks for this node, or None if there is none."""
         queue = self._queue_for(node, nodes)
         if not queue:
             return None
-        task = queue.popleft()
+        task = queue[position]
+        del queue[position]
         self._count -= 1
         if task.avoid and not queue:
             del self._restricted[NodeConstraints.of(task)]
@@ -121,13 +135,14 @@ class TaskQueue:
 
 
 def assign_tasks(
-    queue: TaskQueue, nodes: NodeTable, sources_each: int, sources_max: int
+    queue: TaskQueue, nodes: NodeTable, sources_each: int, sources_max: int, *, in_order: bool
 ) -> Iterator[tuple[Task, NodeState]]:
     """Take tasks from the queue, and yield each with its node. The caller starts each at once.
 
     Args:
         sources_each: how many map outputs a reduce task names.
         sources_max: stop after tasks that name this many map outputs.
+        in_order: no task may overtake another one for the sake of its block.
     """
     if not queue:
         return  # looking at all nodes with room at each event would be slow
@@ -135,18 +150,22 @@ def assign_tasks(
     candidates = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
     # Nodes that have mapped for the job already have a worker with its functions.
     candidates.sort(key=lambda node: not node.outputs)
-    rooms = [(node.is_slow, node.load, order, node) for order, node in enumerate(candidates)]
+    rooms = [(node.is_slow, node.load, False, order, node) for order, node in enumerate(candidates)]
     heapq.heapify(rooms)
     sources = 0
     while rooms and queue and sources < sources_max:
-        slow, _, order, node = heapq.heappop(rooms)
+        slow, load, has_passed, order, node = heapq.heappop(rooms)
         if node.queued >= 0 and (slow or len(queue) <= slots):
             continue  # no task waits behind a slow node, or if tasks are few
-        task = queue.take(node, nodes)
+        position = queue.find_local(node, nodes, 1 if in_order else LOOK_AHEAD)
+        if position is None and not has_passed:
+            heapq.heappush(rooms, (slow, load, True, order, node))
+            continue
+        task = queue.take(node, nodes, position or 0)
         if task is None:
             continue
         yield task, node
         if isinstance(task, ReduceTask):
             sources += sources_each
         if node.queued < nodes.queued_max(node):
-            heapq.heappush(rooms, (slow, node.load, order, node))
+            heapq.heappush(rooms, (slow, node.load, False, order, node))

@@ -59,7 +59,7 @@ def _waits_for(scheduler: JobScheduler) -> str:
     if not nodes.slots_total:
         return "no node has worker processes"
     queue = scheduler.map_queue or scheduler.final_queue
-    task = None if nodes.readers_alive else queue.first_needing_reader()
+    task = None if nodes.has_readers else queue.first_needing_reader()
     if task is not None:
         path = get_split_path(scheduler.spec.splits[task.index])
         return f"none of the nodes that can read {path} is in the ring"

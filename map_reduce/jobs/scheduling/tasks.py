@@ -58,6 +58,7 @@ class StageTasks(NamedTuple):
             stages read such an output.
         streams, has_loop, begins_small: as in ``StagePlan``.
         step_items: the number of items of its step, if it gets only the different ones; else 0.
+        saved_items: how many of its items the reduce tasks before it have saved already.
     """
 
     number: int = 0
@@ -74,6 +75,7 @@ class StageTasks(NamedTuple):
     has_loop: bool = False
     step_items: int = 0
     begins_small: bool = False
+    saved_items: int = 0
 
     @property
     def can_have_pieces(self) -> bool:
@@ -147,6 +149,7 @@ class Task(msgspec.Struct, eq=False):
     evidence: Evidence = NO_EVIDENCE
     held: HeldOutput | None = None  # while it has one, all its attempts are probes
     readers_only: bool = False  # only nodes that see the job's input files can run it
+    block: str = ""  # the name of the largest block that it reads
     is_repeat: bool = False  # an attempt at its input has ended without an output that counts
 
     def step(self, step: TaskStep) -> None:
@@ -227,6 +230,7 @@ class MapTask(Task, eq=False, kw_only=True):
             unfit=self.unfit,
             evidence=self.evidence,
             readers_only=self.readers_only,
+            block=self.block,
             is_repeat=self.is_repeat,
         )
         self.last, self.following, self.size_bytes = at, rest, kept_bytes
@@ -326,7 +330,7 @@ class NodeState(msgspec.Struct, eq=False):
 
     member: Member
     slots: int
-    reader: bool
+    reader: bool  # false once it has lacked an input file
     heard_s: float  # the last heartbeat, or when it got its first attempt
     attempts: dict[AttemptId, Attempt] = msgspec.field(default_factory=dict)  # in flight
     # Tasks whose output this node has, in order

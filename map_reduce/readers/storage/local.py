@@ -9,8 +9,8 @@ import stat
 import zlib
 
 from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
-from map_reduce.messages.splits import FileText
-from map_reduce.system.files import DELETABLE, read_at
+from map_reduce.messages.splits import FileText, FileTexts, Split, SplitGroup
+from map_reduce.system.files import DELETABLE, changed_at_ns, read_at
 from map_reduce.system.paths import long_form, with_slashes
 from map_reduce.util.redaction import redact_argument
 
@@ -111,3 +111,34 @@ def read_tail(file: OpenFile, size: int) -> bytes:
 def tail_checksum(last: bytes, status: os.stat_result) -> int:
     """Return a checksum by which a file is recognised after it has grown."""
     return zlib.crc32(b"%d " % status.st_ino + last)
+
+
+def file_fingerprint(last: bytes, status: os.stat_result) -> int:
+    """Return a checksum by which other machines recognise a file, until it changes in any way.
+
+    Each machine has its own number for the device. Files on two disks can have the same inode, size
+    and mtime, so the time that no program can set and the ``last`` bytes count too.
+    """
+    version = b"%d %d %d " % (status.st_size, status.st_mtime_ns, changed_at_ns(status))
+    return tail_checksum(version + last, status)
+
+
+def has_file(path: str, fingerprint: int) -> bool:
+    """Whether this machine can read the file with this fingerprint at this path."""
+    try:
+        with open_file(path) as file:
+            status = os.fstat(file.fileno())
+            return file_fingerprint(read_tail(file, status.st_size), status) == fingerprint
+    except (InputError, OSError):
+        return False
+
+
+def has_files_of(split: Split) -> bool:
+    """Whether this machine can read the very files from which a split was cut."""
+    if isinstance(split, SplitGroup):
+        return all(map(has_files_of, split.splits))
+    if isinstance(split, FileTexts):
+        return all(map(has_files_of, split.texts()))
+    if isinstance(split, FileText) and not is_address(split.path):
+        return has_file(split.path, split.fingerprint)
+    return True

@@ -92,7 +92,7 @@ def test_files_that_a_node_cannot_see_travel_through_the_ring(ring, tmp_path, mo
     path.write_text("".join(f"line {number}\n" for number in range(5000)))
     # As if the nodes saw another file of that name.
     monkeypatch.setattr(
-        "map_reduce.client.inputs.splitter.InputSplitter._can_read_files", lambda *_: False
+        "map_reduce.client.inputs.splitter.InputSplitter._find_readers", lambda *_: ()
     )
 
     def check(number, line):

@@ -181,10 +181,14 @@ class FileCuts:
         for number, path in enumerate(files.paths):
             with self._reading(number), open_input(path, files) as (file, whole, stamp):
                 if stamp is not None:
-                    stamps[path] = stamp
+                    stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
                 parts = self._cut_input(whole, file, number, is_local=stamp is not None)
                 self._cut.append((number, whole.end, parts))
         self.stamps = tuple(stamps.values())
+
+    def parts(self) -> Iterator[FileText]:
+        """Yield the parts, whose lines are not counted yet."""
+        return (part for *_, parts in self._cut for part in parts)
 
     def plan(self, *, numbered: bool = True, count: LineCounter = count_nothing) -> FilePlan:
         """Return the splits.

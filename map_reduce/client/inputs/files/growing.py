@@ -13,6 +13,7 @@ from map_reduce.messages import FileStamp, FileText, TextFormat
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.local import (
     OpenFile,
+    file_fingerprint,
     open_file,
     read_tail,
     tail_checksum,
@@ -66,7 +67,8 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
     except OSError as error:
         raise unreadable_error(path, error) from error
     ending = tail_checksum(last, status)
-    return FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending), stamp
+    whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending)
+    return replace(whole, fingerprint=file_fingerprint(last, status)), stamp
 
 
 def _guess_encoding(stamp: FileStamp, changed_ns: int) -> str:

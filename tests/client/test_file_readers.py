@@ -1,0 +1,155 @@
+"""Which nodes read a file themselves, and when the script sends it."""
+
+import os
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from map_reduce import Options, ServerInterface
+from map_reduce.client.function_check import FunctionCheck
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.files import sending
+from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.splitter import InputSplitter
+from map_reduce.errors import ConfigError, InputMissingError, Unreachable
+from map_reduce.messages import BlockRef, BlockText, FileText, FileTexts
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.readers.storage.local import has_files_of
+from map_reduce.server.shared_files import check_files
+from map_reduce.session.local_cluster import LocalCluster
+
+
+@pytest.fixture
+def path(tmp_path):
+    path = tmp_path / "a.txt"
+    path.write_bytes(b"a line\n" * 100)
+    return path
+
+
+class Hosts:
+    """A session. Each letter is a node: it has the script's Device, has Mounted the disk, Lacks the
+    file, or is Silent. A node with a small letter has no slots."""
+
+    uses_engine = is_quiet = False
+
+    def __init__(self, letters):
+        self.letters = letters
+        self.peers = self
+        self.notices = set()
+        self.last_members = tuple(Member(Address("host", n + 1), 1) for n in range(len(letters)))
+        self.loop_capacities = {
+            member: SimpleNamespace(slots=letter.isupper(), gpus=0)
+            for member, letter in zip(self.last_members, letters, strict=True)
+        }
+
+    def with_retries(self, call):
+        return call()
+
+    def listed_members(self):
+        return self.last_members
+
+    def request(self, address, message, kind):
+        letter = self.letters[address.port - 1].upper()
+        if letter == "S":
+            raise Unreachable("no answer")
+        change = {"D": {}, "M": {"device": -1}, "L": {"path": "missing"}}[letter]
+        stamps = [replace(stamp, **change) for stamp in message.files]
+        return check_files(stamps, on_any_device=False)
+
+    def readers_of(self, path, stable=False):
+        def put(data):
+            return BlockRef("block", len(data), b"")
+
+        check = FunctionCheck(self, "job", None, Options())
+        splitter = InputSplitter(self, 2, put, lambda: None, stable=stable, counter=check)
+        split = splitter.split([describe_input(path)])
+        assert {*map(type, split.splits)} == {FileText if split.readers else BlockText}
+        return "".join(self.letters[member.address.port - 1] for member in split.readers)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "readers", "with_cache"),
+    [
+        ("DDD", "DDD", "DDD"),
+        ("DDS", "DD", "DD"),
+        ("MMM", "MMM", ""),
+        ("DDL", "DD", ""),
+        ("DMMLS", "DMM", ""),
+        ("DLL", "", ""),
+        ("DL", "", ""),
+        ("ddL", "", ""),
+        ("SS", "", ""),
+    ],
+)
+def test_a_majority_reads_but_the_cache_keeps_its_keys(path, hosts, readers, with_cache):
+    assert Hosts(hosts).readers_of(path) == readers
+    assert Hosts(hosts).readers_of(path, stable=True) == with_cache
+
+
+def test_a_file_is_sent_if_the_nodes_cannot_unpack_it(path, monkeypatch):
+    def refuse(session, needs):
+        raise ConfigError("no node has lz4")
+
+    monkeypatch.setattr(sending, "require_modules", refuse)
+    assert not Hosts("MMM").readers_of(path)
+
+
+def test_sending_a_large_file_is_told_once(path, monkeypatch, capsys):
+    hosts = Hosts("DLL")
+    hosts.readers_of(path)
+    assert not capsys.readouterr().err
+    monkeypatch.setattr(sending, "TOLD_BYTES_MIN", 700)
+    hosts.readers_of(path)
+    hosts.readers_of(path)
+    [line] = capsys.readouterr().err.splitlines()
+    for words in ("sends 700 ", "a.txt", "2 of 3 nodes", "host:2"):
+        assert words in line
+
+
+def test_another_file_with_the_same_inode_size_and_mtime_is_not_read(path):
+    plan = plan_file_splits(describe_input([shutil.copy(path, path.with_stem("b")), path]), 1)
+    split = FileTexts.of([*plan.texts()])
+    assert has_files_of(split)
+    status = path.stat()
+    path.write_bytes(b"others\n" * 100)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    assert not has_files_of(split)
+    seen = check_files([replace(stamp, device=-1) for stamp in plan.stamps], on_any_device=False)
+    assert not seen.all_seen
+    assert not seen.on_other_device
+
+
+@pytest.fixture(scope="module")
+def on_two_nodes():
+    with (
+        LocalCluster(2, slots=1) as cluster,
+        ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,
+    ):
+        yield server
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_same_file", [True, False])
+def test_a_node_that_was_not_asked_reads_only_the_same_file(
+    on_two_nodes, path, monkeypatch, is_same_file
+):
+    find = InputSplitter._find_readers
+    monkeypatch.setattr(InputSplitter, "_find_readers", lambda *given: find(*given)[:1])
+    if not is_same_file:
+        monkeypatch.setattr("map_reduce.client.inputs.files.growing.file_fingerprint", lambda *_: 1)
+    lines = on_two_nodes.read([path] * 4, options=Options(backups=False))
+    parents = lines.map(lambda line: os.getppid()).collect()
+    assert len(parents) == 400
+    assert len(set(parents)) == (2 if is_same_file else 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["a.txt", "*.txt"])
+def test_a_missing_file_was_searched_only_here(on_two_nodes, tmp_path, name):
+    missing = str(tmp_path / name)
+    with pytest.raises(InputMissingError, match=r"no file.*Only this script's machine"):
+        on_two_nodes.read(missing).count()
+    with pytest.raises(InputMissingError, match=r"no file.*Only this script's machine"):
+        on_two_nodes.startup(missing, lambda key, line: [], lambda key, values: 0)
