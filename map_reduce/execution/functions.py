@@ -63,6 +63,7 @@ class LoadedFunctions(NamedTuple):
         has_batches: whether ``map`` calls a function of the user with batches.
         shows_borders: whether results can depend on where map tasks end.
         recut: turns the records that are read into those that ``map`` takes and a task counts.
+        saving_input: the stage and its input that would only save the results of this reduce task.
     """
 
     map: Callable[[Any, Any], Any]
@@ -86,6 +87,7 @@ class LoadedFunctions(NamedTuple):
     has_batches: bool = False
     shows_borders: bool = False
     recut: Callable[[Iterator[Batch]], Iterator[Batch]] | None = None
+    saving_input: tuple[int, int] | None = None
 
 
 def load_functions(

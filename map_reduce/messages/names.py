@@ -111,6 +111,15 @@ def loop_data(job_id: str, name: str) -> str:
     return f"{job_id}/input/{name}"
 
 
+def kept(script_id: str, digest: bytes) -> str:
+    """A part of a script's upload (``blocks/kept.py``). Its id takes the place of a job's."""
+    return f"{script_id}/kept/{digest[:20].hex()}"
+
+
+def is_kept(name: str) -> bool:
+    return name.startswith(f"{job_of(name)}/kept/")
+
+
 def last_part(name: str) -> str:
     return name.rpartition("/")[2]
 
@@ -141,6 +150,11 @@ def result(
     before which a piece of its output ends."""
     mark = _piece_suffix(piece) + (_INTERMEDIATE if intermediate else "")
     return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
+
+
+def saved_result(attempt: AttemptId, choice: int = 0) -> str:
+    """Files that are written before the last stage. They outlast the output of their own stage."""
+    return _chosen(f"{attempt.job_id}/result/saved.{attempt_suffix(attempt)}", choice)
 
 
 def result_parts(job_id: str, epoch: int) -> str:

@@ -157,6 +157,7 @@ class LaterStepsWriter(ResultWriter):
         self.flush()
         part = self._output.finish()
         self.bytes = self._output.bytes
+        self.defers = self._steps is None
         return part
 
     def close(self) -> None:

@@ -64,6 +64,9 @@ class ResultWriter:
     EMPTY_OUTPUT = dump_lists([], [])
     """The bytes if there are no results."""
 
+    defers = False
+    """Whether steps have yet to run on some results (``pipeline/later_steps.py``)."""
+
     def __init__(self, path: Path, *, digests: bool = True) -> None:
         self.keys: list[Any] = []
         self.values: list[Any] = []

@@ -167,8 +167,9 @@ class RetryPolicy:
         records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
         records_skipped -= tally.further_items - ledger.stage.earlier.further_items
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
+        records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
         for whole, skipped, total, what in (
-            (mapped, records_skipped, ledger.stage.step_items or ledger.records, "records"),
+            (mapped, records_skipped, records, "records"),
             (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
             if whole and skipped > rules.skips_share_max * total:

@@ -28,7 +28,7 @@ A job without a plan is a single stage with the number 0.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import accumulate, chain, compress, dropwhile
+from itertools import accumulate, chain, compress, dropwhile, groupby
 
 from msgspec.structs import replace
 
@@ -216,9 +216,16 @@ class StageSequence:
             has_loop=plan.has_loop,
             begins_small=plan.begins_small,
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
+            saved_items=self._saved_items,
         )
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
-        return replace(spec, plan=None, **changes), tasks
+        uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
+        return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks
+
+    @property
+    def _saved_items(self) -> int:
+        ends = self._ends if self.is_last else ()
+        return sum(part.records for end in ends for part in end.parts if part.form)
 
     @property
     def _earlier_tally(self) -> Tally:
@@ -242,21 +249,37 @@ class StageSequence:
         return self._reused is None and read.is_needed(self._not_broadcast)
 
     def _splits(self, read: StageInput) -> tuple[Split, ...]:
-        if read.stage:
-            has_origins = self._stages[read.stage - 1].keeps_origins
-            parts = self._ends[read.stage - 1].parts
-            splits = parts_to_splits(parts, as_items=True, has_origins=has_origins)
-            stage = self._current
-            if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
-                from map_reduce.jobs.scheduling import call_tasks, joined_splits
+        return tuple(one for one in self._contents(read) if not isinstance(one, OutputPart))
 
-                return tuple(joined_splits.join_splits(splits, call_tasks.JOINED_BYTES_MAX))
-            keeps_parts = self._spec.cache is not None and stage.records_at_a_time
-            if stage.joined_bytes and not keeps_parts and len(splits) > 1:
-                from map_reduce.jobs.scheduling import joined_splits
+    def _contents(self, read: StageInput) -> Iterator[Split | OutputPart]:
+        """Yield the splits of an input, and between them the parts that are files already."""
+        if not read.stage:
+            yield from self._source_splits(read)
+            return
+        index = 0
+        for form, neighbours in groupby(self._ends[read.stage - 1].parts, lambda part: part.form):
+            parts = [*neighbours]
+            yield from parts if form else self._stored_splits(read, parts, index)
+            index += sum(part.records for part in parts)
 
-                return tuple(joined_splits.join_splits(splits, stage.joined_bytes))
-            return splits
+    def _stored_splits(
+        self, read: StageInput, parts: list[OutputPart], index: int
+    ) -> Iterable[Split]:
+        has_origins = self._stages[read.stage - 1].keeps_origins
+        splits = parts_to_splits(parts, as_items=True, has_origins=has_origins, index=index)
+        stage = self._current
+        if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
+            from map_reduce.jobs.scheduling import call_tasks, joined_splits
+
+            return joined_splits.join_splits(splits, call_tasks.JOINED_BYTES_MAX)
+        keeps_parts = self._spec.cache is not None and stage.records_at_a_time
+        if stage.joined_bytes and not keeps_parts and len(splits) > 1:
+            from map_reduce.jobs.scheduling import joined_splits
+
+            return joined_splits.join_splits(splits, stage.joined_bytes)
+        return splits
+
+    def _source_splits(self, read: StageInput) -> tuple[Split, ...]:
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)
         own = self._spec.splits[starts[read.source] : starts[read.source + 1]]
@@ -320,6 +343,12 @@ class StageSequence:
         """Return the end of the job, if the current stage is its last or has failed."""
         if not self._stages:
             return ending
+        if self._saved_items and ending.progress.phase == "done":
+            from map_reduce.jobs.scheduling.saved_parts import merge_saved_parts
+
+            contents = map(self._contents, filter(self._is_needed, self._current.inputs))
+            parts = tuple(merge_saved_parts(chain.from_iterable(contents), ending.parts))
+            ending = replace(ending, parts=parts)
         return replace(
             ending,
             parts=ending.parts[::-1] if self._current.reverses else ending.parts,

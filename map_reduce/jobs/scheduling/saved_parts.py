@@ -1,0 +1,31 @@
+"""Puts the files that reduce tasks have written among those of the last stage, which has no tasks
+for them (``execution/pipeline/early_save.py``)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from map_reduce.messages import OutputPart, PartSpan, Split
+
+
+def merge_saved_parts(
+    inputs: Iterable[Split | OutputPart], parts: Sequence[OutputPart]
+) -> Iterator[OutputPart]:
+    """Yield all files in order, as if each finished one had been a split of the last stage.
+
+    Args:
+        inputs: the splits of that stage, with the finished files between them.
+        parts: what its tasks have written. They have spans if any task was divided.
+    """
+    is_divided = any(part.span for part in parts)
+    by_split = defaultdict(list)
+    for number, part in enumerate(parts):
+        by_split[part.span.split if part.span else number].append(part)
+    written = iter(by_split.values())
+    for number, read in enumerate(inputs):
+        for part in [read] if isinstance(read, OutputPart) else next(written):
+            span = replace(part.span or PartSpan(0, 0, 0), split=number)
+            yield replace(part, span=span) if is_divided else part
