@@ -3,7 +3,7 @@
 A client can be far away, so it does not wait for each reply, as a node does (``transfer.py``). Each
 node gets one *series* of requests with the pieces of all its blocks, and all nodes get theirs at
 the same time. A block is acknowledged by the same rule: all members of its group were tried, and a
-majority has it.
+majority has it. Large data takes this way to only one node (``spreading.py``).
 """
 
 from __future__ import annotations
@@ -41,11 +41,13 @@ SERIES_BYTES_MAX = 32 << 20
 
 
 class OutgoingBlock(NamedTuple):
-    """A block with its replica group. ``load`` returns the piece with an offset and a length."""
+    """A block with its replica group. ``load`` returns the piece with an offset and a length.
+    The ``holders`` have confirmed it already."""
 
     ref: BlockRef
     load: Callable[[int, int], bytes]
     group: Sequence[Member]
+    holders: Sequence[Member] = ()
 
 
 class Upload:
@@ -66,7 +68,7 @@ class Upload:
             is_acknowledged(block.group, [*set(block.group) - silent]) for block in blocks
         )
         self._needless = silent if are_enough and not is_retry else set()
-        self._stored: dict[Member, set[BlockRef]] = {member: set() for member in members}
+        self._stored = {at: {one.ref for one in blocks if at in one.holders} for at in members}
         self._problems: dict[Member, str] = {}
         self._is_abandoned = False
 
@@ -85,9 +87,9 @@ class Upload:
 
     def finish(self) -> dict[BlockRef, Unreachable]:
         """Send all other copies, and return the error of each block that is not acknowledged."""
-        self._send([member for member in self._members if not self._stored[member]])
+        self._send(self._members)
         errors = {}
-        for ref, _, group in self._blocks:
+        for ref, _, group, _ in self._blocks:
             holders = [member for member in group if ref in self._stored[member]]
             if not is_acknowledged(group, holders):
                 problems = [
@@ -109,7 +111,7 @@ class Upload:
     def _load_series(self, begins: bool) -> Iterator[Mapping[Member, Sequence[PutPiece]]]:
         series: dict[Member, list[PutPiece]] = defaultdict(list)
         size_bytes = 0
-        for ref, load, group in self._blocks:
+        for ref, load, group, _ in self._blocks:
             for offset in _piece_offsets(ref):
                 if size_bytes >= SERIES_BYTES_MAX:
                     yield series

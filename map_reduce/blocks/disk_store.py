@@ -52,6 +52,8 @@ from map_reduce.util.scratch import copy_file
 log = logging.getLogger(__name__)
 PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
+KEPT = "kept"
+"""The subfolder with the store of ``kept.py``."""
 
 START_FREE_BYTES_MIN = 16 << 20
 """A node that starts needs a little room for its records."""
@@ -301,14 +303,15 @@ def _deleted_on_failure(part: Path) -> Iterator[None]:
 
 
 def delete_leftovers(folder: Path) -> None:
-    """Delete unfinished files, and also map outputs if the disk is too full for a node to start.
+    """Delete unfinished files and kept parts, and also map outputs if the disk is too full for a
+    node to start.
 
     Raises:
         OSError: a file cannot be deleted.
     """
     if not folder.exists():
         return
-    for path in [*folder.glob(f"*{PART_SUFFIX}")]:
+    for path in [*folder.glob(f"*{PART_SUFFIX}"), *folder.glob(f"{KEPT}/*{KEPT}*")]:
         discard_file(path)
     if disk_bytes(folder)[1] < START_FREE_BYTES_MIN:
         for path in [*folder.iterdir()]:

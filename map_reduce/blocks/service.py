@@ -118,9 +118,14 @@ class RingBlocks:
         self._put(ref, _MemoryBuffer(data), me, on_first_copy, begins=begins)
         return ref
 
-    def put_all(self, blocks: Mapping[BlockRef, bytes]) -> None:
-        """As a client, store these blocks in one round trip. Raises as :meth:`put`."""
-        self._upload({ref: _MemoryBuffer(data) for ref, data in blocks.items()})
+    def put_all(
+        self,
+        blocks: Mapping[BlockRef, bytes],
+        holders: Mapping[BlockRef, Sequence[Member]] | None = None,
+    ) -> None:
+        """As a client, store these blocks in one round trip, on the nodes that are not their
+        ``holders`` yet. Raises as :meth:`put`."""
+        self._upload({ref: _MemoryBuffer(data) for ref, data in blocks.items()}, holders or {})
 
     def put_file(self, ref: BlockRef, path: Path) -> None:
         """Store a finished file as a block, and delete the file. Raises as :meth:`put`."""
@@ -147,7 +152,7 @@ class RingBlocks:
         begins: Member | None = None,
     ) -> None:
         if self._peers.me is None:
-            self._upload({ref: buffer}, on_first_copy, begins)
+            self._upload({ref: buffer}, {}, on_first_copy, begins)
             return
         give_up_s = time.monotonic() + self._store_s_max
         while True:
@@ -163,6 +168,7 @@ class RingBlocks:
     def _upload(
         self,
         buffers: Mapping[BlockRef, _Buffer],
+        holders: Mapping[BlockRef, Sequence[Member]],
         on_first_copy: FirstCopyCallback = lambda ref, member: None,
         begins: Member | None = None,
     ) -> None:
@@ -170,7 +176,8 @@ class RingBlocks:
         while unstored:
             try:
                 blocks = [
-                    OutgoingBlock(ref, buffers[ref].load, self._group(ref)) for ref in unstored
+                    OutgoingBlock(ref, buffers[ref].load, self.group(ref), holders.get(ref, ()))
+                    for ref in unstored
                 ]
                 upload = Upload(self._peers, blocks, is_retry=give_up_s is not None)
                 if begins is not None and (first := upload.begin(begins)):
@@ -239,7 +246,8 @@ class RingBlocks:
     def _line(self, ref: BlockRef) -> tuple[Member, ...]:
         return self._locate(identifier_of(ref.name))
 
-    def _group(self, ref: BlockRef) -> tuple[Member, ...]:
+    def group(self, ref: BlockRef) -> tuple[Member, ...]:
+        """The nodes on which a block belongs. Raises Unreachable."""
         return replica_group(self._line(ref), self._replicas)
 
     def _run_procedure(

@@ -92,6 +92,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import gather_functions, pickle_functions
 from map_reduce.shipping.modules import UsedModules
 from map_reduce.system.names import user_name
+from map_reduce.util.compression import compress
 from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
@@ -410,6 +411,7 @@ class _Submission:
         splits, readers, input_bytes, *_ = split_input
         are_readers_avoided = bool(readers) and self._avoided.issuperset(readers)
         avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
+        self.pending.flush()
         spec = JobSpec(
             job_id=self.job_id,
             birth=self._certificate.encode(),
@@ -431,6 +433,7 @@ class _Submission:
             warnings=warnings_so_far(),
             dataset=self.dataset_splits,
             input_ends=() if plan or self._job.options.seed is None else split_input.ends,
+            uploaded_bytes=self.pending.uploaded_bytes,
         )
         evictions = None
         if cache is not None:
@@ -441,6 +444,7 @@ class _Submission:
         for retry in range(SUBMISSIONS_MAX):
             if retry:
                 spec = self._with_new_id(spec)
+                self.pending.flush()
             data = msgspec.msgpack.encode(spec)
             if len(data) > SPEC_BYTES_MAX:
                 raise InputError(
@@ -448,7 +452,6 @@ class _Submission:
                     f"bytes; the limit is {SPEC_BYTES_MAX}. Pass fewer, larger files, or run "
                     "several jobs"
                 )
-            self.pending.flush()
             self._has_stored, self._owner = True, None
             if self._session.inline is not None:
                 self._session.inline.keep(self.job_id, self._lent)
@@ -533,7 +536,10 @@ class _Submission:
         self._has_stored = True
         number = next(self._block_numbers)
         choices = [block_name(self.job_id, number, choice) for choice in range(CHOICES)]
-        return self.pending.put(self._placement.choose(choices, len(data)), data)
+        compressed = compress(data) if self._session.compresses else None
+        stored = compressed or data
+        ref = self.pending.put(self._placement.choose(choices, len(stored)), stored)
+        return msgspec.structs.replace(ref, plain_bytes=len(data)) if compressed else ref
 
     def _notify_owner(self, ref: BlockRef, owner: Member) -> None:
         """Note which node begins the job, while others get the specification. A node in this
@@ -574,5 +580,6 @@ class _Submission:
         if len(pickled) <= SPEC_INLINE_BYTES_MAX:
             return Functions(pickled, None, digest, self._imports, self._secrets)
         self._has_stored = True
-        ref = self._session.blocks.put(names.functions(self.job_id), pickled, digest=digest)
+        ref = BlockRef(names.functions(self.job_id), len(pickled), digest)
+        self.pending.store_functions(ref, pickled)
         return Functions(b"", ref, digest, self._imports, self._secrets)

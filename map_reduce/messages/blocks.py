@@ -7,11 +7,15 @@ from typing import Annotated
 
 import msgspec
 
-from map_reduce.messages.base import Bytes20, ClientRequest, Count, NodeRequest, Response
+from map_reduce.messages.base import Bytes20, ClientRequest, Count, NodeRequest, Response, Seconds
+from map_reduce.messages.identifiers import Member
 from map_reduce.messages.splits import BlockRef
 
 PIECE_BYTES_MAX = 4_000_000
 """The most bytes in one request: the reply must fit into a message of the transport."""
+
+LARGE_BYTES_MIN = 1 << 20
+"""A script sends less data straight to all its nodes, in one round trip instead of three."""
 
 RANGES_MAX = 1024
 """The most ranges in one request, because each can need an open file."""
@@ -32,6 +36,37 @@ class PutPiece(ClientRequest, frozen=True):
 
 class PieceStored(Response, frozen=True):
     complete: bool
+
+
+class BlockParts(msgspec.Struct, frozen=True, array_like=True):
+    """A block, and its parts in order, each with the nodes that keep it."""
+
+    ref: BlockRef
+    parts: tuple[tuple[BlockRef, tuple[Member, ...]], ...]
+
+
+class BuildBlocks(ClientRequest, frozen=True):
+    """Store these blocks, and fetch their parts from other nodes. A request that repeats the
+    ``name`` is held until that is done, or for ``hold_s``. -> BlocksBuilt, StillBuilding"""
+
+    name: str
+    blocks: tuple[BlockParts, ...]
+    hold_s: Seconds = 0.0
+
+
+class BlocksBuilt(Response, frozen=True):
+    refs: tuple[BlockRef, ...]  # those that the node has checked and stored
+
+
+class StillBuilding(Response, frozen=True):
+    progress: int  # grows unless the node is stuck
+
+
+class AttendParts(ClientRequest, frozen=True):
+    """Hold this request for ``hold_s``, and keep the script's parts meanwhile. -> Done"""
+
+    script_id: str
+    hold_s: Seconds = 0.0
 
 
 class GetPiece(ClientRequest, frozen=True):

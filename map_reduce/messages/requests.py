@@ -39,12 +39,13 @@ BULK: tuple[type[Message], ...] = (
     GetFiles,
     ReadCached,
     OrderLoop,
+    TakeLoopData,
     GetLoopData,
     AwaitLoopAnswers,
 )
 """Requests on the bulk plane, where they cannot delay others."""
 
-HELD = (GetJob, GetCheck, GetLoopEvents, AttendLoop)
+HELD = (GetJob, GetCheck, GetLoopEvents, AttendLoop, BuildBlocks, AttendParts)
 """Requests whose answer can be held back for up to ``hold_s``, until there is news."""
 
 HOLD_S_MAX = 60.0

@@ -8,14 +8,19 @@ data folder.
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 
+from map_reduce.blocks.building import BlockBuilder
+from map_reduce.blocks.client_transfer import BULK_TIMEOUT_S
 from map_reduce.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.blocks.effects import UseDisk
 from map_reduce.blocks.ended_jobs import DiskEndedJobs
 from map_reduce.blocks.repair import BlockRepair, RepairPace
 from map_reduce.blocks.store import BlockStore
+from map_reduce.blocks.writer import BlockWriter
 from map_reduce.errors import ClusterError, NotTrusted, Unreachable
 from map_reduce.jobs.master.directory import NodeDirectory
 from map_reduce.messages import Ping
@@ -30,12 +35,14 @@ from map_reduce.ring.service import RingService
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.health import NodeHealth, Probe
 from map_reduce.server.node_count import NodeCounter
-from map_reduce.transport import Clock
-from map_reduce.transport.peers import Peers
-from map_reduce.transport.threads import PeriodicThread
+from map_reduce.transport import Ask, Clock
+from map_reduce.transport.peers import Peers, perform
+from map_reduce.transport.threads import DaemonThreadPool, PeriodicThread
 
 SETTLE_ROUNDS = 3
 """Rounds of ring maintenance with the same neighbours before blocks move."""
+
+BUILDERS_MAX = 8
 
 FROZEN_S = 1.0
 """How long a missing node has to answer."""
@@ -52,6 +59,32 @@ def build_ring(peers: Peers, clock: Clock, cluster: ClusterConfig) -> RingServic
         pause_s_max=pause_s_max(cluster.stabilize_interval_s, cluster.request_timeout_s),
     )
     return RingService(member, peers, clock, interval_s=cluster.stabilize_interval_s)
+
+
+def start_builder(
+    writer: BlockWriter,
+    peers: Peers,
+    directory: NodeDirectory,
+    on_end: Callable[[str], None],
+    closers: ExitStack,
+) -> BlockBuilder:
+    """Make the part that builds the blocks of scripts, with threads of its own."""
+    threads = DaemonThreadPool("map-reduce-builder", threads_max=BUILDERS_MAX)
+    closing = threading.Event()
+    closers.callback(threads.close)
+    closers.callback(closing.set)
+
+    def execute(effect: Ask | UseDisk) -> object:
+        if closing.is_set():
+            raise Unreachable("this node is stopping")
+        return peers.ask(effect, BULK_TIMEOUT_S) if isinstance(effect, Ask) else effect.call()
+
+    return BlockBuilder(
+        writer,
+        lambda member: any(node.member.address == member.address for node in directory.nodes),
+        lambda steps: threads.run(partial(perform, steps, execute)),
+        on_end,
+    )
 
 
 def probe(peers: Peers, address: Address) -> Probe:

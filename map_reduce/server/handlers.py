@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.effects import UseDisk
-from map_reduce.blocks.store import BlockStore
-from map_reduce.errors import BlockMissingError, MapReduceError
+from map_reduce.blocks.writer import BlockWriter
+from map_reduce.errors import BlockMissingError, Refused
 from map_reduce.messages import (
     BlockRef,
     CompareArc,
@@ -46,7 +46,7 @@ DiskSteps = Generator[UseDisk, Any, Message]
 
 
 def block_handlers(
-    store: BlockStore,
+    writer: BlockWriter,
     repair: BlockRepair | StandaloneRepair,
     carry_out: Callable[[DiskSteps], Any],
     *,
@@ -62,21 +62,18 @@ def block_handlers(
     """
 
     def put_piece(message: PutPiece) -> DiskSteps:
-        if (refusal := repair.refuses(message.ref)) is not None:
-            return refusal
-        put = partial(store.put_piece, message.ref, message.offset, message.data)
         try:
-            whole = yield UseDisk(put)
-        except (MapReduceError, OSError) as error:  # damaged data, or the disk is full
-            return No(f"piece not stored: {error}")
-        if repair.deletions.of(message.ref.name) is not None:  # deleted while it was written
-            store.discard(message.ref.name)
-        elif whole and message.begins:
+            whole = yield from writer.put_piece(message.ref, message.offset, message.data)
+        except Refused as error:
+            return No(str(error))
+        if whole and message.begins and repair.deletions.of(message.ref.name) is None:
             submit(names.job_of(message.ref.name), message.ref)
         return PieceStored(whole)
 
     def get_piece(message: GetPiece) -> DiskSteps:
-        read = partial(store.read, message.name, message.offset, message.length_bytes)
+        read = partial(
+            writer.store_of(message.name).read, message.name, message.offset, message.length_bytes
+        )
         try:
             return Piece(*(yield UseDisk(read)))
         except BlockMissingError:

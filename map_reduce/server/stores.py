@@ -11,7 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from map_reduce.blocks.disk_store import DiskBlockStore, delete_leftovers
+from map_reduce.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.blocks.disk_store import KEPT, DiskBlockStore, delete_leftovers
 from map_reduce.blocks.store import BlockStore
 from map_reduce.blocks.tiered_store import TieredBlockStore
 from map_reduce.records.store import MemoryRecordStore, RecordStore
@@ -20,6 +21,7 @@ from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:
+    from map_reduce.blocks.kept import KeptParts
     from map_reduce.jobs.executor.restored import RestoredJobs
 
 
@@ -42,6 +44,15 @@ def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> B
         return DiskBlockStore(config.data_folder, temporary=False, keep_mb=keep_mb)
     disk = DiskBlockStore(scratch.path / "blocks", temporary=True)
     return TieredBlockStore(disk, memory_bytes_max=config.memory_blocks_mb_max << 20)
+
+
+def open_kept_parts(folder: Path, room: DiskSpaceMonitor, now_s: Callable[[], float]) -> KeptParts:
+    """Open a store for the uploads of scripts. ``folder`` is on the disk of the node's blocks."""
+    from map_reduce.blocks.kept import KeptParts
+
+    kept = KeptParts(DiskBlockStore(folder / KEPT, temporary=True), room.spare_bytes, now_s)
+    room.make_room = kept.make_room
+    return kept
 
 
 def open_restored_jobs(

@@ -56,6 +56,7 @@ if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.records.service import Records
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.script_node import ScriptNode
+    from map_reduce.session.uploads import Uploads
     from map_reduce.workers.inline import InlinePool
 
 log = logging.getLogger(__name__)
@@ -131,6 +132,8 @@ class Session:
         """The flags from :func:`flags_for` for this cluster."""
         self.is_tunnelled = False
         """Whether it has connected through ssh, so that a loopback address is another machine's."""
+        self.compresses = False
+        """Whether the blocks of inputs are compressed."""
         self.inline: InlinePool | None = None
         """The pool whose attempts the waiting threads have to run, if no process does that."""
         self.reads_tables = False
@@ -181,6 +184,15 @@ class Session:
     def records(self) -> Records:
         assert self._node is not None
         return self._node.whole.records
+
+    @cached_property
+    def uploads(self) -> Uploads:
+        """Sends large data to a cluster that is not in this process."""
+        from map_reduce.session.uploads import Uploads  # late: small jobs do not need it
+
+        uploads = Uploads(self.peers, self.blocks)
+        self._closers.callback(uploads.close)
+        return uploads
 
     @property
     def changes(self) -> ChangeListeners:
@@ -594,13 +606,13 @@ def connect_to_location(
     address: str | None,
     certs: str | Path | None,
     *,
-    packing: bool = True,
+    compression: int = 1,
     silent_s_max: float | None = None,
 ) -> Session:
     """Connect as a client to a cluster that was found for ``address``, with its credentials.
 
     Args:
-        packing: whether to compress data if the network is slow.
+        compression: the value of ``MR_COMPRESSION``.
         silent_s_max: see :func:`contact_cluster`.
 
     Raises:
@@ -613,6 +625,7 @@ def connect_to_location(
     from map_reduce.server.tokens import credentials
     from map_reduce.transport.credentials import Certificates
     from map_reduce.transport.pyro import PyroTransport
+    from map_reduce.util.compression import is_wanted
     from map_reduce.util.user_folders import CERTS_VARIABLE
 
     own_credentials = credentials(certs or location.certs_folder, location.token_file)
@@ -621,7 +634,7 @@ def connect_to_location(
         from map_reduce.session.tunnel import Tunnel
 
         tunnel = Tunnel(location.route, location.addresses)
-    transport = PyroTransport(own_credentials, packing=packing, dialer=tunnel)
+    transport = PyroTransport(own_credentials, packing=bool(compression), dialer=tunnel)
     try:
         login = None if tunnel is None else tunnel.open()
         if login is not None:
@@ -634,10 +647,12 @@ def connect_to_location(
             raise
         # It is probably another node of the cluster in use.
         return connect_to_location(
-            location, address, folder, packing=packing, silent_s_max=silent_s_max
+            location, address, folder, compression=compression, silent_s_max=silent_s_max
         )
     session.flags = flags_for(address, certs)
     session.is_tunnelled = login is not None
+    is_local = login is None and all(entry.is_loopback for entry in location.addresses)
+    session.compresses = is_wanted(compression, is_local=is_local)
     if isinstance(own_credentials, Certificates):
         session.certificate_name = own_credentials.loaded.own.name
     return session

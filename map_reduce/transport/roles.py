@@ -20,6 +20,7 @@ from map_reduce.messages import (
     AttendLoop,
     AwaitLoopAnswers,
     BlockRef,
+    BuildBlocks,
     CancelJob,
     CheckFunctions,
     ClientRequest,
@@ -32,6 +33,7 @@ from map_reduce.messages import (
     ReleaseJob,
     Request,
     SubmitJob,
+    TakeLoopData,
     names,
 )
 from map_reduce.messages.identifiers import DIGEST_BYTES
@@ -41,7 +43,7 @@ WARN_DAYS = 14
 
 _ABOUT_A_JOB = (
     *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob),
-    *(OrderLoop, GetLoopEvents, GetLoopData, AttendLoop, AwaitLoopAnswers),
+    *(OrderLoop, TakeLoopData, GetLoopEvents, GetLoopData, AttendLoop, AwaitLoopAnswers),
 )
 
 
@@ -92,6 +94,9 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
         return f"only nodes can send {type(body).__name__}, and {caller} is not a node"
     if isinstance(body, PutPiece):
         return _block_refusal(body.ref)
+    if isinstance(body, BuildBlocks):
+        refs = (ref for block in body.blocks for ref in (block.ref, *dict(block.parts)))
+        return next(filter(None, map(_block_refusal, refs)), None)
     if isinstance(body, _ABOUT_A_JOB):
         return (
             None if names.is_job_id(body.job_id) else f"{body.job_id[:80]!r} is not the id of a job"

@@ -25,6 +25,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         action="store_true",
         help="in how many of --seeds rings a block is lost when which nodes die",
     )
+    parser.add_argument("--uploads", action="store_true", help="add a script with large uploads")
     flags = parser.parse_args(arguments)
     if flags.losses:
         print("\n".join(losses.table(flags.seeds)))
@@ -36,8 +37,8 @@ def _case(seed: int, flags: argparse.Namespace) -> Case[BlockPlan]:
     mutant = MUTANTS[flags.mutant] if flags.mutant else UNMUTATED
     taken_out = f" --mutant {flags.mutant}" if flags.mutant else ""
     return Case(
-        f"{COMMAND} --seed {seed}{taken_out}",
-        draw_plan(seed),
+        f"{COMMAND} --seed {seed}{taken_out}" + " --uploads" * flags.uploads,
+        draw_plan(seed, uploads=flags.uploads),
         lambda plan: run_plan(plan, mutant=mutant, readable=flags.trace),
     )
 

@@ -13,16 +13,21 @@ JOBS = 4
 BLOCK_BYTES_MAX = 40
 """Up to three pieces (``world.py``)."""
 
+FIRST_UPLOAD = 100
+"""Of the blocks from this number on, two in a row have the same bytes, in different jobs."""
+
 
 class BlockKind:
     """Acts that concern blocks and disks. The comments say what the ``nodes`` of an act mean."""
 
     PUT = "put"  # (node, number of the block): a client of this node stores it
+    UPLOAD = "upload"  # the same, but the client is a script that sends each part once
     RESULT = "result"  # (node, number of the block): the node itself stores it, as a result
     READ = "read"  # (node, number of the block): a client of this node reads it
     OWN_READ = "own read"  # the same, read by the node itself
     END = "end"  # (node, job, whether all blocks): a client of this node ends the job
     LOSE = "lose"  # the node crashes and loses its disk
+    RELAY_DIES = "relay dies"  # (how many pieces it passes on first): the next node that does so
     BLACKOUT = "blackout"  # all crash at once; after the duration, the first node begins a new ring
     SLOW = "slow"  # its disk takes seconds for the duration
     FULL = "full"  # its disk is full for the duration
@@ -73,7 +78,7 @@ MENU: tuple[str, ...] = (
 )
 
 
-def draw_plan(seed: int) -> BlockPlan:
+def draw_plan(seed: int, *, uploads: bool = False) -> BlockPlan:
     """Draw a run, except what happens to each message."""
     draws = RandomStream(seed, "shape")
     nodes = draws.within(2, 8)
@@ -84,6 +89,8 @@ def draw_plan(seed: int) -> BlockPlan:
     faults = draws.within(2, 14)
     acts = _draw_joins(RandomStream(seed, "joins"), nodes)
     acts += _draw_work(RandomStream(seed, "workload"), nodes)
+    if uploads:
+        acts += _draw_uploads(RandomStream(seed, "uploads"), nodes)
     acts += _draw_faults(RandomStream(seed, "faults"), nodes, faults)
     if len(persistent) == nodes and draws.chance(0.5):
         at_us = draws.within(10 * SECOND_US, FAULTS_S * SECOND_US)
@@ -123,6 +130,22 @@ def _draw_work(draws: RandomStream, nodes: int) -> list[PlanEvent]:
         at_us = draws.within(5 * SECOND_US, FAULTS_S * SECOND_US)
         nodes_ = (draws.below(nodes), draws.below(JOBS), draws.below(2))
         acts.append(PlanEvent(at_us, BlockKind.END, nodes_))
+    return acts
+
+
+def _draw_uploads(draws: RandomStream, nodes: int) -> list[PlanEvent]:
+    """Two jobs share each upload. One of them can end, and the node that passes it on can die."""
+    acts: list[PlanEvent] = []
+    for number in range(FIRST_UPLOAD, FIRST_UPLOAD + 2 * draws.below(4), 2):
+        at_us = draws.within(5 * SECOND_US, FAULTS_S * SECOND_US * 2 // 3)
+        again_us, end_us = (at_us + draws.below(5 * SECOND_US) for _ in range(2))
+        node = draws.below(nodes)
+        acts.append(PlanEvent(at_us, BlockKind.UPLOAD, (node, number)))
+        acts.append(PlanEvent(again_us, BlockKind.UPLOAD, (node, number + 1)))
+        if draws.chance(0.3):
+            acts.append(PlanEvent(at_us, BlockKind.RELAY_DIES, (draws.below(5),)))
+        if draws.chance(0.3):
+            acts.append(PlanEvent(end_us, BlockKind.END, (node, number % JOBS, 0)))
     return acts
 
 

@@ -7,12 +7,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
+from map_reduce.blocks.building import BlockBuilder
 from map_reduce.blocks.effects import UseDisk
+from map_reduce.blocks.kept import KeptParts
 from map_reduce.blocks.repair import BlockRepair, RepairPace
 from map_reduce.blocks.repair_plan import RepairPlanner
-from map_reduce.blocks.store import BlockStore
+from map_reduce.blocks.store import BlockStore, MemoryBlockStore
+from map_reduce.blocks.writer import BlockWriter
 from map_reduce.errors import Refused
-from map_reduce.messages import BlockRef, Message, PieceStored, PutPiece, names
+from map_reduce.messages import (
+    BlockRef,
+    BuildBlocks,
+    GetPiece,
+    Message,
+    PieceStored,
+    PutPiece,
+    names,
+)
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.handlers import block_handlers
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream, VirtualProcess
@@ -28,6 +39,11 @@ from simulation.ring.world import RingWorld
 T = TypeVar("T")
 
 ROUND_S = 20.0
+
+SPARE_BYTES = 100
+"""So little that a node frees some of the parts that it keeps."""
+
+HELD_POLL_S = 0.05
 
 DISK_US = (50, 10_000)
 SLOW_DISK_US = (100_000, 6_000_000)
@@ -52,6 +68,8 @@ class DiskWorld(RingWorld):
     disks: list[Disk]
     disk_draws: RandomStream
     blocks: BlockJudge
+    on_relay: Callable[[int], None] | None = None
+    """Called with a node that is asked for a piece of a kept part."""
 
     @abstractmethod
     def end(self, number: int, *, disk_lost: bool = False, in_order: bool = False) -> None:
@@ -80,8 +98,21 @@ class BlockProcess(MemberProcess):
             changed=self.block_changed,
             planner=self._make_keeper,
         )
+        self.kept = KeptParts(
+            MemoryBlockStore(), lambda: 0 if self.disk.full else SPARE_BYTES, world.now_s
+        )
+        writer = BlockWriter(
+            cast("BlockStore", self.store), self.repair.refuses, self.repair.deletions, self.kept
+        )
+        self._builder = BlockBuilder(
+            writer,
+            lambda member: True,
+            lambda steps: self.run(translated(steps, self._grant), lambda result, error: None),
+            lambda name: None,
+            world.piece_bytes,
+        )
         self._answers = block_handlers(
-            cast("BlockStore", self.store),
+            writer,
             self.repair,
             lambda steps: translated(steps, self._grant),
             submit=self._submit,
@@ -103,10 +134,21 @@ class BlockProcess(MemberProcess):
     ) -> Message | VirtualProcess[Any] | None:
         if (reply := super().handle(message, sender)) is not None:
             return reply
-        if isinstance(message, PutPiece) and not self.world.mutant.keeps_first:
+        if isinstance(message, BuildBlocks):
+            return self._hold(message)
+        if isinstance(message, GetPiece) and names.is_kept(message.name) and self.world.on_relay:
+            self.world.on_relay(self.number)
+        is_hasty = not self.world.mutant.keeps_first
+        if is_hasty and isinstance(message, PutPiece) and not names.is_kept(message.ref.name):
             return self.repair.refuses(message.ref) or self._confirm(message)
         answer = self._answers.get(type(message))
         return None if answer is None else answer(message)
+
+    def _hold(self, order: BuildBlocks) -> VirtualProcess[Message]:
+        until_s = self.world.now_s() + order.hold_s
+        while self._builder.is_building(order.name) and self.world.now_s() < until_s:
+            yield Sleep(HELD_POLL_S)
+        return self._builder.handle(order)
 
     def _confirm(self, message: PutPiece) -> Message:
         """Answer before the piece is on the disk."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from map_reduce.blocks.effects import BlockProcedure
@@ -23,8 +24,9 @@ from map_reduce.testing.virtual_cluster.world import (
 from map_reduce.transport import Ask, Procedure, translated
 from simulation.blocks.disk import StoredBlock
 from simulation.blocks.mutants import UNMUTATED, BlockMutant
-from simulation.blocks.plan import BLOCK_BYTES_MAX, JOBS, BlockKind, BlockPlan
+from simulation.blocks.plan import BLOCK_BYTES_MAX, FIRST_UPLOAD, JOBS, BlockKind, BlockPlan
 from simulation.blocks.process import BlockProcess
+from simulation.blocks.script import UploadingScript
 from simulation.blocks.user import BlockUser, read_from_ring, store_on_ring
 from simulation.blocks.world import BlockWorld
 from simulation.ring.plan import RingActKind
@@ -63,6 +65,7 @@ class BlockRun:
         self.world = world
         self.outcome = Verdict()
         self._refs: dict[int, BlockRef] = {}  # of the blocks that were put
+        self._script = UploadingScript(world)
 
     def carry_out(self) -> Verdict:
         world, outcome = self.world, self.outcome
@@ -81,6 +84,7 @@ class BlockRun:
         outcome.checks = world.blocks.checks
         outcome.work["blocks lost"] = world.blocks.lost
         outcome.work["blocks of ended jobs that came back"] = world.blocks.came_back
+        outcome.work["uploads that sent nothing"] = self._script.reused
         return outcome
 
     def _perform(self, act: PlanEvent) -> None:
@@ -113,7 +117,9 @@ class BlockRun:
                 self._damage(node, act.kind, act.nodes[1])
             case BlockKind.END:
                 self._end_job(node, f"job{act.nodes[1]}", bool(act.nodes[2]))
-            case BlockKind.PUT | BlockKind.RESULT:
+            case BlockKind.RELAY_DIES:
+                world.on_relay = partial(self._kill_relay, act.nodes[0])
+            case BlockKind.PUT | BlockKind.UPLOAD | BlockKind.RESULT:
                 self._put(node, act.nodes[1], own=act.kind == BlockKind.RESULT)
             case BlockKind.READ | BlockKind.OWN_READ:
                 self._read(node, act.nodes[1], own=act.kind == BlockKind.OWN_READ)
@@ -127,6 +133,14 @@ class BlockRun:
             self._count("faults spared")
             return
         world.end(node, disk_lost=disk_lost)
+
+    def _kill_relay(self, pieces_left: int, node: int) -> None:
+        if pieces_left:
+            self.world.on_relay = partial(self._kill_relay, pieces_left - 1)
+            return
+        self.world.on_relay = None
+        self._count("deaths while passing a part on")
+        self.world.at(1, None, partial(self._crash, node, disk_lost=False))
 
     def _black_out(self, first: int, duration_us: int) -> None:
         """All nodes lose power, and the operator starts them again as a new ring."""
@@ -211,6 +225,9 @@ class BlockRun:
                 world.blocks.acknowledged(ref.name, answer)
 
         line = self._line(asker, node, ref)
+        if number >= FIRST_UPLOAD:
+            asker.run(self._script.store(line, ref, content), stored)
+            return
         user = BlockUser(content, asker if isinstance(asker, BlockProcess) else None)
         asker.run(translated(store_on_ring(world, line, ref, asker.sender), user.grant), stored)
 
@@ -288,7 +305,9 @@ class BlockRun:
 
 def draw_block(seed: int, number: int, own: bool) -> tuple[BlockRef, bytes]:
     """The block with this number: an input of its job, a result, or an intermediate result."""
-    draws = RandomStream(seed, f"block {number}")
+    draws = RandomStream(
+        seed, f"block {number}" if number < FIRST_UPLOAD else f"upload {number // 2}"
+    )
     content = bytes(draws.below(256) for _ in range(draws.within(0, BLOCK_BYTES_MAX)))
     job_id = f"job{number % JOBS}"
     name = names.input_block(job_id, number)

@@ -58,7 +58,7 @@ def is_cut_off(monkeypatch):
         return send(link, message)
 
     monkeypatch.setattr(links.RemoteLink, "_send", send_when_connected)
-    monkeypatch.setattr(links._Attendance, "renew", lambda attendance: True)
+    monkeypatch.setattr(links.Attendance, "renew", lambda attendance: True)
     monkeypatch.setattr(links, "HOLD_S", 0.05)
     yield event
     event.clear()

@@ -62,6 +62,7 @@ PURE = ("messages", "ring", "blocks", "records", "jobs", "loops")
 DRIVERS = (
     *("blocks/client_transfer.py", "blocks/repair.py", "blocks/service.py", "blocks/store"),
     *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
+    *("blocks/building.py", "blocks/kept.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
     *("loops/board.py", "loops/journals.py", "loops/lookups.py", "loops/lender.py"),
     *("loops/lent_loop.py",),

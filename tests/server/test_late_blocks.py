@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from map_reduce.blocks.deletions import DeletedJobs
 from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.blocks.writer import BlockWriter
 from map_reduce.messages import BlockRef, EndedJob, PutPiece
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.server.handlers import block_handlers
@@ -18,7 +19,10 @@ def test_a_block_that_was_admitted_before_the_deletion_is_deleted_too():
         deletions.note(EndedJob("deleted", blocks=True))
         return effect.call()
 
-    handlers = block_handlers(store, repair, lambda steps: perform(steps, write_late), submit=print)
+    writer = BlockWriter(store, repair.refuses, repair.deletions, None)
+    handlers = block_handlers(
+        writer, repair, lambda steps: perform(steps, write_late), submit=print
+    )
     for job_id in ("deleted", "running"):
         handlers[PutPiece](PutPiece(BlockRef(f"{job_id}/result/0", 1, digest_of(b"x")), 0, b"x"))
     assert [ref.name for ref in store.refs()] == ["running/result/0"]

@@ -39,6 +39,13 @@ def test_a_sample_of_seeds_passes(capsys):
     assert main(["--seeds", "25"]) == 0, capsys.readouterr().out
 
 
+def test_uploads_survive_the_node_that_passes_them_on_and_the_end_of_another_job():
+    outcomes = [run_plan(draw_plan(seed, uploads=True)) for seed in range(12)]
+    assert not [outcome.violation for outcome in outcomes if outcome.violation]
+    for event in ("deaths while passing a part on", "uploads that sent nothing"):
+        assert any(outcome.work[event] for outcome in outcomes)
+
+
 def test_a_run_is_decided_by_its_seed_alone():
     outcome = run_plan(draw_plan(1))
     assert outcome.violation is None

@@ -32,6 +32,7 @@ CLIENTS_ASK = {
     *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
     *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob"),
     *("OrderLoop", "GetLoopEvents", "GetLoopData", "AttendLoop", "AwaitLoopAnswers"),
+    *("TakeLoopData", "BuildBlocks", "AttendParts"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),
     *("FindCached", "ListCacheGroups", "DeleteCacheGroups"),
     *("ReadCached", "DeleteCached", "GetCacheState"),
@@ -47,6 +48,7 @@ def blank(kind: type[Message]) -> Message:
         "check_id": names.check(JOB, 0),
         "ref": ref_of(f"{JOB}/input/0"),
         "rows": (),
+        "blocks": (),
     }
     fields.update({name: value for name, value in right.items() if name in fields})
     return kind(**fields)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from map_reduce.messages import BlockRef
+from map_reduce.messages import LARGE_BYTES_MIN, BlockRef
 from map_reduce.session.cluster import Session
 from map_reduce.transport.threads import try_start_thread
 
@@ -26,6 +26,7 @@ class PendingBlocks:
         self._waiting_bytes = self._total_bytes = 0
         self._check: threading.Thread | None = None
         self._check_error: Exception | None = None
+        self.uploaded_bytes = 0
 
     def begin_check(self, check: Callable[[], object]) -> None:
         """Run the check of the functions beside the storing. The other methods raise its error."""
@@ -73,5 +74,21 @@ class PendingBlocks:
         """
         waiting, self._waiting, self._waiting_bytes = self._waiting, {}, 0
         if waiting:
-            self._session.blocks.put_all(waiting)
+            self._upload(waiting, self._total_bytes, are_functions=False)
         self.await_check()
+
+    def store_functions(self, ref: BlockRef, pickled: bytes) -> None:
+        """Store the job's functions at once, since the check needs them. Raises ClusterError."""
+        if self._session.is_embedded:
+            self._session.blocks.put(ref.name, pickled, digest=ref.digest)
+        else:
+            self._upload({ref: pickled}, len(pickled), are_functions=True)
+
+    def _upload(
+        self, blocks: dict[BlockRef, bytes], total_bytes: int, *, are_functions: bool
+    ) -> None:
+        if total_bytes >= LARGE_BYTES_MIN:
+            self.uploaded_bytes += self._session.uploads.store(blocks, are_functions=are_functions)
+        else:
+            self._session.blocks.put_all(blocks)
+            self.uploaded_bytes += sum(ref.size_bytes for ref in blocks)

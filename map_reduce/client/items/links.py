@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections import deque
@@ -40,12 +39,13 @@ from map_reduce.messages.loops import (
     OrderLoop,
     PutData,
     ShowLoop,
+    TakeLoopData,
 )
 from map_reduce.messages.splits import BlockItems
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
+from map_reduce.session.attendance import Attendance
 from map_reduce.session.cluster import Session
-from map_reduce.transport import Posted
 
 PIECE_BYTES = 1 << 20
 """Data travels in pieces of this size. A message ends with the order that exceeds twice that."""
@@ -56,11 +56,6 @@ TIMEOUT_S_MIN, TIMEOUT_S_MAX = 5.0, 120.0
 """For each request. The time doubles after each failure, since the network can be slow."""
 
 RETRY_S = 0.2
-
-ATTEND_S = 60.0
-"""How often a link attends anew, since a network can lose the connection unnoticed."""
-
-ATTEND_END_S_MAX = 0.5
 
 _Reply = TypeVar("_Reply", bound=Message)
 _Outcome = TypeVar("_Outcome")
@@ -196,11 +191,22 @@ class NodeLink:
                 order = (self._states or self._queue).popleft()
             except IndexError:
                 return
-            if isinstance(order, SharedBytes):
+            if not isinstance(order, SharedBytes):
+                yield order
+            elif not self._pass_on(order):
                 for start in range(0, len(order.data), self._piece_bytes):
                     yield PutData(order.name, order.data[start : start + self._piece_bytes])
-            else:
-                yield order
+
+    def _pass_on(self, shared: SharedBytes) -> bool:
+        """Get data to the node as an upload that nodes share. Returns whether the node has it."""
+        if shared.give is None:
+            return False
+        if not self._ordered:  # a silent node must not get the turn for which the others wait
+            self._order([])
+        if (kept := shared.give(self.member)) is None:
+            return False
+        take = TakeLoopData(self._job_id, self._number, self._ordered, shared.name, kept)
+        return isinstance(self._send(take), Done)
 
     def _order(self, orders: list[LoopOrder]) -> None:
         message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
@@ -335,7 +341,7 @@ class RemoteLink(NodeLink):
 
     def _receive_all(self) -> None:
         attend = AttendLoop(self._job_id, self._number, CUT_OFF_S_MAX)
-        attendance, is_first = _Attendance(self._session, self.member, attend), True
+        attendance, is_first = Attendance(self._session.peers, self.member, attend), True
         try:
             while not self._closed.is_set():
                 # If there is no connection to attend with, a quick request leaves one.
@@ -350,39 +356,6 @@ class RemoteLink(NodeLink):
             raise
         finally:
             attendance.drop()
-
-
-class _Attendance:
-    """Keeps an :class:`AttendLoop` open at a node. No thread waits for its answer, so no timeout
-    closes its connection while the script is stopped, or holds the GIL."""
-
-    def __init__(self, session: Session, member: Member, message: AttendLoop) -> None:
-        self._peers = session.peers
-        self._address = member.address
-        self._message = message
-        self._posted: Posted | None = None
-        self._posted_s = -math.inf
-
-    def renew(self) -> bool:
-        """Send the request if it is due, over an idle connection. Returns whether one is open."""
-        if time.monotonic() - self._posted_s > ATTEND_S and (
-            posted := self._peers.post(self._address, self._message, TIMEOUT_S_MIN)
-        ):
-            self.drop()
-            self._posted, self._posted_s = posted, time.monotonic()
-        return self._posted is not None
-
-    def await_answer(self) -> None:
-        """After the end of the loop, read the answer, so that the next loop has the connection."""
-        if (posted := self._posted) is not None:
-            self._posted, posted.deadline = None, time.monotonic() + ATTEND_END_S_MAX
-            with suppress(ClusterError):  # then the connection is closed
-                posted.read()
-
-    def drop(self) -> None:
-        if (posted := self._posted) is not None:
-            self._posted = None
-            posted.drop()
 
 
 def _list_needs(order: LoopOrder) -> list[str]:

@@ -7,8 +7,8 @@ descriptor, and a heartbeat each second. Therefore:
 
 - At most ``holds_max`` requests are held at a time, besides all other connections of the node. Any
   further request is answered at once, and the client asks again after a pause.
-- No request is held for longer than ``HOLD_S_MAX``, except the one by which a script attends its
-  loop: a script that is stopped cannot repeat it.
+- No request is held for longer than ``HOLD_S_MAX``, except those by which a script attends its
+  loop or its uploads: a script that is stopped cannot repeat them.
 - A closing node answers all of them, and holds no more.
 
     listen for changes ──▶ is there news already? ── yes ─▶ answer
@@ -23,7 +23,15 @@ from collections.abc import Callable
 from functools import partial
 
 from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, GetLoopEvents, Request
+from map_reduce.messages import (
+    HOLD_S_MAX,
+    AttendParts,
+    BuildBlocks,
+    GetCheck,
+    GetJob,
+    GetLoopEvents,
+    Request,
+)
 from map_reduce.messages.loops import AttendLoop, name_attendance
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.system.files import open_files_max
@@ -48,6 +56,7 @@ class LongPolls:
     Args:
         changes: reports the starts and ends of jobs here, and verdicts, after they are stored.
         job_has_news, has_verdict, loop_has_events: whether the answer to such a request is ready.
+        is_building: whether the node works on the :class:`BuildBlocks` with this name.
     """
 
     def __init__(
@@ -56,6 +65,7 @@ class LongPolls:
         job_has_news: Callable[[GetJob], bool],
         has_verdict: Callable[[str], bool],
         loop_has_events: Callable[[GetLoopEvents | AttendLoop], bool] = lambda message: True,
+        is_building: Callable[[str], bool] = lambda name: False,
         *,
         holds_max: int,
     ) -> None:
@@ -63,6 +73,7 @@ class LongPolls:
         self._job_has_news = job_has_news
         self._has_verdict = has_verdict
         self._loop_has_events = loop_has_events
+        self._is_building = is_building
         self._holds_max = holds_max
         self._lock = threading.Lock()
         self._open: set[LongPoll] = set()
@@ -77,6 +88,10 @@ class LongPolls:
             return self._hold(body.job_id, body.hold_s, partial(self._loop_has_events, body))
         if isinstance(body, GetCheck):
             return self._hold(body.check_id, body.hold_s, partial(self._has_verdict, body.check_id))
+        if isinstance(body, BuildBlocks):
+            return self._hold(body.name, body.hold_s, lambda: not self._is_building(body.name))
+        if isinstance(body, AttendParts):
+            return self._hold(body.script_id, body.hold_s, lambda: False, CUT_OFF_S_MAX)
         if isinstance(body, AttendLoop):
             name = name_attendance(body.job_id, body.link)
             return self._hold(

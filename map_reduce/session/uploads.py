@@ -1,0 +1,160 @@
+"""Sends a script's large data to a cluster once. ``blocks/spreading.py`` decides how."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, partial
+
+from map_reduce.blocks.client_transfer import BULK_TIMEOUT_S, OutgoingBlock, Upload
+from map_reduce.blocks.service import RingBlocks
+from map_reduce.blocks.spreading import SendParts, Spread, Spreader
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import LARGE_BYTES_MIN, AttendParts, BlockRef, Message, Ping, names
+from map_reduce.messages.identifiers import DIGEST_BYTES, Member, digest_of
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
+from map_reduce.pickling.buffers import locate_buffers
+from map_reduce.session.attendance import ATTEND_S, Attendance
+from map_reduce.transport.effects import AskAll
+from map_reduce.transport.peers import Peers, perform
+from map_reduce.transport.threads import map_at_once, try_start_thread
+
+log = logging.getLogger(__name__)
+
+_Parts = list[tuple[BlockRef, memoryview]]
+
+
+class Uploads:
+    """The large uploads of one session. Safe to use from many threads."""
+
+    def __init__(self, peers: Peers, blocks: RingBlocks) -> None:
+        self._peers = peers
+        self._blocks = blocks
+        self._script_id = os.urandom(32).hex()
+        self._spreader = Spreader(self._script_id)
+        self._lock = threading.Lock()
+        self._attendances: dict[Member, Attendance] = {}
+        self._closed = threading.Event()
+
+    def store(self, blocks: Mapping[BlockRef, bytes], *, are_functions: bool) -> int:
+        """Store blocks on the ring, and return how many of their bytes had to be sent. Raises as
+        ``RingBlocks.put``."""
+        spread = Spread({}, sum(ref.size_bytes for ref in blocks))
+        with suppress(Unreachable):  # the lookups are repeated below
+            groups = {ref: self._blocks.group(ref) for ref in blocks}
+            parts = {ref: self._cut(blocks[ref], ref.digest, are_functions) for ref in blocks}
+            spread = self._spread(parts, groups)
+        self._blocks.put_all(blocks, spread.holders)
+        return spread.sent_bytes
+
+    def offer(self, data: bytes, *, are_functions: bool) -> Callable[[Member], str | None]:
+        """Return a function that gets a loop's data to a node. It returns a name for
+        ``KeptParts.take``, or None if the node has not got the data. Many threads can call it."""
+        turn = threading.Lock()
+        has_keeper = threading.Event()
+
+        @cache
+        def cut() -> tuple[bytes, _Parts]:
+            digest = digest_of(data)
+            return digest, self._cut(data, digest, are_functions)
+
+        def spread(member: Member) -> str | None:
+            digest, parts = cut()
+            ref = BlockRef(names.kept(self._script_id, os.urandom(DIGEST_BYTES)), len(data), digest)
+            if not self._spread({ref: parts}, {ref: [member]}).holders[ref]:
+                return None
+            has_keeper.set()
+            return ref.name
+
+        def give(member: Member) -> str | None:
+            with turn:  # the other nodes wait until they can fetch from the first
+                if not has_keeper.is_set():
+                    return spread(member)
+            return spread(member)
+
+        return give
+
+    def close(self) -> None:
+        """Let the nodes free all parts."""
+        with self._lock:
+            self._closed.set()
+            for attendance in self._attendances.values():
+                attendance.drop()
+
+    def _cut(self, data: bytes, digest: bytes, are_functions: bool) -> _Parts:
+        cuts = _cut_at_arrays(data) if are_functions else []
+        parts = []
+        for start, end in itertools.pairwise([0, *cuts, len(data)]):
+            content = memoryview(data)[start:end]
+            own = digest_of(content) if cuts else digest
+            parts.append((BlockRef(names.kept(self._script_id, own), len(content), own), content))
+        return parts
+
+    def _spread(
+        self, blocks: Mapping[BlockRef, _Parts], groups: Mapping[BlockRef, Sequence[Member]]
+    ) -> Spread:
+        parts = {ref: [part for part, _ in own] for ref, own in blocks.items()}
+        contents = dict(itertools.chain(*blocks.values()))
+        members = [*{member for group in groups.values() for member in group}]
+        present = {*itertools.compress(members, map_at_once(self._attend, members))}
+        reachable = {ref: [at for at in group if at in present] for ref, group in groups.items()}
+        return perform(self._spreader.spread(parts, reachable), partial(self._execute, contents))
+
+    def _execute(
+        self, contents: Mapping[BlockRef, memoryview], effect: SendParts | AskAll
+    ) -> object:
+        if isinstance(effect, AskAll):
+            asked = effect.messages
+            replies = map_at_once(lambda at: self._ask(at, asked[at], BULK_TIMEOUT_S), [*asked])
+            return dict(zip(asked, replies, strict=True))
+
+        def load(part: BlockRef, offset: int, length_bytes: int) -> bytes:
+            return bytes(contents[part][offset : offset + length_bytes])
+
+        receivers = effect.receivers
+        blocks = [OutgoingBlock(part, partial(load, part), [at]) for part, at in receivers.items()]
+        return Upload(self._peers, blocks, is_retry=False).finish()
+
+    def _ask(
+        self, node: Member, message: Message, timeout_s: float | None = None
+    ) -> Message | None:
+        try:
+            return self._peers.send(node.address, message, timeout_s)
+        except ClusterError as error:
+            log.info("%s takes no part in an upload: %s", node, error)
+            return None
+
+    def _attend(self, member: Member) -> bool:
+        """Show a node that this script exists. Returns whether the node seems to answer."""
+        is_silent = self._peers.is_silent(member.address)
+        if not is_silent and self._renew(member):
+            return True
+        # This request leaves a connection to attend with.
+        answers = self._ask(member, Ping(), None if is_silent else BULK_TIMEOUT_S) is not None
+        self._renew(member)
+        return answers
+
+    def _renew(self, member: Member) -> bool:
+        with self._lock:
+            if not self._attendances:
+                name = "map-reduce-uploads"
+                try_start_thread(threading.Thread(target=self._stay, name=name, daemon=True))
+            new = Attendance(self._peers, member, AttendParts(self._script_id, CUT_OFF_S_MAX))
+            return not self._closed.is_set() and self._attendances.setdefault(member, new).renew()
+
+    def _stay(self) -> None:
+        while not self._closed.wait(ATTEND_S):
+            for member in [*self._attendances]:
+                self._ask(member, Ping(), BULK_TIMEOUT_S)
+                self._renew(member)
+
+
+def _cut_at_arrays(functions: bytes) -> list[int]:
+    """Return the borders that make large arrays the same parts, whichever functions use them."""
+    spans = locate_buffers(functions)
+    large = [span for span in spans if span[1] - span[0] >= LARGE_BYTES_MIN]
+    return sorted({*itertools.chain(*spans[:1], *large)})

@@ -1,0 +1,69 @@
+"""Simulate a script that sends each part of its blocks once, as ``session/uploads.py`` does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from map_reduce.blocks.spreading import HOLD_S, SendParts, Spreader
+from map_reduce.blocks.transfer import StoreResult, is_acknowledged, send, too_few_copies
+from map_reduce.errors import ClusterError
+from map_reduce.messages import BlockRef, names
+from map_reduce.messages.identifiers import Member, digest_of
+from map_reduce.ring.placement import replica_group
+from map_reduce.testing.virtual_cluster.world import VirtualProcess
+from map_reduce.transport import Procedure, translated
+from map_reduce.transport.effects import AskAll
+from simulation.blocks.user import PIECE_TIMEOUT_S, BlockUser, TransferRules
+
+SCRIPT_ID = "script"
+PART_BYTES = 24
+
+
+class UploadingScript:
+    """The script. ``reused`` counts the blocks for which it had to send nothing."""
+
+    def __init__(self, rules: TransferRules) -> None:
+        self._rules = rules
+        self._spreader = Spreader(SCRIPT_ID)
+        self.reused = 0
+
+    def store(
+        self, line: Procedure[tuple[Member, ...]], ref: BlockRef, data: bytes
+    ) -> VirtualProcess[StoreResult]:
+        """Store a block on the line of its name."""
+        group = replica_group((yield from line), self._rules.replicas)
+        contents = [data[at : at + PART_BYTES] for at in range(0, len(data), PART_BYTES)]
+        parts = [
+            BlockRef(names.kept(SCRIPT_ID, digest_of(content)), len(content), digest_of(content))
+            for content in contents
+        ]
+        grant = partial(self._grant, dict(zip(parts, contents, strict=True)))
+        spread = yield from translated(self._spreader.spread({ref: parts}, {ref: [*group]}), grant)
+        holders = spread.holders[ref]
+        self.reused += len(holders) == len(group) and not spread.sent_bytes
+        for member in group:
+            if member not in holders and (yield from self._send(ref, data, member)):
+                holders.append(member)
+        if not is_acknowledged(group, holders):
+            raise too_few_copies(ref, holders, group, [])
+        return StoreResult(group, tuple(holders))
+
+    def _grant(
+        self, contents: Mapping[BlockRef, bytes], effect: SendParts | AskAll
+    ) -> VirtualProcess[object]:
+        if isinstance(effect, AskAll):
+            return (yield effect._replace(timeout_s=HOLD_S + PIECE_TIMEOUT_S))
+        unsent = []
+        for part, member in effect.receivers.items():
+            if not (yield from self._send(part, contents[part], member)):
+                unsent.append(part)
+        return unsent
+
+    def _send(self, ref: BlockRef, data: bytes, member: Member) -> VirtualProcess[bool]:
+        sending = send(ref, member, piece_bytes=self._rules.piece_bytes)
+        try:
+            yield from translated(sending, BlockUser(data).grant)
+        except ClusterError:
+            return False
+        return True
