@@ -56,6 +56,7 @@ from map_reduce.messages.loops import (
     OrderLoop,
     PutData,
     ShowLoop,
+    TakeLoopData,
     name_attendance,
 )
 from map_reduce.messages.orders import AllowCalls, StopAttempt
@@ -110,6 +111,7 @@ class LenderHooks(NamedTuple):
         loop_ended: takes the last state of a loop that was shown here, and whether to announce it.
         open_writer: returns what stores the answers of the loop with this id and these calls.
         open_reader: returns what finds the answers under a key of the cache.
+        take_kept: moves a script's upload to a path, and returns whether it was still there.
     """
 
     on_events: Callable[[str], None]
@@ -119,6 +121,7 @@ class LenderHooks(NamedTuple):
     loop_ended: Callable[[PastJob, bool], None]
     open_writer: Callable[[str, CallWork], AnswerWriter]
     open_reader: Callable[[str], AnswerReader]
+    take_kept: Callable[[str, Path], bool] | None = None
 
 
 class Lender:
@@ -145,6 +148,7 @@ class Lender:
         """Return the handler of each request of a loop's script."""
         return {
             OrderLoop: self._order,
+            TakeLoopData: self._take,
             GetLoopEvents: self._get_events,
             GetLoopData: self._get_data,
             AttendLoop: lambda message: Done(),
@@ -352,11 +356,27 @@ class Lender:
             case EndLoop():
                 self.end(loop.job_id, LEFT, notifies_others=True)
 
+    def _take(self, message: TakeLoopData) -> Message:
+        loop = self._find(message.job_id, message.link, message.ordered)
+        if isinstance(loop, Message):
+            return loop
+        take_kept = self._hooks.take_kept
+        with loop.ordering:
+            if message.name not in loop.files:  # or the message is repeated
+                if take_kept is None or not take_kept(message.kept, path := self._name_file()):
+                    return No("the node no longer keeps that upload")
+                self._keep(loop, message.name, path)
+        return Done()
+
+    def _name_file(self) -> Path:
+        """No file's name begins with that of another one."""
+        self._folder.mkdir(exist_ok=True)
+        return self._folder / f"loop-{next(self._file_numbers)}.data"
+
     def _put(self, loop: LentLoop, order: PutData) -> None:
         try:
-            if order.name not in loop.files:  # no file's name begins with that of another one
-                self._folder.mkdir(exist_ok=True)
-                loop.files[order.name] = self._folder / f"loop-{next(self._file_numbers)}.data"
+            if order.name not in loop.files:
+                loop.files[order.name] = self._name_file()
             with loop.files[order.name].open("ab") as file:
                 file.write(order.data)
         except OSError as error:

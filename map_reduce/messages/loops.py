@@ -61,6 +61,17 @@ class OrderLoop(ClientRequest, frozen=True):
     orders: tuple[LoopOrder, ...]
 
 
+class TakeLoopData(ClientRequest, frozen=True):
+    """Use the ``kept`` upload (``blocks/kept.py``) as the data with this name, in place of
+    :class:`PutData`. ``ordered`` is as in :class:`GetLoopEvents`. -> Done, No, LoopOver, NoJob"""
+
+    job_id: str
+    link: Count
+    ordered: Count
+    name: DataName
+    kept: str
+
+
 class LoopCapacity(Response, frozen=True):
     """The node's capacity, which all its jobs and loops share."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.jobs.executor.printed_lines import PrintedLines
@@ -41,10 +42,12 @@ class RingHooks(NamedTuple):
     Attributes:
         refusal: returns why its disk cannot take data now, or "".
         announce: tells all nodes the id of a loop that has ended, and its line in the history.
+        take_kept: as in :class:`LenderHooks`.
     """
 
     refusal: Callable[[], str]
     announce: Callable[[str, bytes], None]
+    take_kept: Callable[[str, Path], bool] | None
 
 
 def open_lending(
@@ -78,7 +81,14 @@ def open_lending(
 
     refusal = str if ring is None else ring.refusal
     hooks = LenderHooks(
-        changes.note, refusal, printed.add, done.attempt_ended, note_end, open_writer, open_reader
+        changes.note,
+        refusal,
+        printed.add,
+        done.attempt_ended,
+        note_end,
+        open_writer,
+        open_reader,
+        None if ring is None else ring.take_kept,
     )
     gpus, folder = len(find_gpus(config.gpus)), workers.scratch.path / "fetched"
     return LendingParts(Lender(workers.pool, gpus, folder, hooks), history, printed, done, changes)

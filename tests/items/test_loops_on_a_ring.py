@@ -9,11 +9,14 @@ from waiting import eventually, take_time
 
 from map_reduce.client.items import driver, links
 from map_reduce.errors import JobCancelledError, Unreachable
+from map_reduce.session.uploads import Uploads
 from map_reduce.testing import ChaosCluster
+from map_reduce.transport import wire
 
 pytestmark = pytest.mark.long
 
 ITEMS = 60
+MODEL_BYTES = 3 << 20
 
 
 @pytest.fixture(scope="module")
@@ -89,15 +92,54 @@ def test_an_unexpected_error_of_a_link_ends_the_loop(cluster, monkeypatch):
         list(server.map(abs, range(9)))
 
 
+@pytest.fixture
+def sent(monkeypatch):
+    """The sizes of the messages that the script sends."""
+    sizes, encode = [], wire._encode
+
+    def record(*arguments):
+        sizes.append(len(data := encode(*arguments)))
+        return data
+
+    monkeypatch.setattr(wire, "_encode", record)
+    return sizes
+
+
+def test_a_model_leaves_the_script_once_until_it_changes(cluster, sent):
+    model = pytest.importorskip("numpy").ones(MODEL_BYTES, "u1")
+
+    def predict(weights, number):
+        take_time(0.02)
+        return int(weights[number])
+
+    with cluster.server() as server:
+        assert sum(server.map(lambda n: predict(model, n), range(12))) == 12
+        assert sum(server.map(lambda n: -predict(model, n), range(12), concurrency=6)) == -12
+        with server.executor() as pool:
+            assert pool.submit(predict, model, 0).result() == 1
+            assert 1 < sum(sent) / MODEL_BYTES < 1.5
+            model[0] = 7
+            assert pool.submit(predict, model, 0).result() == 7
+
+
+@pytest.mark.parametrize("kept", [None, "freed"])
+def test_a_model_that_nodes_do_not_keep_is_sent_to_each(cluster, monkeypatch, kept):
+    model = b"m" * MODEL_BYTES
+    monkeypatch.setattr(Uploads, "offer", lambda *_, **__: lambda member: kept)
+    with cluster.server() as server:
+        assert [*server.map(lambda byte: model.count(byte), [b"m", b"n"])] == [MODEL_BYTES, 0]
+
+
 def check_each_result_comes_once(cluster, gate, disturb):
     """Run three loops side by side, and disturb the ring when one is in its middle."""
     wait, folder = gate.waiter(), gate.path.parent
+    model = bytes(MODEL_BYTES)
 
     def work(number):
         if number >= ITEMS // 2:
             (folder / "middle").touch()
             wait()
-        return number
+        return number + model[number]
 
     with cluster.server() as server, server.executor() as pool, ThreadPoolExecutor(3) as threads:
         loops = [

@@ -36,6 +36,7 @@ from map_reduce.messages.loops import (
     LoopOver,
     OrderLoop,
     PutData,
+    TakeLoopData,
     name_attendance,
 )
 from map_reduce.messages.orders import AllowCalls, StopAttempt
@@ -112,6 +113,7 @@ class FakeNode:
             loop_ended=lambda job, notifies_others: self.history.append(job),
             open_writer=lambda job_id, calls: self.writer,
             open_reader=lambda key: pytest.fail("these loops have no stored answers"),
+            take_kept=lambda name, path: (folder / name).exists() and (folder / name).rename(path),
         )
         self.lender = Lender(self.pool, 1, folder, hooks)
 
@@ -160,6 +162,16 @@ def test_a_repeated_message_is_carried_out_once(node):
     for number in (0, 0, 1, 0, 1):
         assert node.order(number, PUT_CODE, start(number)) == CAPACITY
     assert (node.tasks, node.files) == ([0, 1], [b"codecode"])
+
+
+def test_an_upload_is_taken_once_and_ends_with_its_loop(node):
+    take = TakeLoopData(JOB, 1, 0, CODE.name, "upload")
+    assert isinstance(node.ask(take), No)
+    (node.folder / "upload").write_bytes(b"code")
+    assert node.ask(take) == node.ask(take) == Done()
+    assert node.order(0, start(0)) == CAPACITY
+    node.lender.end(JOB)
+    assert node.files == []
 
 
 def test_a_node_that_lacks_earlier_messages_says_so(node):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import NamedTuple
 
 from map_reduce.messages import names
-from map_reduce.messages.identifiers import UNCHECKED
+from map_reduce.messages.identifiers import UNCHECKED, Member
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import Functions, SideInput
 
@@ -15,7 +16,13 @@ NAME_BYTES = 8
 
 class SharedBytes:
     """Bytes that nodes keep for as long as this object lives. Tasks find their file by ``name``:
-    see ``RunningTask``."""
+    see ``RunningTask``.
+
+    Attributes:
+        give: from ``Uploads.offer``, if the nodes of a cluster are to pass the bytes on.
+    """
+
+    give: Callable[[Member], str | None] | None = None
 
     def __init__(self, data: bytes) -> None:
         self.data = data

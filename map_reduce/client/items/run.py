@@ -27,6 +27,7 @@ from map_reduce.loops.batches import BatchScheduler
 from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
 from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.blocks import LARGE_BYTES_MIN
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member
@@ -37,6 +38,10 @@ from map_reduce.pickling.results import read_result_lists
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import pickle_items, unpickle_next
 from map_reduce.system.names import user_name
+
+NEW_ARGUMENT_BYTES_MIN = 8 << 20
+"""A smaller array that appears during a loop is not kept until a second batch needs it. If each
+call has its own array, keeping them would cost more round trips than sending them."""
 
 INLINE_BYTES_MAX = 4 << 10
 """A larger batch is a file on its node, which all attempts at its items read."""
@@ -207,6 +212,8 @@ class LoopRun:
         functions, side_inputs = needs.refer(self.id)
         common, batches = (needs.code, *needs.shared), []
         for shared in common:
+            if shared.give is None and not self._session.is_embedded:
+                self._offer(shared, is_code=shared is needs.code)
             self._data.setdefault(shared.name, shared)
         for chunk, digest in zip(chunks, digests, strict=True):
             split: InlineItems | BlockItems = chunk
@@ -220,6 +227,12 @@ class LoopRun:
             self._bytes_added += len(chunk.data)
         self._batches_added += len(batches)
         self._driver.call_soon(partial(self._scheduler.add, *batches))
+
+    def _offer(self, shared: SharedBytes, *, is_code: bool) -> None:
+        """Let the nodes keep large data, and pass it on to each other."""
+        is_new_argument = self._batches_added and not is_code and shared.name not in self._data
+        if len(shared.data) >= (NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN):
+            shared.give = self._session.uploads.offer(shared.data, are_functions=is_code)
 
     def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:
         """Return the new outcomes; none if the time is over, or the update had none.
