@@ -20,12 +20,13 @@ from faults import pausing_job
 from faults.pausing_job import PausePoints
 from map_reduce.blocks.anti_entropy import compare_arc
 from map_reduce.blocks.inventory import Arc, Inventory
+from map_reduce.blocks.spreading import SendParts
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.status import cluster_status
 from map_reduce.errors import ClusterError, MapReduceError, NoNodeError
 from map_reduce.messages import names
-from map_reduce.messages.identifiers import distance, identifier_of
+from map_reduce.messages.identifiers import Address, distance, identifier_of
 from map_reduce.session.cluster import Session
 from map_reduce.testing import ChaosCluster, ChaosNode
 from map_reduce.transport.peers import perform
@@ -41,11 +42,16 @@ VICTIMS = (
     "all but one",
     "majority",
 )
-MOMENTS = ("submit", "map", "between", "reduce", "commit", "fetch")
-STOPS = {"between": "last map"}
+MOMENTS = ("submit", "relay", "shared", "map", "between", "reduce", "commit", "fetch")
+STOPS = {"shared": "map", "between": "last map"}
 """The point of ``pausing_job.py`` at which the job waits, if it differs from the moment's name."""
 
 NONE = {
+    **{
+        (victim, "relay"): "there is no job yet"
+        for victim in ("worker", "node", "master", "output", "client")
+    },
+    ("client", "shared"): "the client process runs only one job",
     ("worker", "submit"): "no task runs yet",
     ("worker", "fetch"): "no task runs any more",
     ("output", "submit"): "there is no map output yet",
@@ -54,13 +60,13 @@ NONE = {
 }
 """Cells without a victim."""
 
-AFTER_S_MAX = {"between": 0.15, "commit": 0.15}
+AFTER_S_MAX = {"relay": 0.01, "between": 0.15, "commit": 0.15}
 """At these moments the job continues first, and its victim dies up to this much later."""
 
 NODES = 5
-SETTINGS = {"MR_RECORD_MOVE_AFTER": "3", "MR_LOG_LEVEL": "DEBUG"}
+SETTINGS = {"MR_RECORD_MOVE_AFTER": "3", "MR_LOG_LEVEL": "DEBUG", "MR_COMPRESSION": "2"}
 """Records are moved off a dead node after 3 s instead of 30 s, because the table is long. The log
-is only kept for jobs that failed."""
+is only kept for jobs that failed. Data is compressed, as on several machines."""
 
 QUICKLY = {"MR_RECORD_MOVE_AFTER": "1", "MR_DEAD_AFTER": "1"}
 """If four nodes die one after another, the ring heals faster, so the next one can die sooner."""
@@ -83,12 +89,14 @@ class ClientThread:
     Attributes:
         results: the results, if the job has ended with any.
         error: the reason if there are none.
+        keepers: at the moment "relay", the nodes that have got the input from the client.
     """
 
-    def __init__(self, cluster: ChaosCluster, at: PausePoints, *, submit_slowly: bool) -> None:
+    def __init__(self, cluster: ChaosCluster, at: PausePoints, moment: str) -> None:
         self._cluster = cluster
         self._at = at
-        self._submit_slowly = submit_slowly
+        self._moment = moment
+        self.keepers: list[Address] = []
         self.job: Any = None
         self.results: dict[str, str] | None = None
         self.error = ""
@@ -96,13 +104,36 @@ class ClientThread:
         self._thread.start()
 
     def _run(self) -> None:
-        data: Any = pausing_job.Input(self._at) if self._submit_slowly else pausing_job.items()
+        data: Any = pausing_job.Input(self._at) if self._moment == "submit" else pausing_job.items()
         try:
             with self._cluster.server() as server:
-                self.job = server.startup(data, *pausing_job.functions(self._at))
+                self.job = self._submit(server, data)
                 self.results = pausing_job.texts(self.job.result(RESULT_S_MAX))
         except Exception as error:  # noqa: BLE001  # any error is an outcome of the job
             self.error = f"{type(error).__name__}: {error}"
+
+    def _submit(self, server: Any, data: Any) -> Any:
+        if self._moment == "relay":
+            self._pause_before_relay(server._session.uploads)
+        if self._moment != "shared":
+            return server.startup(data, *pausing_job.functions(self._at))
+        gate = PausePoints(Path(tempfile.mkdtemp(dir=self._at.folder)), "last map", os.getpid())
+        other = server.startup(data, *pausing_job.functions(gate))
+        job = server.startup(data, *pausing_job.functions(self._at))
+        other.cancel()
+        return job
+
+    def _pause_before_relay(self, uploads: Any) -> None:
+        execute = uploads._execute
+
+        def pause(contents: object, effect: object) -> object:
+            if isinstance(effect, SendParts):
+                self.keepers += (member.address for member in effect.receivers.values())
+            else:
+                self._at.reach("relay")
+            return execute(contents, effect)
+
+        uploads._execute = pause
 
     @property
     def ended(self) -> bool:
@@ -259,7 +290,7 @@ class KillRunner:
         if victim == "client":
             running = ClientProcess(self._cluster, at)
         else:
-            running = ClientThread(self._cluster, at, submit_slowly=moment == "submit")
+            running = ClientThread(self._cluster, at, moment)
         self._running = running
         self._await_point(running, at, moment)
         kill = self._choose_kill(victim, running, at)
@@ -281,8 +312,10 @@ class KillRunner:
     def _await_point(
         self, running: ClientThread | ClientProcess, at: PausePoints, moment: str
     ) -> None:
-        marks_needed = NODES if moment in ("map", "reduce") else 1
+        marks_needed = NODES if moment in ("shared", "map", "reduce") else 1
         self._await(lambda: len(at.marks()) >= marks_needed, running, f"the job comes to {moment}")
+        if moment == "shared":
+            self._await(lambda: running.job is not None, running, "the other job is cancelled")
         if moment == "between":
             self._await(
                 lambda: (
@@ -322,7 +355,10 @@ class KillRunner:
             return self._kill_all_but_one
         if victim == "majority":
             return lambda: self._kill_majority(running, at)
-        node = self._node(victim, at)
+        if isinstance(running, ClientThread) and running.keepers:
+            node = cluster.node_at(self.draw.choice(running.keepers))
+        else:
+            node = self._node(victim, at)
         return lambda: cluster.kill(node)
 
     def _kill_all_but_one(self) -> None:
@@ -378,7 +414,9 @@ class KillRunner:
         return min(nodes, key=lambda node: distance(place, node.address.identifier))
 
     def _job_id(self, access: Session) -> str:
-        """Return the id of the only job whose blocks are on the ring."""
+        """Return the id of the job. Before its submission, only its blocks tell it."""
+        if self._running is not None and self._running.job is not None:
+            return str(self._running.job.id)
         for member in access.members():
             everything = Arc(member.identifier, member.identifier)
             listed = perform(compare_arc(member, everything, Inventory()), access.peers.ask)

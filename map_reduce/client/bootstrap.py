@@ -190,8 +190,8 @@ def _connect(found: ClusterLocation, address: str | None, certs: str | Path | No
         from map_reduce.server.configs import NodeConfig
         from map_reduce.session.cluster import connect_to_location
 
-        packing = bool(NodeConfig.from_environment().compression)
-        session = connect_to_location(found, address, certs, packing=packing)
+        compression = NodeConfig.from_environment().compression
+        session = connect_to_location(found, address, certs, compression=compression)
     with contextlib.suppress(ClusterError):
         session.members()  # learns the other nodes, in case this one dies
     return session

@@ -11,7 +11,7 @@ Nodes and clients talk over Pyro4. A node in a script needs no network (``standa
       pyro_server.py       the answering side, with its limits
       handshake.py         the first messages on a connection, which prove who is calling
       protocol_version.py  the protocol's number, and which versions work together
-      channel.py           frames over one socket; see ``frame_body.py`` and ``compression.py``
+      channel.py           frames over one socket; see ``frame_body.py``
     wire.py              messages as bytes; ``roles.py`` says who may send which
     credentials.py       tokens and certificates; ``authority.py`` and ``certificates.py`` make them
     threads.py           background threads; ``lanes.py`` limits them for each peer

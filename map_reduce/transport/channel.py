@@ -33,10 +33,10 @@ from typing import Any, NamedTuple
 from Pyro4 import errors as pyro_errors
 from Pyro4 import message
 
-from map_reduce.errors import ProtocolError
-from map_reduce.transport import compression
+from map_reduce.errors import BlockCorruptError, ProtocolError
 from map_reduce.transport.frame_body import CALL_NAMES_BYTES_MAX, SERIALIZER_ID
 from map_reduce.transport.wire import MESSAGE_BYTES_MAX
+from map_reduce.util.compression import compress, decompress
 
 BODY_BYTES_MAX = MESSAGE_BYTES_MAX + CALL_NAMES_BYTES_MAX
 FIRST_STEP_BYTES = 256 * 1024
@@ -47,6 +47,7 @@ JOINED_BYTES_MAX = 16 * 1024
 DEADLINE_SLACK_S = 0.01
 """How late a frame's deadline can be noticed."""
 
+_LENGTH_BYTES = 4  # of the original length, with which a compressed body begins
 _HEADER_BYTES = message.Message.header_size
 
 
@@ -76,7 +77,8 @@ class Channel:
         self.sock = sock
         self._was_cut = False
         self._deadline = self._timeout_set_at = 0.0  # of the socket's timeout, and when it was set
-        self._compressor: compression.FrameCompressor | None = None
+        self._allowed_flags = 0
+        self._compresses = False
         self._set_options()
 
     def _set_options(self) -> None:
@@ -137,9 +139,14 @@ class Channel:
             raise ConnectionLost("the peer closed the connection", midway=False)
         return byte
 
-    def enable_compression(self, compressor: compression.FrameCompressor) -> None:
-        """Accept compressed frames from here on, and send them if the network is slow."""
-        self._compressor = compressor
+    def enable_compression(self, *, sends: bool) -> None:
+        """Accept compressed frames from here on. With ``sends``, compress those that shrink.
+
+        That is for the link of a script, whose functions, and the items and results of whose
+        loops, are in no compressed block.
+        """
+        self._allowed_flags = message.FLAGS_COMPRESSED
+        self._compresses = sends
 
     def certificate(self) -> dict[str, Any] | None:
         """The other end's certificate, once :meth:`encrypt` has checked it; None if OpenSSL accepts
@@ -159,10 +166,10 @@ class Channel:
             ConnectionLost: the connection is gone.
         """
         flags = 0
-        if self._compressor is not None:
-            packed = self._compressor.pack(self.sock, head, body)
-            if packed is not None:
-                flags, head, body = message.FLAGS_COMPRESSED, b"", packed
+        if self._compresses and (compressed := compress(head + body)):
+            flags = message.FLAGS_COMPRESSED
+            head = (len(head) + len(body)).to_bytes(_LENGTH_BYTES, "little")
+            body = compressed
         frame = message.Message(kind, b"", SERIALIZER_ID, flags, sequence)
         frame.data_size = len(head) + len(body)
         parts = [memoryview(frame.to_bytes() + head), memoryview(body)]
@@ -212,7 +219,7 @@ class Channel:
             raise ProtocolError(f"not a Pyro4 frame: {error}") from error
         if (
             frame.type not in kinds
-            or frame.flags not in (0, 0 if self._compressor is None else message.FLAGS_COMPRESSED)
+            or frame.flags not in (0, self._allowed_flags)
             or frame.serializer_id != SERIALIZER_ID
             or frame.annotations_size != 0
             or not 0 <= frame.data_size <= body_bytes_max
@@ -224,7 +231,7 @@ class Channel:
             )
         body = self._receive_body(frame.data_size, deadline)
         if frame.flags:
-            body = compression.decompress_frame(body, body_bytes_max)
+            body = _decompress_frame(body, body_bytes_max)
         return Frame(frame.type, frame.seq, body)
 
     def frame_begins(self) -> None:
@@ -296,3 +303,13 @@ class Channel:
         if deadline != self._deadline or now > self._timeout_set_at + DEADLINE_SLACK_S:
             self._deadline, self._timeout_set_at = deadline, now
             self.sock.settimeout(deadline - now)
+
+
+def _decompress_frame(body: bytearray, size_bytes_max: int) -> bytearray:
+    size_bytes = int.from_bytes(body[:_LENGTH_BYTES], "little")
+    if size_bytes > size_bytes_max:
+        raise ProtocolError(f"a frame of more than {size_bytes_max} bytes after decompression")
+    try:
+        return bytearray(decompress(memoryview(body)[_LENGTH_BYTES:], size_bytes, "a frame"))
+    except BlockCorruptError as error:
+        raise ProtocolError(str(error)) from error

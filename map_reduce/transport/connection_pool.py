@@ -44,7 +44,6 @@ from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
 from map_reduce.system.processes import at_fork
 from map_reduce.transport import wire
 from map_reduce.transport.channel import Channel, ConnectionLost, Frame
-from map_reduce.transport.compression import LinkSpeeds
 from map_reduce.transport.credentials import Credentials
 from map_reduce.transport.frame_body import METHOD, OBJECT_ID, call_head, read_result
 from map_reduce.transport.handshake import CONTROL, BulkPlane, greet_daemon
@@ -62,9 +61,6 @@ SURPLUS_IDLE_S_MAX = 10.0
 
 PATIENT_CONNECT_S_MAX = 1.0
 """The time to connect for a patient greeting. The system of a slow peer accepts at once."""
-
-SSH_GREETING_TRIPS = 3
-"""The round trips of a greeting through ssh: for its channel, for TLS, and for the welcome."""
 
 UNANSWERED_MAX, UNANSWERED_BYTES_MAX = 128, 2 << 20
 """Requests of a series that are under way. Two pieces of a block fill the window of ssh, and more
@@ -180,10 +176,10 @@ class ConnectionPool:
         credentials: Credentials,
         idle_connections_max: int,
         idle_s_max: float,
-        link_speeds: LinkSpeeds,
+        compresses: bool,
         dialer: Dialer | None = None,
     ) -> None:
-        self._link_speeds = link_speeds
+        self.compresses = compresses
         self._credentials = credentials
         self._dialer = dialer or DirectDialer()
         self._idle_max = idle_connections_max
@@ -284,7 +280,7 @@ class ConnectionPool:
             greeting.ended.set()
 
     def _greet(self, connection: Connection, plane: str, deadline: float) -> Connection:
-        address, start_s = connection.address, time.monotonic()
+        address = connection.address
         try:
             with self._lock:
                 self._busy.add(connection)
@@ -295,8 +291,8 @@ class ConnectionPool:
             )
             if plane != CONTROL:
                 is_direct = connection.sock.family in (socket.AF_INET, socket.AF_INET6)
-                ssh_s = 0.0 if is_direct else (time.monotonic() - start_s) / SSH_GREETING_TRIPS
-                connection.enable_compression(self._link_speeds.compressor(address.host, ssh_s))
+                is_local = is_direct and address.is_loopback
+                connection.enable_compression(sends=self.compresses and not is_local)
         except BaseException:  # this is the only place that can free the socket
             self.drop(connection)
             raise
@@ -373,9 +369,6 @@ class ConnectionPool:
         if self._process == os.getpid():
             return
         inherited = [*self._idle.values(), *self._busy]
-        self._link_speeds = LinkSpeeds(
-            packing=self._link_speeds.packing
-        )  # its lock may be held for ever
         self._reset()
         for connection in inherited:
             connection.sock.close()  # not cut: the parent uses it

@@ -51,7 +51,6 @@ from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
 from map_reduce.system import IS_MACOS
 from map_reduce.transport import Handler, ToHold, wire
 from map_reduce.transport.channel import ConnectionLost
-from map_reduce.transport.compression import LinkSpeeds
 from map_reduce.transport.connection_pool import (
     Connection,
     ConnectionPool,
@@ -101,7 +100,7 @@ class PyroTransport:
         idle_s_max: seconds for which they are kept; less than ``limits.idle_s_max``.
         limits: times, and limits per address, of the answering side; by default those of
             ``ConnectionLimits.at`` the address that is listened on.
-        packing: whether bulk data is compressed if the network is slow (``compression.py``).
+        packing: whether bulk frames between a client and another machine are compressed.
         dialer: makes the connections to peers, and is closed with the transport; by default TCP.
     """
 
@@ -122,10 +121,8 @@ class PyroTransport:
         self._bulk_port = bulk_port
         self._handlers_max = (request_handlers_max, bulk_handlers_max)
         self._credentials = credentials
-        self._link_speeds = LinkSpeeds(packing=packing)
-        self._pool = ConnectionPool(
-            credentials, idle_connections_max, idle_s_max, self._link_speeds, dialer
-        )
+        self._packing = packing
+        self._pool = ConnectionPool(credentials, idle_connections_max, idle_s_max, packing, dialer)
         self._lock = threading.Lock()
         self._address: Address | None = None
         self._daemons: list[NodeDaemon] = []
@@ -171,7 +168,7 @@ class PyroTransport:
                     self._credentials,
                     plane=plane.instance,
                     welcome=PROTOCOL,
-                    link_speeds=self._link_speeds,
+                    compresses=self._packing,
                 ),
             ]
             if IS_MACOS:  # nobody knows a port that the system chose, and others could get it
@@ -189,6 +186,7 @@ class PyroTransport:
             if not self._daemons or self._loops or self._closed:
                 raise ConfigError("call serve() once, after listen() and before close()")
             self._pool.lasting_max = min(self._pool.lasting_max, LASTING_CONNECTIONS_MAX)
+            self._pool.compresses = False  # a node sends what workers and scripts have compressed
             for daemon in self._daemons:
                 sock = daemon.transportServer.sock
                 _accept_connections(sock, self._released.get(sock), self._address)

@@ -60,11 +60,10 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
 from map_reduce.transport import Handler, Hold, ToHold
 from map_reduce.transport.channel import Channel, ConnectionLost
-from map_reduce.transport.compression import LinkSpeeds
 from map_reduce.transport.credentials import Credentials
 from map_reduce.transport.frame_body import OBJECT_ID, RESULT_HEAD, read_call
-from map_reduce.transport.handshake import CallerRejected, authenticate_caller, send_text
-from map_reduce.transport.roles import Caller
+from map_reduce.transport.handshake import CONTROL, CallerRejected, authenticate_caller, send_text
+from map_reduce.transport.roles import Caller, Role
 from map_reduce.transport.wire import AwaitRequest, answer, request_hold
 
 log = logging.getLogger("map_reduce.transport")
@@ -360,8 +359,8 @@ core.expose(Rpc)
 class NodeDaemon(core.Daemon):  # type: ignore[misc]
     """A Pyro4 daemon that reads only our frames.
 
-    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. With
-    ``link_speeds``, frames can be compressed.
+    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. If it
+    ``compresses``, it does so for clients on other machines.
     """
 
     def __init__(
@@ -373,14 +372,14 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         *,
         plane: str,
         welcome: str,
-        link_speeds: LinkSpeeds | None = None,
+        compresses: bool = False,
     ) -> None:
         self._connections = ConnectionServer(listener, limits, name)
         self._limits = limits
         self._credentials = credentials
         self._plane = plane
         self._welcome = welcome
-        self._link_speeds = link_speeds
+        self._compresses = compresses
         self._to_hold: ToHold | None = None
         super().__init__(*listener.getsockname()[:2])
         self.objectsById.clear()  # removes Pyro.Daemon
@@ -412,8 +411,9 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         # Noted before the peer knows it, so that a welcomed peer counts as such.
         conn.enter(ConnectionStage.IDLE)
         send_text(conn, message.MSG_CONNECTOK, self._welcome, deadline)
-        if self._link_speeds is not None:
-            conn.enable_compression(self._link_speeds.compressor(conn.host))
+        if self._plane != CONTROL:
+            is_far = conn.caller.role is not Role.NODE and not Address(conn.host, 0).is_loopback
+            conn.enable_compression(sends=self._compresses and is_far)
         return True
 
     def handleRequest(self, conn: ServedChannel) -> None:

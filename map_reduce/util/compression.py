@@ -1,4 +1,4 @@
-"""Compresses the data that machines exchange (``docs/decisions/0066-data-is-compressed-once.md``).
+"""Compresses the data that machines exchange (``docs/decisions/0069-data-is-compressed-once.md``).
 
 The format is that of zlib, so a machine without ``isal`` reads and writes it too, only more slowly.
 """

@@ -53,6 +53,11 @@ def _text(index: int) -> Split:
     return BlockText(BlockRef("", 10 * RECORDS, b""), "", 0, index, TextFormat())
 
 
+def _compress(sizes: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the stored sizes of a map output. Only some outputs are compressed."""
+    return tuple(-(-size // 3) for size in sizes) if sum(sizes) % 3 else ()
+
+
 def _split_of(name: str) -> int:
     return int(name.rpartition("/")[2].partition(".")[0])
 
@@ -88,12 +93,13 @@ class SyntheticWork:
             if self._mixed and not work.again and attempt.task % 3 > 0:
                 self._useless.add(name)
             counts = Counts(len(records), 10 * len(records), wall_s=0.05 * len(records))
-            return MapOutput(name, sizes, counts)
+            return MapOutput(name, sizes, counts, stored_sizes=_compress(sizes))
         assert isinstance(work, ReduceWork | WholeWork)
         pieces = [[0, 0, RECORDS, partition] for partition in range(work.partitions)]
         if isinstance(work, ReduceWork):
             if useless := self._useless_to(work):
                 return Failed(Failure("ClusterError", "useless"), True, useless)
+            self._check_places(work)
             pieces = [
                 [_split_of(source.name), records.start, records.stop, partition]
                 for source in work.sources
@@ -101,6 +107,13 @@ class SyntheticWork:
                 for partition in range(work.first_partition, work.last_partition)
             ]
         return ReduceOutput(OutputPart(1, json.dumps(pieces).encode(), None), Counts(1, 1))
+
+    def _check_places(self, work: ReduceWork) -> None:
+        for source in work.sources:
+            name = source.name
+            sizes = partition_sizes(_split_of(name), work.partitions, self._records[name])
+            end = sum((_compress(sizes) or sizes)[: work.last_partition])
+            assert source.offset + source.length_bytes == end, f"wrong bytes of {name} are read"
 
     def _useless_to(self, work: ReduceWork) -> tuple[Source, ...]:
         useless = tuple(source for source in work.sources if source.name in self._useless)

@@ -65,7 +65,11 @@ def seeds_of(target: str) -> list[bytes]:
         "channel": [
             frame(4, calls[0]) + frame(1, b"hhello"),
             frame(5, b"b" + replies[0]),
-            frame(5, zlib.compress(b"b" + replies[0]), flags=2),
+            frame(
+                5,
+                (1 + len(replies[0])).to_bytes(4, "little") + zlib.compress(b"b" + replies[0]),
+                flags=2,
+            ),
         ],
         "greeting": [
             str(BulkPlane(4711, "7f3a")).encode(),

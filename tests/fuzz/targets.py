@@ -28,7 +28,6 @@ from map_reduce.records.paxos import Acceptor, Reply
 from map_reduce.server.discovery import decode_cluster_file
 from map_reduce.transport import wire
 from map_reduce.transport.channel import Channel, ConnectionLost
-from map_reduce.transport.compression import FrameCompressor
 from map_reduce.transport.credentials import identify_caller
 from map_reduce.transport.frame_body import read_call, read_greeting, read_result
 from map_reduce.transport.handshake import BulkPlane, CallerRejected, _check_hello
@@ -111,15 +110,15 @@ class PairChannel(Channel):
 
 def channel(data: bytes) -> None:
     """Frames over a socket, until the first that is refused; and where they may be deflated."""
-    _frames(data, None)
-    _frames(data, FrameCompressor(None))
+    _frames(data, may_be_compressed=False)
+    _frames(data, may_be_compressed=True)
 
 
-def _frames(data: bytes, compressor: FrameCompressor | None) -> None:
+def _frames(data: bytes, *, may_be_compressed: bool) -> None:
     ours, theirs = socket.socketpair()
     end = PairChannel(ours)
-    if compressor is not None:
-        end.enable_compression(compressor)
+    if may_be_compressed:
+        end.enable_compression(sends=False)
     with ours, theirs:
         theirs.sendall(data[: 1 << 16])
         theirs.shutdown(socket.SHUT_WR)

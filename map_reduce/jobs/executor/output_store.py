@@ -31,6 +31,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import PIECE_BYTES, UNCHECKED, new_digest
 from map_reduce.ring.placement import CHOICES
 from map_reduce.system.files import discard_file
+from map_reduce.util.compression import compress
 from map_reduce.workers.interface import OutputData
 
 INLINE_RESULT_BYTES_MAX = 8 << 10
@@ -53,7 +54,7 @@ class OutputStore:
         store: the node's own blocks.
         choose_name: chooses one of several names under which to store a number of bytes.
         digests: whether results need digests; see :class:`~map_reduce.blocks.service.RingBlocks`.
-        compresses: whether workers compress their output.
+        compresses: whether output is compressed: by its worker or, if it comes inline, here.
         no_room: returns why the node cannot store more output now, or "" if it can.
     """
 
@@ -86,7 +87,7 @@ class OutputStore:
             if part.ref is not None and isinstance(output, Path):
                 part = yield from self._put_file(order, part, output)
             elif isinstance(order.work, ReduceWork):
-                part = yield from _put_inline(
+                part = yield from self._put_inline(
                     _result_name(order, part), part, INLINE_RESULT_BYTES_MAX
                 )
             return msgspec.structs.replace(outcome, part=part)
@@ -123,10 +124,12 @@ class OutputStore:
         if isinstance(output, Path):
             part = yield from self._put_file(order, part, output)
         else:
-            part = yield from _put_inline(_result_name(order, part), part, KEPT_INLINE_BYTES_MAX)
+            part = yield from self._put_inline(
+                _result_name(order, part), part, KEPT_INLINE_BYTES_MAX
+            )
         if sample is not None:
             name = names.sample(order.attempt)
-            sample = yield from _put_inline(name, sample, KEPT_INLINE_BYTES_MAX)
+            sample = yield from self._put_inline(name, sample, KEPT_INLINE_BYTES_MAX)
         return KeptOutput(part, sample)
 
     def _put_file(self, order: StartAttempt, part: OutputPart, path: Path) -> Steps[OutputPart]:
@@ -137,6 +140,16 @@ class OutputStore:
         )
         yield PutFile(ref.stored, str(path))
         return msgspec.structs.replace(part, ref=ref)
+
+    def _put_inline(self, name: str, part: OutputPart, inline_bytes_max: int) -> Steps[OutputPart]:
+        """Move the bytes of a part to a block, if they are too many for the ledger."""
+        if len(part.inline) <= inline_bytes_max:
+            return part
+        compressed = compress(part.inline) if self.compresses else None
+        ref = yield StoreBlock(name, compressed or part.inline)
+        if compressed:
+            ref = msgspec.structs.replace(ref, plain_bytes=len(part.inline))
+        return msgspec.structs.replace(part, inline=b"", ref=ref)
 
     def discard(self, outcome: Outcome) -> None:
         """Delete this node's copies of the blocks that were stored for an outcome."""
@@ -178,11 +191,3 @@ def _digest_file(path: Path) -> bytes:
         while piece := file.read(PIECE_BYTES):
             digest.update(piece)
     return digest.digest()
-
-
-def _put_inline(name: str, part: OutputPart, inline_bytes_max: int) -> Steps[OutputPart]:
-    """Move the bytes of a part to a block, if they are too many for the ledger."""
-    if len(part.inline) <= inline_bytes_max:
-        return part
-    ref = yield StoreBlock(name, part.inline)
-    return msgspec.structs.replace(part, inline=b"", ref=ref)

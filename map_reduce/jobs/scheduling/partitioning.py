@@ -34,7 +34,7 @@ PARTITIONS_MAX = 4096
 
 
 CELLS_MAX = 1 << 24
-"""The limit of splits x partitions. The scheduler keeps 8 bytes for each."""
+"""The limit of splits x partitions. The scheduler keeps 8 bytes for each; 16 with compression."""
 
 
 SPLITS_USUAL_MAX = CELLS_MAX // PARTITIONS_MAX
