@@ -20,6 +20,8 @@ Victims:   worker      a worker process that is running a task
            majority    three nodes at the same time, which have data folders and restart when the
                        job says that it waits for them (or has ended)
 Moments:   submit      the client has stored half of the input
+           relay       nodes begin to fetch the input from each other; "input" is one that sends it
+           shared      as "map", but the input was sent for another job, which was then cancelled
            map         some map tasks are done, and all slots run one
            between     just after the last map task has ended
            reduce      all slots run a reduce task, and the same number of tasks wait

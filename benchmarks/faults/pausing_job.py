@@ -10,6 +10,7 @@ the folder knows where the job is, and can inject a fault at that moment.
     pickling a result in its worker ── "commit"
     unpickling a result in the client ── "fetch"
     reading the input in the client ── "submit"
+    asking nodes to fetch the input from each other (``kill_matrix_runner.py``) ── "relay"
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-POINTS = ("submit", "map", "last map", "reduce", "commit", "fetch")
+POINTS = ("submit", "relay", "map", "last map", "reduce", "commit", "fetch")
 
 ITEMS = 320
 ITEMS_PER_TASK = 16

@@ -30,6 +30,11 @@ def server():
         yield connected
 
 
+@pytest.fixture(autouse=True)
+def many_splits(monkeypatch):
+    monkeypatch.setattr("map_reduce.client.pipeline.runner.can_begin_small", lambda *job: False)
+
+
 @pytest.fixture
 def watch(server, monkeypatch):
     """Takes a function, which gets the messages of each round trip before they are sent."""

@@ -7,7 +7,9 @@ import pytest
 
 from map_reduce.messages import (
     MESSAGES,
+    BlockParts,
     BlockRef,
+    BuildBlocks,
     CancelJob,
     CheckFunctions,
     GetJob,
@@ -92,6 +94,13 @@ def test_a_client_cannot_store_task_outputs(kind: str) -> None:
     body = PutPiece(ref_of(name), 0, b"x")
     assert name in str(explain_denial(CLIENT, Request("", None, body)))
     assert explain_denial(NODE, Request("", None, body)) is None
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_client_cannot_have_task_outputs_built_or_fetched(order: int) -> None:
+    block, part = (ref_of(f"{JOB}/result/0.0.0"), ref_of(f"{JOB}/kept/0"))[::order]
+    body = BuildBlocks("order", (BlockParts(block, ((part, ()),)),))
+    assert "cannot store" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 PATHS = ("", "/", "..", "../..", "/etc")
