@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from map_reduce import reducers
-from map_reduce.counters import PerTask, PlainSum
+from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
 from map_reduce.execution.error_text import memory_advice
 from map_reduce.execution.failures import release_frames
@@ -61,7 +61,7 @@ class LoadedFunctions(NamedTuple):
         skipper: that of the borders among these functions, if there are any.
         batch_records: how many records fill the first batch of ``map``; 1 if that is unknown.
         has_batches: whether ``map`` calls a function of the user with batches.
-        shows_borders: whether results can depend on where map tasks end.
+        shows_borders: whether results can depend on where map tasks end, as a job's parts do.
         recut: turns the records that are read into those that ``map`` takes and a task counts.
         saving_input: the stage and its input that would only save the results of this reduce task.
     """
@@ -85,7 +85,7 @@ class LoadedFunctions(NamedTuple):
     skipper: ItemSkipper | None = None
     batch_records: int = 1
     has_batches: bool = False
-    shows_borders: bool = False
+    shows_borders: bool = True
     recut: Callable[[Iterator[Batch]], Iterator[Batch]] | None = None
     saving_input: tuple[int, int] | None = None
 
@@ -183,12 +183,7 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
 def assemble_functions(given: JobFunctions) -> LoadedFunctions:
     """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
     asks for it, values are sorted for reduce, and its results are formatted as text."""
-    shows_borders = isinstance(given.map, PerTask) or reducers_show_borders(
-        given.reduce, given.combine
-    )
-    functions = _add_combiner(given)._replace(
-        converters=given.converters, shows_borders=shows_borders
-    )
+    functions = _add_combiner(given)._replace(converters=given.converters)
     if given.save_as:
         return functions._replace(reduce=FormattingReduce(functions.reduce, given.save_as))
     return functions

@@ -495,16 +495,11 @@ def test_a_batch_is_completed_unless_that_takes_long(records, begun, seconds, ke
 
 
 @pytest.mark.parametrize(
-    ("reduce", "combine", "has_idle_slots", "is_shared"),
-    [
-        (as_list, None, True, True),
-        (reducers.sum, None, True, True),
-        (reducers.sum, None, False, False),
-        (total, total, True, False),  # its sums of floats would change
-    ],
+    ("can_share", "has_idle_slots", "is_shared"),
+    [(True, True, True), (True, False, False), (False, True, False)],
 )
-def test_quick_records_are_given_to_idle_slots_unless_a_combiner_would_notice(
-    reduce: Any, combine: Any, has_idle_slots: bool, is_shared: bool, tmp_path: Path
+def test_quick_records_are_given_to_idle_slots_only_if_a_pipeline_allows_it(
+    can_share: bool, has_idle_slots: bool, is_shared: bool, tmp_path: Path
 ) -> None:
     tracker = ProgressTracker()
 
@@ -513,7 +508,9 @@ def test_quick_records_are_given_to_idle_slots_unless_a_combiner_would_notice(
         return [(0, value)]
 
     work = MapWork(items_split([0.1] * 10), 1, patience_s=10 * LATER_S)
-    functions = assemble(share, reduce, combine)
+    functions = assemble(share, reducers.sum, None)
+    if can_share:
+        functions = functions._replace(shows_borders=False)
     outcome, _ = attempt(work, functions, tmp_path / "map", tracker=tracker)
     assert isinstance(outcome, MapOutput)
     assert outcome.counts.records_in == (1 if is_shared else 10)
@@ -529,5 +526,6 @@ def test_idle_slots_do_not_change_the_order_of_a_job_with_one_task(tmp_path: Pat
         return [(value, 1)]
 
     work = WholeWork(items_split([*"cab"]), patience_s=10 * LATER_S)
-    done = attempt(work, assemble(share, total, None), tmp_path / "whole", tracker=tracker)
+    functions = assemble(share, total, None)._replace(shows_borders=False)
+    done = attempt(work, functions, tmp_path / "whole", tracker=tracker)
     assert results_of(*done) == [("c", 1), ("a", 1), ("b", 1)]

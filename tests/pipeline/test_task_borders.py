@@ -31,11 +31,16 @@ def test_steps_on_batches_can_notice_the_ends_of_tasks(build, expected):
     assert shows_borders(planned.plan.stages) is expected
 
 
+def add(key, values):
+    return sum(values)
+
+
 @pytest.mark.parametrize(
     ("run", "expected"),
     [
         (lambda rows, out: rows.collect(), True),
         (lambda rows, out: list(rows), True),
+        (lambda rows, out: rows.count_by(len).reduce_by_key(add, combine=add).count(), False),
         (lambda rows, out: rows.map(lambda row, seen=[]: seen.append(row)).collect(), False),
         (lambda rows, out: rows.persist().count(), False),
         (lambda rows, out: rows.start().result(), False),

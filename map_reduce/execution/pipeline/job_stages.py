@@ -78,15 +78,13 @@ class JobProgram(StagedFunctions):
         last = assemble_functions(JobFunctions(_stored_pairs, *self.reducing))
         if task.stage == STORE_STAGE:
             store = _StoringMap(task, self.passes_keys, self.records_max, self.seeded)
-            return _map_only(store, PairWriter)._replace(shows_borders=last.shows_borders)
+            return _map_only(store, PairWriter)
         if task.stage == CALL_STAGE:
             seeder = None if self.seeded is None else self.seeded.seeder
             managed = ManagedFunction(self.map, self.retry, spreads=True, seeder=seeder)
             call = partial(_call_and_check, managed, task, last.sorts)
             writer = _KeySamplingWriter if last.sorts else _RecordPairsWriter
-            return _map_only(call, writer)._replace(
-                managed=managed, shows_borders=last.shows_borders
-            )
+            return _map_only(call, writer)._replace(managed=managed)
         if last.sorts and task.input is not None:
             sample, combines = task.samples[CALL_STAGE], last.combine is not None
             return last._replace(bounds=partial(_find_bounds, sample, task.partitions, combines))
