@@ -13,7 +13,16 @@ import pytest
 from pyro_by_hand import INVOKE, RESULT, Hand
 
 from map_reduce.errors import ProtocolError
-from map_reduce.messages import BlockRef, GetPiece, Message, Piece, PieceStored, PutPiece, Request
+from map_reduce.messages import (
+    BlockRef,
+    GetPiece,
+    Message,
+    Piece,
+    PieceStored,
+    PutPiece,
+    Request,
+    names,
+)
 from map_reduce.messages.identifiers import Address, digest_of
 from map_reduce.transport import channel, pyro_server
 from map_reduce.transport.channel import BODY_BYTES_MAX, Channel
@@ -115,7 +124,7 @@ def put_or_get(request: Request) -> Message:
 
 
 MESSAGES: dict[str, Message] = {
-    "put": PutPiece(BlockRef("job/input/0", len(TEXT), digest_of(TEXT)), 0, TEXT),
+    "put": PutPiece(BlockRef(names.input_block(64 * "a", 0), len(TEXT), digest_of(TEXT)), 0, TEXT),
     "get": GetPiece("block", 0, len(TEXT)),
 }
 
