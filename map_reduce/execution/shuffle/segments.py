@@ -16,7 +16,9 @@ each key. A key can occur several times, each time with later values
 them. If a reader computes another one, the keys' hashes differ between processes, and equal keys
 may be in different partitions.
 
-A compressed segment begins with "MRz1". Its body is the pickle's length and the compressed pickle.
+A compressed segment begins with "MRz1". Its body is two lengths and the compressed pickle. If the
+values only repeat the keys, as for ``distinct()``, they are left out: a compressor does not look
+back that far.
 """
 
 from __future__ import annotations
@@ -35,7 +37,11 @@ MAGIC, SUMS_MAGIC = b"MRs1", b"MRs+"
 """The first bytes of a segment; see :func:`mark_as_sums`."""
 
 _MAGICS = (MAGIC, SUMS_MAGIC, b"MRz1", b"MRz+")
-_LENGTH_BYTES = 8
+_LENGTHS = struct.Struct("<QQ")  # of the pickle as it was compressed, and of the values left out
+
+_KEYS_START = 11
+_END_BYTES = 2
+"""A pickle of the compiled part has so many bytes before its first list, and after its last."""
 
 HEADER = struct.Struct("<4sIQQQQI")
 _COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body
@@ -129,9 +135,13 @@ def mark_as_sums(segment: bytes) -> bytes:
 
 def compress_segment(header: SegmentHeader, body: bytes) -> tuple[bytes, bytes]:
     """Return the encoded header and the body of a segment, compressed if it shrinks."""
-    if (compressed := compress(body)) is None:
+    list_bytes = (len(body) - _KEYS_START - _END_BYTES) // 2
+    keys = memoryview(body)[_KEYS_START : _KEYS_START + list_bytes]
+    is_repeated = body.endswith(keys, 0, -_END_BYTES)
+    kept = body[: -len(keys) - _END_BYTES] + body[-_END_BYTES:] if is_repeated else body
+    if (compressed := compress(kept)) is None:
         return HEADER.pack(_MAGICS[header.added], *header[:6]), body
-    body = len(body).to_bytes(_LENGTH_BYTES, "little") + compressed
+    body = _LENGTHS.pack(len(kept), len(body) - len(kept)) + compressed
     fields = (*header[:4], len(body))
     return HEADER.pack(_MAGICS[2 + header.added], *fields, _checksum(fields, body)), body
 
@@ -161,8 +171,10 @@ def decode_segment(header: SegmentHeader, body: bytes | memoryview, source: str)
             f"partition {header.partition} of {source} does not match its checksum"
         )
     if header.is_compressed:
-        size_bytes = int.from_bytes(body[:_LENGTH_BYTES], "little")
-        body = decompress(body[_LENGTH_BYTES:], size_bytes, source)
+        size_bytes, list_bytes = _LENGTHS.unpack_from(body)
+        body = decompress(body[_LENGTHS.size :], size_bytes, source)
+        if keys := body[_KEYS_START : _KEYS_START + list_bytes]:
+            body = b"".join((body[:-_END_BYTES], keys, body[-_END_BYTES:]))
     return Segment.packed(body)
 
 

@@ -1,0 +1,31 @@
+"""A compressed segment has values that repeat its keys only once."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from map_reduce.execution.shuffle import segments
+
+KEYS = [random.Random(n).randbytes(50).hex() for n in range(2000)]
+
+
+def measure(values):
+    """Return the compressed size of a segment, and check that it comes back whole."""
+    plain = segments.encode_segment(0, KEYS, [], values)
+    body = plain[segments.HEADER.size :]
+    header, compressed = segments.compress_segment(segments.read_header(plain, ""), body)
+    assert segments.decode_segment(segments.read_header(header, ""), compressed, "").body == body
+    return len(compressed)
+
+
+def test_the_items_of_distinct_travel_once():
+    assert measure([*KEYS]) < 1.1 * measure([None] * len(KEYS))
+
+
+@pytest.mark.parametrize("at", [0, -1])
+def test_one_other_value_is_kept(at):
+    values = [*KEYS]
+    values[at] = values[at][::-1]
+    measure(values)
