@@ -13,10 +13,10 @@ there. The nodes that are lost are those that hold one of these blocks. Besides 
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import json
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
@@ -76,7 +76,7 @@ REPAIR_S = 30
 """From one loss to the next: time to notice it, and to restore blocks and records."""
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class LossPlan(BlockPlan):
     """A run in which nodes are lost for good.
 
@@ -85,11 +85,13 @@ class LossPlan(BlockPlan):
         moment: of the first loss: "during" that stage, "between" it and the next one, or in the
             "next" one.
         losses: how many nodes are lost at the same instant, for each of these instants.
+        saves: whether reduce tasks write finished files. The victims then hold one of these.
     """
 
     stage: int = 1
     moment: str = "between"
     losses: tuple[int, ...] = ()
+    saves: bool = False
 
 
 SHAPES = ((5, (2,)), (7, (2,)), (6, (1, 1, 1)), (7, (2, 2)), (4, (1, 1)), (3, (1,)))
@@ -104,7 +106,9 @@ def draw_plan(seed: int) -> LossPlan:
     moment = MOMENTS[(seed + seed // len(SHAPES)) % len(MOMENTS)]
     stage = RandomStream(seed, "stages").within(1, len(STAGES) - 1)
     quiet_us = (20 + REPAIR_S * len(losses)) * SECOND_US
-    return LossPlan(seed, nodes, REPLICAS, frozenset(), True, (), quiet_us, stage, moment, losses)
+    plan = LossPlan(seed, nodes, REPLICAS, frozenset(), True, (), quiet_us, stage, moment, losses)
+    saves = stage == 2 and moment == "during" and RandomStream(seed, "saves").within(0, 1) == 1
+    return dataclasses.replace(plan, saves=saves)
 
 
 class StagedWork(SimulatedFetcher):
@@ -114,7 +118,8 @@ class StagedWork(SimulatedFetcher):
         is_held: whether tasks wait before they read a block.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, saves: bool = False) -> None:
+        self._saves = saves
         self.blocks: dict[str, bytes] = {}
         self.is_held = False
         self.reading_stage = 0
@@ -142,7 +147,8 @@ class StagedWork(SimulatedFetcher):
         if isinstance(work, ReduceWork):
             shuffled = [n for source in work.sources for n in self._shuffled[source.name]]
             own = [n for n in shuffled if work.first_partition <= n < work.last_partition]
-            return ReduceOutput(_part(own), Counts(), last_partition=work.last_partition)
+            part = replace(_part(own), form="text" if self._saves else "")
+            return ReduceOutput(part, Counts(), last_partition=work.last_partition)
         assert isinstance(work, MapWork)
         ref = get_split_block(work.split)
         if isinstance(work.split, InlineItems):
@@ -172,7 +178,7 @@ class LossRun(WholeRun):
     """One running plan."""
 
     def __init__(self, plan: LossPlan, readable: bool) -> None:
-        self._staged = StagedWork()
+        self._staged = StagedWork(saves=plan.saves)
         super().__init__(plan, readable, self._staged)
         self._losses = plan
         self._cluster.heavy = False
@@ -201,6 +207,8 @@ class LossRun(WholeRun):
             return None
         job_id = self._cluster.spec.job_id
         (prefix,) = names.stage_prefixes(job_id, (), [plan.stage])
+        if plan.saves:  # as soon as a file has its first copy
+            return next((n for n, one in histories.items() if "/saved." in n and one.sound), None)
         has_come = {
             "during": True,
             "between": names.stage_end(job_id, self._cluster.last_epoch, plan.stage) in stored,

@@ -70,6 +70,43 @@ def test_another_handle_publishes_the_files_of_an_interrupted_save(
     assert [*tmp_path.iterdir()] == [path]
 
 
+@pytest.mark.slow
+def test_a_node_dies_while_its_task_of_a_sort_writes_a_file(tmp_path):
+    out = tmp_path / "out"
+    gate = tmp_path / "open"
+    lines = [f"{n * 7 % 4000:04}" * 250 for n in range(4000)]
+    put = staging._FolderPlace.put
+
+    def put_half(place, path, name):
+        if not gate.exists():
+            (place._folder / name).write_bytes(path.read_bytes()[:1000])
+            (tmp_path / f"held-{os.getpid()}").touch()
+            eventually(gate.exists, WAIT_S)
+            (place._folder / name).unlink()
+        put(place, path, name)
+
+    class Line(str):
+        def __setstate__(self, state):  # in every worker that sorts
+            staging._FolderPlace.put = put_half
+
+        def __reduce__(self):
+            return Line, (str(self),), True
+
+    with ChaosCluster(3, settings=SETTINGS) as ring, ring.server() as server:
+        pipeline = server.read(lines).map(Line).sort(str)
+        with ThreadPoolExecutor(1) as thread:
+            saving = thread.submit(pipeline.save, out, "lines")
+            try:
+                eventually(lambda: len([*tmp_path.glob("held-*")]) >= 3, WAIT_S)
+                ring.kill(ring.running[-1])
+            finally:
+                gate.touch()
+            saved = saving.result(WAIT_S)
+        assert pipeline._last_run.final_status.progress.stages[-1].records < len(lines)
+    assert "".join(map(Path.read_text, saved)).split() == sorted(lines)
+    assert sorted(out.iterdir()) == saved
+
+
 def test_the_file_of_a_killed_node_is_not_published(cluster, server, tmp_path):
     out, gate = tmp_path / "out", tmp_path / "open"
 
