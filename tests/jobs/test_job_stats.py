@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of, sizes_of
 
+from map_reduce.blocks.disk_space import describe_refusal
 from map_reduce.jobs.scheduling.events import AttemptRefused
 from map_reduce.jobs.scheduling.stats import estimate_room, spread
 from map_reduce.messages import (
@@ -20,7 +21,6 @@ from map_reduce.messages import (
     ReduceOutput,
     Spread,
 )
-from map_reduce.util.full_disks import describe_refusal
 
 
 def counts(task):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from map_reduce.blocks.disk_space import format_mib, quotes_refusal
+from map_reduce.errors import Unreachable
 from map_reduce.messages import LARGE_BYTES_MIN, BlockRef
 from map_reduce.session.cluster import Session
 from map_reduce.transport.threads import try_start_thread
@@ -74,7 +76,16 @@ class PendingBlocks:
         """
         waiting, self._waiting, self._waiting_bytes = self._waiting, {}, 0
         if waiting:
-            self._upload(waiting, self._total_bytes, are_functions=False)
+            try:
+                self._upload(waiting, self._total_bytes, are_functions=False)
+            except Unreachable as error:
+                if not quotes_refusal(str(error)):
+                    raise
+                copies = min(self._session.cluster.replicas, len(self._session.last_members))
+                raise Unreachable(
+                    f"{error}\nThe part of the input that was read so far needs "
+                    f"{format_mib(copies * self._total_bytes)} on the disks, copies included."
+                ) from None
         self.await_check()
 
     def store_functions(self, ref: BlockRef, pickled: bytes) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from map_reduce.blocks.disk_space import format_mib, quotes_refusal
 from map_reduce.errors import (
     BadRecordsError,
     ClusterError,
@@ -19,7 +20,6 @@ from map_reduce.errors import (
 from map_reduce.jobs.scheduling.tasks import Task
 from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.util.full_disks import format_mib, quotes_refusal
 from map_reduce.util.plurals import format_count
 
 CANCELLED = "the job was cancelled"

@@ -12,8 +12,9 @@ from map_reduce import Options
 from map_reduce.blocks.disk_space import DiskSpace
 from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
+from map_reduce.client.inputs.pending_blocks import PendingBlocks
 from map_reduce.client.submission import submit
-from map_reduce.errors import JobLostError
+from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.job import Job
 
 pytestmark = pytest.mark.long
@@ -56,5 +57,20 @@ def test_expired_results_go_first_and_a_job_that_waits_for_room_runs(tmp_path: P
         with pytest.raises(JobLostError, match="have expired"):
             expires.result(WAIT_S)
         assert kept.result(WAIT_S) == dict(noise(0, DISK_BYTES // 4))
+    finally:
+        ring.close()
+
+
+def test_an_input_that_does_not_fit_says_how_much_room_it_needs(tmp_path: Path) -> None:
+    ring = MemoryRing(2, tmp_path)
+    try:
+        ring.access.blocks._store_s_max = 0.0
+        ring.access.members()
+        for node in ring.nodes:
+            node.repair._room._measure = lambda folder: DiskSpace(1 << 30, 0)
+        pending = PendingBlocks(ring.access)
+        pending.put(f"{'a' * 64}/input/0", bytes(2 << 20))
+        with pytest.raises(Unreachable, match="needs 4 MiB on the disks"):
+            pending.flush()
     finally:
         ring.close()

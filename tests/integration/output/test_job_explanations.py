@@ -3,11 +3,12 @@
 import json
 import logging
 import math
+import os
 
 import pytest
 from waiting import eventually, take_time
 
-from map_reduce import reducers
+from map_reduce import ServerInterface, reducers
 from map_reduce.client import explain, progress_bar
 from map_reduce.client.cluster.jobs import list_cluster_jobs
 from map_reduce.client.explain import Sizes, explain_measured
@@ -195,3 +196,15 @@ def test_skew_and_texts():
     assert [format_duration(s) for s in (0.0125, 0.9999, 12.34, 1234)] == [
         *("12.5 ms", "1 s", "12.3 s", "1,234 s")
     ]
+
+
+def test_the_upload_counts_once_and_the_copies_of_all_stages_add_up(local_cluster):
+    items = [os.urandom(10_000) for _ in range(400)]
+    with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
+        run = server.read(items).sort(lambda item: item[:4]).start()
+        run.wait()
+        moved = run.explain()
+        run.release()
+    # On three nodes, input and results have two further copies, and data between stages one.
+    sizes = moved.uploaded_bytes, moved.copied_bytes, moved.shuffle_moved_bytes
+    assert sizes == pytest.approx((4e6, 5 * 4e6, 4e6), rel=0.1)
