@@ -38,7 +38,7 @@ class SendParts(NamedTuple):
 Holders = dict[BlockRef, list[Member]]
 
 
-class Spread(NamedTuple):
+class SpreadResult(NamedTuple):
     """The nodes that have built each block, and the size of the parts that no node had kept."""
 
     holders: Holders
@@ -55,7 +55,7 @@ class Spreader:
 
     def spread(
         self, blocks: Mapping[BlockRef, Sequence[BlockRef]], groups: Holders
-    ) -> Generator[SendParts | AskAll, Any, Spread]:
+    ) -> Generator[SendParts | AskAll, Any, SpreadResult]:
         """Have each block built from its parts by its group."""
         holders: Holders = {ref: [] for ref in blocks}
         unfit: set[Member] = set()
@@ -87,7 +87,7 @@ class Spreader:
             unfit.update((yield from self._build(orders, holders)))
             for ref in lacking:  # if no node could build it, its parts are sent again
                 self._keepers.update(dict.fromkeys(blocks[ref], tuple(holders[ref])))
-        return Spread(holders, sum(part.size_bytes for part in new))
+        return SpreadResult(holders, sum(part.size_bytes for part in new))
 
     def _build(
         self, orders: Mapping[Member, Sequence[BlockParts]], holders: Holders

@@ -12,7 +12,7 @@ from functools import cache, partial
 
 from map_reduce.blocks.client_transfer import BULK_TIMEOUT_S, OutgoingBlock, Upload
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.spreading import SendParts, Spread, Spreader
+from map_reduce.blocks.spreading import SendParts, SpreadResult, Spreader
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import LARGE_BYTES_MIN, AttendParts, BlockRef, Message, Ping, names
 from map_reduce.messages.identifiers import DIGEST_BYTES, Member, digest_of
@@ -43,7 +43,7 @@ class Uploads:
     def store(self, blocks: Mapping[BlockRef, bytes], *, are_functions: bool) -> int:
         """Store blocks on the ring, and return how many of their bytes had to be sent. Raises as
         ``RingBlocks.put``."""
-        spread = Spread({}, sum(ref.size_bytes for ref in blocks))
+        spread = SpreadResult({}, sum(ref.size_bytes for ref in blocks))
         with suppress(Unreachable):  # the lookups are repeated below
             groups = {ref: self._blocks.group(ref) for ref in blocks}
             parts = {ref: self._cut(blocks[ref], ref.digest, are_functions) for ref in blocks}
@@ -96,7 +96,7 @@ class Uploads:
 
     def _spread(
         self, blocks: Mapping[BlockRef, _Parts], groups: Mapping[BlockRef, Sequence[Member]]
-    ) -> Spread:
+    ) -> SpreadResult:
         parts = {ref: [part for part, _ in own] for ref, own in blocks.items()}
         contents = dict(itertools.chain(*blocks.values()))
         members = [*{member for group in groups.values() for member in group}]
