@@ -30,7 +30,7 @@ from map_reduce.errors import (
     FunctionError,
     shortened,
 )
-from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.execution.pipeline.plan import PipelinePlan, WriteFiles
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
 from map_reduce.files import Parquet
 from map_reduce.job import TTL_S_MAX, Job, Options
@@ -187,7 +187,7 @@ class PipelineRunner:
         # The cache keeps the items of a stage, an engine can lose its parts, and in inline mode
         # the first error of an item has to reach the debugger.
         keeps_items = options.cache or self.session.uses_engine or self.session.inline
-        program.saves_early = not keeps_items
+        program.saves_early = isinstance(plan.stages[-1].output, WriteFiles) and not keeps_items
         if options.backups is None:  # a second attempt would call functions twice
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)

@@ -37,12 +37,12 @@ RunAttempt = Callable[[StartAttempt, LocalInput, Path], tuple[Outcome, Path | No
 
 
 def find_saving_input(pipeline: plan.PipelinePlan, stage: int) -> tuple[int, int] | None:
-    """Return the last stage and its input, if that only saves the output of this stage, and
-    nothing else reads it."""
+    """Return the last stage, which saves, and its input for this stage's output. Returns None if
+    steps come between them, or if anything else reads that output."""
     last = pipeline.stages[-1]
     later = pipeline.stages[stage - 1].later
     readers = sum(feed.input.stage == stage for one in pipeline.stages for feed in one.feeds)
-    if readers == 1 and isinstance(last.output, plan.WriteFiles):
+    if readers == 1:
         done = len(later.operations) if later else 0
         for number, feed in enumerate(last.feeds):
             if feed.input.stage == stage and len(feed.operations) == done:
