@@ -138,7 +138,7 @@ class Meter:
 
     def moved(self) -> np.ndarray:
         """Return three rows: the bytes sent, received, and exchanged with the file server."""
-        return self._read_counters() - self._first_counters
+        return np.asarray(self._read_counters() - self._first_counters)
 
     def watch_disks(self, program: subprocess.Popen[bytes], seconds: float) -> bool:
         """Note the peaks for this long, or until the program ends. Return whether it still runs."""

@@ -91,10 +91,10 @@ class WithMapReduce:
             ranks = shares.reduce_by_key(reducers.sum).map(damp).persist()
             ranks.count()
             earlier.release()
-        return ranks.map(hash_rank).reduce(operator.add)
+        return int(ranks.map(hash_rank).reduce(operator.add))
 
     def count(self) -> int:
-        return self.table("orders.csv").filter(lambda row: row["status"] == RETURNED).count()
+        return int(self.table("orders.csv").filter(lambda row: row["status"] == RETURNED).count())
 
     def upload(self) -> list[int]:
         others = self.table("orders.csv").filter(lambda row: row["status"] != RETURNED)
@@ -161,10 +161,10 @@ class WithSpark:
             shares = links.join(ranks, self.slots).values().flatMap(lambda both: share_out(*both))
             sums = shares.reduceByKey(operator.add, self.slots)
             ranks = sums.map(damp, preservesPartitioning=True)
-        return ranks.map(hash_rank).sum()
+        return int(ranks.map(hash_rank).sum())
 
     def count(self) -> int:
-        return self.table("orders.csv").filter(lambda row: row[4] == RETURNED).count()
+        return int(self.table("orders.csv").filter(lambda row: row[4] == RETURNED).count())
 
     def model(self) -> list[int]:
         model = self.client.broadcast((self.folder / "model.bin").read_bytes())

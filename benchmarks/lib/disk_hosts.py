@@ -123,7 +123,7 @@ class DiskHost:
     def file_server_bytes(self) -> int:
         """Return the bytes that the host has read from the shared folder or written to it."""
         # bindfs writes each of them once: to the kernel, or to the file.
-        return self._file_client.io_counters().write_chars
+        return int(self._file_client.io_counters().write_chars)
 
     def disk_bytes(self) -> int:
         """Return the room in use, including that of open files without a name."""
