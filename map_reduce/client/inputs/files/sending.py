@@ -36,7 +36,7 @@ def find_reason_to_send(
     # With fewer readers, most slots would idle, and the job would not outlive a minority of nodes.
     if 2 * len(others) >= len(able):
         return (
-            f"it is missing or another file on {len(others)} of {len(able)} nodes, such as "
+            f"it is missing or different on {len(others)} of {len(able)} nodes, such as "
             f"{others[0]}. Keep it on a disk that the nodes have mounted under the same path"
         )
     try:
