@@ -121,6 +121,7 @@ class ClientThread:
         other = server.startup(data, *pausing_job.functions(gate))
         job = server.startup(data, *pausing_job.functions(self._at))
         other.cancel()
+        other.release()
         return job
 
     def _pause_before_relay(self, uploads: Any) -> None:

@@ -12,7 +12,7 @@ from functools import cache, partial
 
 from map_reduce.blocks.client_transfer import BULK_TIMEOUT_S, OutgoingBlock, Upload
 from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.spreading import SendParts, SpreadResult, Spreader
+from map_reduce.blocks.spreading import SendParts, Spreader, SpreadResult
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import LARGE_BYTES_MIN, AttendParts, BlockRef, Message, Ping, names
 from map_reduce.messages.identifiers import DIGEST_BYTES, Member, digest_of

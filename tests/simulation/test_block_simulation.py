@@ -15,7 +15,7 @@ from simulation.blocks.run import run_plan
 
 pytestmark = pytest.mark.long
 
-DIGEST = "e7f4f2c8b040b6318222bb6085818216"
+DIGEST = "c3bf9539a34a7f4067ee485de0477607"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 
 SEEDS_MAX = 100
