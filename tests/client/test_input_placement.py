@@ -19,7 +19,12 @@ def owners(loads, count):
     blocks = SimpleNamespace(put_all=lambda blocks: None, digest_of=digest_of)
     record = SimpleNamespace(choose_odd_members=lambda line: (Replica(MEMBERS[0].address, 1),))
     peers = SimpleNamespace(is_silent=lambda address: False)
-    where = {"is_private": False, "is_embedded": False, "last_members": MEMBERS}
+    where = {
+        "is_private": False,
+        "is_embedded": False,
+        "compresses": False,
+        "last_members": MEMBERS,
+    }
     access = SimpleNamespace(inline=None, blocks=blocks, records=record, peers=peers, **where)
     submission = _Submission(access, Job(len, len), 2, loads)
     put = [submission.put_input(b"a" * 100).name for _ in range(count)]
