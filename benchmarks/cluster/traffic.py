@@ -39,6 +39,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
 from cluster import traffic_data, traffic_jobs
 from lib import measure
@@ -130,13 +131,13 @@ class Meter:
         self.peaks = np.zeros(len(hosts))
         self.peak_together = 0
 
-    def _read_counters(self) -> np.ndarray:
+    def _read_counters(self) -> NDArray[np.int64]:
         return np.array([(*host.link_bytes(), host.file_server_bytes()) for host in self._hosts]).T
 
-    def _read_disks(self) -> np.ndarray:
+    def _read_disks(self) -> NDArray[np.int64]:
         return np.array([host.disk_bytes() for host in self._hosts])
 
-    def moved(self) -> np.ndarray:
+    def moved(self) -> NDArray[np.int64]:
         """Return three rows: the bytes sent, received, and exchanged with the file server."""
         return np.asarray(self._read_counters() - self._first_counters)
 

@@ -17,6 +17,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv
+from numpy.typing import NDArray
 
 from cluster import traffic_jobs as jobs
 
@@ -30,7 +31,7 @@ ORDERS_HEADER = b"customer,order,date,country,status,cents,comment"
 COUNTRIES = ("United States", "Germany", "India", "Brazil", "Japan", "France", "Italy", "Norway")
 STATUSES = ("delivered", "shipped", "pending", jobs.RETURNED)
 SEGMENTS = ("household", "retail", "industry", "education", "government")
-DATES = np.arange("2022-01-01", "2026-01-01", dtype="datetime64[D]").astype(str)
+DATES: NDArray[np.str_] = np.arange("2022-01-01", "2026-01-01", dtype="datetime64[D]").astype(str)
 SYLLABLES = [first + second for first in "bcdfghlmnprstv" for second in ("a", "e", "i", "on", "ur")]
 WORDS = ["".join(random.Random(n).choices(SYLLABLES, k=2 + n % 2)) for n in range(1000)]
 
@@ -44,12 +45,12 @@ def phrases(words: int, rows: int, dice: np.random.Generator) -> pa.Array:
     return pc.binary_join_element_wise(*(pick(WORDS, rows, dice) for _ in range(words)), " ")
 
 
-def ids(letter: str, numbers: np.ndarray) -> pa.Array:
+def ids(letter: str, numbers: NDArray[np.int64]) -> pa.Array:
     digits = pc.ascii_lpad(pa.array(numbers).cast(pa.string()), ID_DIGITS, "0")
     return pc.binary_join_element_wise(letter, digits, "")
 
 
-def chunks(rows: int) -> Iterator[np.ndarray]:
+def chunks(rows: int) -> Iterator[NDArray[np.int64]]:
     for first in range(0, rows, CHUNK_ROWS):
         yield np.arange(first, min(rows, first + CHUNK_ROWS))
 
