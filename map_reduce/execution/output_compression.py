@@ -18,7 +18,7 @@ from map_reduce.execution.shuffle.segments import HEADER, compress_segment, read
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import MapOutput, OutputPart, OutputT, ReduceOutput
-from map_reduce.system.files import open_for_writing, replace_file
+from map_reduce.system.files import discard_file, open_for_writing, replace_file
 from map_reduce.util.compression import compress_file, may_shrink
 
 
@@ -76,8 +76,12 @@ def _compress_segments(
 
 def _write_beside(path: Path, chunks: Iterable[bytes], tracker: ProgressTracker) -> Path:
     beside = path.with_name(f"{path.name}-compressed")
-    with open_for_writing(beside) as file:
-        for chunk in chunks:
-            file.write(chunk)
-            tracker.is_alive = True  # no records move meanwhile, but the task does not hang
+    try:
+        with open_for_writing(beside) as file:
+            for chunk in chunks:
+                file.write(chunk)
+                tracker.is_alive = True  # no records move meanwhile, but the task does not hang
+    except BaseException:  # the worker's folder outlasts the attempt
+        discard_file(beside)
+        raise
     return beside

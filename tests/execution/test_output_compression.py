@@ -5,6 +5,7 @@ import zlib
 
 import pytest
 
+from map_reduce.errors import BlockCorruptError
 from map_reduce.execution.output_compression import compress_output
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
@@ -58,6 +59,14 @@ def test_a_compressed_map_output_reads_the_same(tmp_path, is_small):
     assert [*read_partitions(output, path)] == expected
     assert sum(output.stored_sizes) == path.stat().st_size < sum(plain.sizes) / 2
     assert output.stored_sizes[2:] == plain.sizes[2:]
+
+
+def test_a_failure_leaves_no_second_file(tmp_path):
+    path = tmp_path / "output"
+    plain = MapOutput("", (path.write_bytes(SEGMENTS[0] + b"cut"),), Counts())
+    with pytest.raises(BlockCorruptError):
+        compress_output(plain, path, None, ProgressTracker())
+    assert [*tmp_path.iterdir()] == [path]
 
 
 @pytest.mark.parametrize("shrinks", [False, True])
