@@ -65,11 +65,12 @@ class BlockBuilder:
             if outcome := self._outcomes.get(order.name):
                 del self._outcomes[order.name]
                 return outcome
-            if order.name not in self._outcomes:
-                self._outcomes[order.name] = None
-                self._start(self._build_all(order))
+            is_new = order.name not in self._outcomes
+            self._outcomes[order.name] = None
             while len(self._outcomes) > ORDERS_MAX:
                 del self._outcomes[next(iter(self._outcomes))]
+        if is_new:  # without the lock, which the steps take at their end
+            self._start(self._build_all(order))
         return StillBuilding(self._progress)
 
     def is_building(self, name: str) -> bool:

@@ -40,7 +40,7 @@ def test_a_sample_of_seeds_passes(capsys):
 
 
 def test_uploads_survive_the_node_that_passes_them_on_and_the_end_of_another_job():
-    outcomes = [run_plan(draw_plan(seed, uploads=True)) for seed in range(12)]
+    outcomes = [run_plan(draw_plan(seed, uploads=True)) for seed in (*range(12), 27)]
     assert not [outcome.violation for outcome in outcomes if outcome.violation]
     for event in ("deaths while passing a part on", "uploads that sent nothing"):
         assert any(outcome.work[event] for outcome in outcomes)
