@@ -93,9 +93,12 @@ def look_up_format(format: str) -> FileFormat:
     return FORMATS[split_format(format)[0]]
 
 
-def is_plain_text(format: str) -> bool:
-    """Whether joining files in this format gives exactly the bytes that one task would write."""
-    return look_up_format(format).kind in ("text", "csv") and not split_format(format)[1]
+def can_join_exactly(format: str) -> bool:
+    """Whether joining files in this format gives exactly the bytes that one task would write.
+
+    The pages of Parquet and the output of isal depend on how many rows were written at a time.
+    """
+    return format != "parquet" and split_format(format)[1] != "gz"
 
 
 def file_ending(format: str) -> str:

@@ -68,9 +68,10 @@ def test_a_folder_has_the_files_of_undivided_tasks(tmp_path, format):
     assert save_in_parts(tmp_path / "divided", format, 100) == files
 
 
-def test_plain_text_is_joined_however_large(tmp_path, monkeypatch):
+def test_files_that_keep_their_bytes_are_joined_however_large(tmp_path, monkeypatch):
     monkeypatch.setattr("map_reduce.client.results.divided_files.SMALL_FILE_BYTES", 1)
     assert len(save_in_parts(tmp_path / "text", "csv", 500)) == 2
+    assert len(save_in_parts(tmp_path / "zstd", "csv.zst", 500)) == 2
     assert len(save_in_parts(tmp_path / "packed", "csv.gz", 500)) == 6
 
 

@@ -1,12 +1,15 @@
 """Idle slots share a task only if no result can show that."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 from planning import ACTION, read
 
 from map_reduce import ServerInterface
 from map_reduce.client.pipeline.planner import plan_pipeline
+from map_reduce.client.pipeline.saving import count_shared_stages
+from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import PipelineProgram
@@ -38,33 +41,46 @@ def add(key, values):
 @pytest.mark.parametrize(
     ("run", "expected"),
     [
-        (lambda rows, out: rows.collect(), True),
-        (lambda rows, out: list(rows), True),
-        (lambda rows, out: rows.count_by(len).reduce_by_key(add, combine=add).count(), False),
-        (lambda rows, out: rows.map(lambda row, seen=[]: seen.append(row)).collect(), False),
-        (lambda rows, out: rows.persist().count(), False),
-        (lambda rows, out: rows.start().result(), False),
-        (lambda rows, out: rows.save(out, format="csv"), True),
-        (lambda rows, out: rows.save(out, format="csv.gz"), False),
-        (lambda rows, out: rows.save(out, format="csv", rows_per_file=5), False),
-        (lambda rows, out: rows.sort("n").save(out, format="csv"), False),
-        (lambda rows, out: rows.count_by("n").save(out, format="csv"), False),
-        (lambda rows, out: rows.sort("n").save(out, format="csv", single_file=True), True),
+        (lambda rows, out: rows.collect(), {1}),
+        (lambda rows, out: list(rows), {1}),
+        (lambda rows, out: rows.count_by(len).reduce_by_key(add, combine=add).collect(), set()),
+        (lambda rows, out: rows.map(lambda row, seen=[]: seen.append(row)).collect(), set()),
+        (lambda rows, out: rows.persist().start().result(), set()),
+        (lambda rows, out: rows.start().result(), set()),
+        (lambda rows, out: rows.save(out, format="csv"), {1}),
+        (lambda rows, out: rows.save(out, format="csv.zst"), {1}),
+        (lambda rows, out: rows.save(out, format="csv.gz"), set()),
+        (lambda rows, out: rows.save(out, format="csv", rows_per_file=5), set()),
+        (lambda rows, out: rows.sort("n").save(out, format="csv"), {3}),
+        (lambda rows, out: rows.count_by("n").save(out, format="csv"), {2}),
+        (lambda rows, out: rows.sort("n").save(out, format="csv", single_file=True), {1, 2, 3}),
+        (lambda rows, out: rows.sort("n").save(out, format="csv.gz", single_file=True), {3}),
     ],
 )
 def test_a_task_is_shared_only_if_nothing_keeps_its_ends(run, expected, tmp_path, monkeypatch):
     for_task = PipelineProgram.for_task
-    shared = []
+    shared = set()
 
     def note(program, task):
         functions = for_task(program, task)
-        shared.append(not functions.shows_borders)
+        if not functions.shows_borders:
+            shared.add(task.stage)
         return functions
 
     monkeypatch.setattr(PipelineProgram, "for_task", note)
     with ServerInterface("inline", quiet=True) as server:
         run(server.read([{"n": 1}]).map(dict), tmp_path / "out")
-    assert shared[0] is expected
+    assert shared == expected
+
+
+@pytest.mark.parametrize(
+    ("format", "single_file", "expected"),
+    [("csv", False, 1), ("csv.zst", False, 0), ("csv.gz", True, 1), ("parquet", True, 0)],
+)
+def test_a_script_does_not_encode_in_place_of_a_ring(format, single_file, expected):
+    options = SaveOptions(single_file=single_file)
+    ring = SimpleNamespace(is_private=False)
+    assert count_shared_stages("out", format, options, ring) == expected
 
 
 @pytest.mark.parametrize(("size", "first"), [(1000, 6000), (100_000, None)])

@@ -10,7 +10,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
@@ -407,15 +407,23 @@ class Actions(Generic[T_co]):
 
         check_format(format, TASK_FORMATS)
         handle: PipelineHandle[T_co] | None = None
+        session = self._runner.session
 
         def job_continues() -> bool:
-            return handle is not None and not self._runner.session.is_embedded
+            return handle is not None and not session.is_embedded
 
         with saving.staging_in(folder, storage_options, options, header, job_continues) as staging:
             limits = options.limits.with_room_for(header)
-            can_join = partial(saving.can_join_exactly, folder, format, options)
+            shared_stages = saving.count_shared_stages(folder, format, options, session)
             handle = self._run_to_write(
-                format, options.partition_by, "", staging, schema, limits, can_join
+                format,
+                options.partition_by,
+                "",
+                staging,
+                schema,
+                limits,
+                shared_stages,
+                is_awaited=True,
             )
             yield handle
             handle.release()
@@ -428,7 +436,9 @@ class Actions(Generic[T_co]):
         staging: Staging | None = None,
         schema: Schema = UNKNOWN,
         limits: FileLimits = NO_LIMITS,
-        can_join: Callable[[Planned], bool] = lambda planned: False,
+        shared_stages: int = 0,
+        *,
+        is_awaited: bool = False,
     ) -> PipelineHandle[T_co]:
         """Start a run whose tasks write files."""
         typed = UNKNOWN
@@ -443,7 +453,8 @@ class Actions(Generic[T_co]):
             output = plan.WritePartitions(format, partition_by, schema=typed, limits=limits)
         with one_run():
             planned = self._plan(name_call("save", format), output)
-            handle = self._start(planned._replace(joins_parts=can_join(planned)), name, staging)
+            planned = planned._replace(shared_stages=shared_stages, is_awaited=is_awaited)
+            handle = self._start(planned, name, staging)
         return self._with_schema(handle, schema)
 
     def _with_schema(
@@ -459,7 +470,7 @@ class Actions(Generic[T_co]):
     ) -> PipelineHandle[T_co]:
         with one_run():
             planned = self._plan(action, plan.StoreItems())
-            planned = planned._replace(streams=True, has_loop=has_loop)
+            planned = planned._replace(streams=True, has_loop=has_loop, is_awaited=False)
             return self._start(planned, name)
 
     def _start_for_loop(self, name: str = "") -> PipelineHandle[T_co]:

@@ -93,13 +93,14 @@ def with_batch_sources(
     return replace(pipeline, stages=tuple(stages)), inputs
 
 
-def with_frames_as_records(pipeline: plan.PipelinePlan) -> plan.PipelinePlan:
+def with_frames_as_records(pipeline: plan.PipelinePlan, shared_stages: int) -> plan.PipelinePlan:
     """Let the tasks that read record batches count frames, so that workers can share these, unless
     a later step would notice. It can rely on getting all results of a small table at once."""
     stages = [*pipeline.stages]
     for number, stage in enumerate(pipeline.stages):
         counting = replace(stage, feeds=tuple(map(_counting_frames, stage.feeds)))
-        if not shows_borders([counting, *stages[number + 1 :]]):
+        later = stages[number + 1 :]
+        if len(later) < shared_stages and not shows_borders([counting, *later]):
             stages[number] = counting
     return replace(pipeline, stages=tuple(stages))
 

@@ -55,8 +55,7 @@ STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceSt
 class Planned(NamedTuple):
     """A plan, and the data that its feeds refer to by number. ``earlier_jobs`` were run to
     make some of that data. ``is_for_script``: only the script reads the result, so its parts cannot
-    become the tasks or the cache keys of another job. ``joins_parts``: the script saves files that
-    do not show whether tasks were divided. The other fields are as in ``StagePlan`` and
+    become the tasks or the cache keys of another job. The other fields are as in ``StagePlan`` and
     ``PipelineProgram``."""
 
     plan: PipelinePlan
@@ -66,7 +65,8 @@ class Planned(NamedTuple):
     earlier_jobs: tuple[EarlierJob, ...] = ()
     is_for_table: bool = False
     is_for_script: bool = False
-    joins_parts: bool = False
+    shared_stages: int = 0
+    is_awaited: bool = True  # as in ``PipelineStages``
 
 
 def plan_pipeline(

@@ -34,6 +34,7 @@ from map_reduce.execution.pipeline.plan import PipelinePlan, WriteFiles
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
 from map_reduce.files import Parquet
 from map_reduce.job import TTL_S_MAX, Job, Options
+from map_reduce.messages.stages import STAGES_MAX
 from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.function_state import keeps_state
@@ -108,13 +109,15 @@ class PipelineRunner:
             source_names = [source.name for source in sources]
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
             # Parts that stay become the tasks of later jobs, and the cache knows files by bytes.
-            hides_parts = planned.is_for_script or planned.has_loop or planned.joins_parts
-            can_share = hides_parts and not keeps_state(plan)
+            hides_parts = planned.is_for_script or planned.has_loop
+            shared_stages = STAGES_MAX if hides_parts else planned.shared_stages
+            if shared_stages and keeps_state(plan):
+                shared_stages = 0
             # Entries and bad records are counted in record batches.
-            if can_share and not (for_cache or skips):
-                plan = with_frames_as_records(plan)
+            if not (for_cache or skips):
+                plan = with_frames_as_records(plan, shared_stages)
             # The workers of an engine give no partitions back.
-            can_widen = can_share and planned.is_for_script and not self.session.uses_engine
+            can_widen = shared_stages > 0 and planned.is_for_script and not self.session.uses_engine
             begins_small = can_widen and can_begin_small(plan, options)
             return self.submit(
                 plan,
@@ -126,8 +129,9 @@ class PipelineRunner:
                 staging,
                 streams=planned.streams,
                 has_loop=planned.has_loop,
+                is_awaited=planned.is_awaited,
                 is_for_table=planned.is_for_table,
-                can_share=can_share,
+                shared_stages=shared_stages,
                 begins_small=begins_small,
             )
 
@@ -175,15 +179,16 @@ class PipelineRunner:
         *,
         streams: bool = False,
         has_loop: bool = False,
+        is_awaited: bool = False,
         is_for_table: bool = False,
-        can_share: bool = False,
+        shared_stages: int = 0,
         begins_small: bool = False,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
         program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
         program.is_for_table = is_for_table
-        program.can_share = can_share
+        program.shared_stages = shared_stages
         # The cache keeps the items of a stage, an engine can lose its parts, and in inline mode
         # the first error of an item has to reach the debugger.
         keeps_items = options.cache or self.session.uses_engine or self.session.inline
@@ -198,6 +203,7 @@ class PipelineRunner:
             source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
             streams=streams,
             has_loop=has_loop,
+            is_awaited=is_awaited,
             begins_small=begins_small,
         )
         if begins_small:

@@ -13,7 +13,6 @@ from typing import Any, BinaryIO
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.finding.listing import encode_storage_options
-from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.results.destinations import locate_folder
 from map_reduce.client.results.fetch import fetch_ahead, open_parts
 from map_reduce.client.results.publishing import Destination
@@ -31,6 +30,7 @@ from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages import OutputPart, PartSpan, Storage
 from map_reduce.messages.base import msgpack_decoder
+from map_reduce.messages.stages import STAGES_MAX
 from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
 from map_reduce.system.files import write_file
@@ -40,23 +40,33 @@ from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import one_run
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
-from map_reduce.writers.formats import Header, is_plain_text, item_encoder, look_up_format
+from map_reduce.writers.formats import (
+    Header,
+    can_join_exactly,
+    item_encoder,
+    look_up_format,
+    split_format,
+)
 
 ITEMS_AT_FIRST, ITEMS_AT_A_TIME = 1 << 6, 1 << 12
 
 BYTES_AT_A_TIME = 16 << 20
 
 
-def can_join_exactly(
-    folder: str | os.PathLike[str], format: str, options: SaveOptions, planned: Planned
-) -> bool:
-    """Whether the saved files get the same bytes, however the tasks of the plan are divided."""
-    if any(options.limits) or not is_plain_text(format):
-        return False
-    # The outputs of divided tasks have other sizes, and so later tasks end at other items.
-    first, *later = planned.plan.stages
-    keeps_splits = not later and first.for_nodes().is_map_only
-    return options.single_file or (keeps_splits and not is_address(locate_folder(folder)))
+def count_shared_stages(
+    folder: str | os.PathLike[str], format: str, options: SaveOptions, session: Session
+) -> int:
+    """Return how many of the last stages can be divided without changing a byte of the files.
+
+    Dividing a stage changes the sizes of its parts, and so the splits of the stages after it.
+    """
+    if any(options.limits) or format == "parquet":
+        return 0
+    if options.single_file:  # the script compresses it in any case, split by split
+        return STAGES_MAX if can_join_exactly(format) else 1
+    if split_format(format)[1] and not session.is_private:
+        return 0  # the nodes can have another version of the compressor than the script
+    return int(can_join_exactly(format) and not is_address(locate_folder(folder)))
 
 
 @contextmanager

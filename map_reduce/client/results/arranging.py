@@ -24,7 +24,7 @@ from map_reduce.messages import OutputPart
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import delete_file
 from map_reduce.writers.file_limits import FileLimits
-from map_reduce.writers.formats import file_ending, is_plain_text, look_up_format
+from map_reduce.writers.formats import can_join_exactly, file_ending, look_up_format
 
 PARTS_MAX = 100_000
 """Readers sort files by name, so the name of a further part would come too early."""
@@ -109,8 +109,8 @@ class ArrangingDestination:
             return [("", self._join_all())], ()
         if self._divided:
             folders = {path: folder for folder, path in self._files}
-            is_cheap = is_plain_text(self._format) and not is_address(str(self._place))
-            joins = choose_joins(self._describe_files(), self._limits, joins_large=is_cheap)
+            is_exact = can_join_exactly(self._format) and not is_address(str(self._place))
+            joins = choose_joins(self._describe_files(), self._limits, joins_large=is_exact)
             self._files = [(folders[paths[0]], one) for paths in joins for one in self._join(paths)]
         if self._options.mode == "append" and self._place.earlier:
             try:

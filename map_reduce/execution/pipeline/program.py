@@ -59,8 +59,8 @@ class PipelineProgram(StagedFunctions):
     """Whether the items become a table. It is no part of the plan, so keys of the cache do not have
     it, and a node that does not know it simply stores items."""
 
-    can_share = False
-    """Whether the script lets idle slots share quick records. It is no part of the plan either."""
+    shared_stages = 0
+    """In how many of the last stages idle slots may share quick records. Not in the plan either."""
 
     saves_early = False
     """Whether reduce tasks may write the files of the last stage (``early_save.py``)."""
@@ -160,7 +160,7 @@ class _StageProgram:
     def __init__(self, task: StageTask, program: PipelineProgram) -> None:
         pipeline = program.plan
         self.key = task.stage, task.side_ends
-        self._can_share = program.can_share
+        self._can_share = len(pipeline.stages) - task.stage < program.shared_stages
         self._is_for_table = program.is_for_table and task.stage == len(pipeline.stages)
         self._stages = pipeline.stages
         self._stage = stage = pipeline.stages[task.stage - 1]

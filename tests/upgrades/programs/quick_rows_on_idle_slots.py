@@ -1,4 +1,4 @@
-"""Quick rows that take long together keep their order, and a sum of floats its last digit.
+"""Quick rows that take long together keep their order, their sum of floats and their saved bytes.
 
 Works since 0.5.0.
 """
@@ -19,3 +19,5 @@ with ServerInterface("embedded", slots=3, quiet=True) as server:
     floats = server.read(Files("numbers.txt")).map(invert)
     print(zlib.crc32(repr(floats.collect()).encode()))
     print(floats.map(lambda number: (0, number)).reduce_by_key(reducers.sum).collect())
+    paths = server.read(Files("numbers.txt")).sort(int).map(invert).save("sorted.jsonl")
+    print(zlib.crc32(b"".join(path.read_bytes() for path in paths)))
