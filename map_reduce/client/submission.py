@@ -135,6 +135,7 @@ class PipelineStages(NamedTuple):
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
         is_hidden, source_names, streams, has_loop, begins_small: as in :class:`StagePlan`.
+        is_awaited: whether the script does nothing else until the end, so that its files stay.
     """
 
     stages: tuple[Stage, ...]
@@ -146,6 +147,7 @@ class PipelineStages(NamedTuple):
     streams: bool = False
     has_loop: bool = False
     begins_small: bool = False
+    is_awaited: bool = False
 
 
 def submit(
@@ -210,6 +212,8 @@ def submit(
             numbered=numbered,
             stable=is_cached,
             counter=check,
+            is_awaited=stages is not None and stages.is_awaited,
+            hides_splits=stages is not None and stages.begins_small,
         )
         keep_sample = job.sort and not is_cached
         sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]

@@ -1,5 +1,6 @@
 """Which nodes read a file themselves, and when the script sends it."""
 
+import gzip
 import os
 import shutil
 from types import SimpleNamespace
@@ -7,14 +8,14 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from map_reduce import Options, ServerInterface
+from map_reduce import Csv, Options, ServerInterface
 from map_reduce.client.function_check import FunctionCheck
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import sending
+from map_reduce.client.inputs.files import cutting, growing, sending
 from map_reduce.client.inputs.files.cutting import plan_file_splits
-from map_reduce.client.inputs.splitter import InputSplitter
+from map_reduce.client.inputs.splitter import FileReaders, InputSplitter
 from map_reduce.errors import ConfigError, InputMissingError, Unreachable
-from map_reduce.messages import BlockRef, BlockText, FileText, FileTexts
+from map_reduce.messages import BlockRef, BlockText, FileText, FileTexts, get_split_bytes
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.readers.storage.local import has_files_of
 from map_reduce.server.shared_files import check_files
@@ -58,13 +59,18 @@ class Hosts:
         stamps = [replace(stamp, **change) for stamp in message.files]
         return check_files(stamps, on_any_device=False)
 
-    def readers_of(self, path, stable=False):
+    def split(self, data, **flags):
         def put(data):
             return BlockRef("block", len(data), b"")
 
         check = FunctionCheck(self, "job", None, Options())
-        splitter = InputSplitter(self, 2, put, lambda: None, stable=stable, counter=check)
-        split = splitter.split([describe_input(path)])
+        splitter = InputSplitter(
+            self, 2, put, lambda: None, counter=check, is_awaited=True, **flags
+        )
+        return splitter.split([describe_input(data)])
+
+    def readers_of(self, path, **flags):
+        split = self.split(path, **flags)
         assert {*map(type, split.splits)} == {FileText if split.readers else BlockText}
         return "".join(self.letters[member.address.port - 1] for member in split.readers)
 
@@ -86,6 +92,25 @@ class Hosts:
 def test_a_majority_reads_but_the_cache_keeps_its_keys(path, hosts, readers, with_cache):
     assert Hosts(hosts).readers_of(path) == readers
     assert Hosts(hosts).readers_of(path, stable=True) == with_cache
+
+
+def test_a_mounted_file_is_cut_as_if_it_was_sent(path, monkeypatch):
+    monkeypatch.setattr(cutting, "BLOCK_BYTES_MIN", 100)
+    path.write_bytes(b"id,text\n" + b'1,"two\nlines"\n' * 100)
+
+    def cut(hosts):
+        splits = Hosts(hosts).split(Csv(path)).splits
+        return [(one.start, get_split_bytes(one), one.first_line, one.format) for one in splits]
+
+    assert Hosts("MMM").readers_of(Csv(path))
+    assert len(cut("MMM")) > 1
+    assert cut("MMM") == cut("LLL")
+
+
+def test_a_mounted_file_that_cannot_be_cut_so_is_sent_if_results_show_cuts(path):
+    path.write_bytes(gzip.compress(path.read_bytes()))
+    assert not Hosts("MMM").readers_of(path)
+    assert Hosts("MMM").readers_of(path, hides_splits=True)
 
 
 def test_a_file_is_sent_if_the_nodes_cannot_unpack_it(path, monkeypatch):
@@ -136,13 +161,32 @@ def test_a_node_that_was_not_asked_reads_only_the_same_file(
     on_two_nodes, path, monkeypatch, is_same_file
 ):
     find = InputSplitter._find_readers
-    monkeypatch.setattr(InputSplitter, "_find_readers", lambda *given: find(*given)[:1])
+    monkeypatch.setattr(
+        InputSplitter, "_find_readers", lambda *given: FileReaders(find(*given).nodes[:1], True)
+    )
     if not is_same_file:
         monkeypatch.setattr("map_reduce.client.inputs.files.growing.file_fingerprint", lambda *_: 1)
     lines = on_two_nodes.read([path] * 4, options=Options(backups=False))
     parents = lines.map(lambda line: os.getppid()).collect()
     assert len(parents) == 400
     assert len(set(parents)) == (2 if is_same_file else 1)
+
+
+@pytest.mark.long
+def test_a_mounted_file_is_sent_only_if_the_script_can_delete_it(on_two_nodes, path, monkeypatch):
+    sent = []
+    monkeypatch.setattr(growing, "file_identity", lambda status: (0, status.st_ino))
+    monkeypatch.setattr(sending, "tell_of_sending", lambda *given: sent.append(given))
+    lines = on_two_nodes.read(path)
+    assert lines.count() == 100
+    lines.save(path.with_name("saved.txt"))
+    assert not sent
+    runs = [lines.start(), lines.start(save_as="text")]
+    job = on_two_nodes.startup(path, lambda key, line: [(0, 1)], lambda key, ones: sum(ones))
+    path.unlink()
+    assert len(sent) == 3
+    assert [run.count() for run in runs] == [100, 100]
+    assert job.result() == {0: 100}
 
 
 @pytest.mark.long

@@ -46,7 +46,7 @@ from map_reduce.transport.threads import map_at_once
 
 if TYPE_CHECKING:
     from map_reduce.client.function_check import FunctionCheck
-    from map_reduce.client.inputs.files.cutting import TextBlock
+    from map_reduce.client.inputs.files.cutting import FilePlan, TextBlock
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.inputs.stable.contents import SplitContent
 
@@ -81,6 +81,15 @@ def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> boo
     return isinstance(source, RingInput) and len(source.splits) > 1
 
 
+class FileReaders(NamedTuple):
+    """The nodes that read some files themselves; none if these are sent, maybe for a special
+    ``reason``. ``are_all``: each node that has answered has them on the script's device."""
+
+    nodes: tuple[Member, ...] = ()
+    are_all: bool = False
+    reason: str = ""
+
+
 class InputSplitter:
     """Splits the inputs of one job.
 
@@ -92,6 +101,7 @@ class InputSplitter:
         stable: for a job with a cache: cut by the input alone, whatever ``slots`` and ``numbered``
             are, and describe the content of each split.
         counter: has nodes count the lines of large files. Without it, this process counts them.
+        is_awaited, hides_splits: as ``is_awaited`` and ``begins_small`` of ``PipelineStages``.
     """
 
     def __init__(
@@ -104,6 +114,8 @@ class InputSplitter:
         numbered: bool = True,
         stable: bool = False,
         counter: FunctionCheck | None = None,
+        is_awaited: bool = False,
+        hides_splits: bool = False,
     ) -> None:
         self._session = session
         self._slots = slots
@@ -112,6 +124,8 @@ class InputSplitter:
         self._numbered = numbered
         self._stable = stable
         self._counter = counter
+        self._is_awaited = is_awaited
+        self._hides_splits = hides_splits
         self._file_bytes = 0  # of all inputs
         self._readers: tuple[Member, ...] = ()  # they see all files so far that are not sent
 
@@ -282,55 +296,56 @@ class InputSplitter:
         return BlockText(ref, block.path, block.start, block.first_line, block.format, lasting)
 
     def _split_files(self, files: FileInput) -> SplitInput:
+        plan: FilePlan | None = None
         if self._stable:
             from map_reduce.client.inputs.stable import file_parts
 
             plan, contents = file_parts.plan_stable_splits(files)
-            readers = self._find_readers(files, plan.stamps, plan.splits)
+            readers = self._find_readers(plan.stamps, plan.splits)
         else:
             from map_reduce.client.inputs.files import cutting
 
             cuts, contents = cutting.FileCuts(files, self._slots, self._file_bytes), ()
-            if readers := self._find_readers(files, cuts.stamps, cuts.parts()):
-                plan = cuts.plan(numbered=self._numbered, count=partial(self.count_lines, readers))
-        if not readers:
+            readers = self._find_readers(cuts.stamps, cuts.parts())
+            if readers.nodes and (readers.are_all or self._hides_splits):
+                count = partial(self.count_lines, readers.nodes)
+                plan = cuts.plan(numbered=self._numbered, count=count)
+            elif readers.nodes:  # sums of floats, batches and saved files are as if it was sent
+                plan = cuts.plan_as_blocks()
+        if plan is None or not readers.nodes:
+            from map_reduce.client.inputs.files import sending
+
+            if self._counter is not None:
+                sending.tell_of_sending(self._session, files, readers.reason)
             self._check()
             return self._split_source(self._store_files(files))
-        self._readers = readers
+        self._readers = readers.nodes
         splits = (*plan.splits, *_unread_splits(plan.unread))
         contents = self._one_for_each(splits, contents)
-        return SplitInput(splits, readers, plan.total_bytes, contents=contents)
+        return SplitInput(splits, readers.nodes, plan.total_bytes, contents=contents)
 
-    def _find_readers(
-        self, files: FileInput, stamps: tuple[FileStamp, ...], splits: Iterable[Split]
-    ) -> tuple[Member, ...]:
-        """Return the nodes that see these files and the earlier ones; none if these are sent."""
+    def _find_readers(self, stamps: tuple[FileStamp, ...], splits: Iterable[Split]) -> FileReaders:
+        """Find the nodes that see these files and the earlier ones."""
         session, check = self._session, self._counter
         members = session.with_retries(session.listed_members)
         asked = zip(members, map_at_once(partial(self._ask_for, stamps), members), strict=True)
         answers = {member: seen for member, seen in asked if seen is not None}
         seeing = {at for at, seen in answers.items() if seen.all_seen or seen.on_other_device}
         readers = tuple(member for member in self._readers or members if member in seeing)
+        are_all = all(seen.all_seen for seen in answers.values())
         # Files that are sent have other keys in the cache. So with a cache, a silent node must not
         # decide, and no further rule may be added: either would lose all entries.
-        is_complete = self._stable or len(answers) == len(members)
-        if is_complete and all(seen.all_seen for seen in answers.values()):
-            return readers
-        if check is None:
-            return ()
+        if are_all and (self._stable or len(answers) == len(members)):
+            return FileReaders(readers, are_all)
+        if check is None or session.uses_engine:
+            return FileReaders(reason="the engine's workers do not see it on the same device")
         from map_reduce.client.inputs.files import sending
 
-        if session.uses_engine:
-            reason = "the engine's workers do not see it on the same device"
-        elif self._stable:
-            reason = sending.FOR_THE_CACHE
-        else:
-            able = [*filter(check.can_run_job, answers)]
-            reason = sending.find_reason_to_send(session, splits, able, readers)
-        if not reason:
-            return readers
-        sending.tell_of_sending(session, files, reason)
-        return ()
+        able = [*filter(check.can_run_job, answers)]
+        reason = sending.find_reason_to_send(session, splits, able, readers)
+        if reason or self._stable or not (are_all or self._is_awaited):
+            return FileReaders(reason=reason)
+        return FileReaders(readers, are_all)
 
     def _ask_for(self, stamps: tuple[FileStamp, ...], member: Member) -> FilesSeen | None:
         """Return the node's answer for all of these files; None if it is silent."""

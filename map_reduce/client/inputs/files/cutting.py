@@ -209,6 +209,32 @@ class FileCuts:
         unread = (*self._files.unread, *(file for _, file in sorted(self._unread.items())))
         return FilePlan(combined, self.stamps, total_bytes, unread)
 
+    def plan_as_blocks(self) -> FilePlan | None:
+        """Return splits with the very records of :func:`read_file_blocks`, which reads all files.
+        Returns None unless each block is a part of a local text file, byte for byte."""
+        firsts = {parts[0].path: parts[0] for *_, parts in self._cut if parts}
+        splits = []
+        for block in read_file_blocks(self._files, self._slots):
+            if isinstance(block, UnreadFile) or self._files.stored or block.path not in firsts:
+                return None
+            kind = get_record_kind(block.format)
+            first = firsts[block.path]
+            with open_file(block.path) as file:
+                is_verbatim = file.read_at(block.start, len(block.data)) == block.data
+            end = block.start + len(block.data)
+            if not (kind.is_text and kind.is_cut and is_verbatim and end <= first.file_size):
+                return None
+            splits.append(
+                msgspec.structs.replace(
+                    first,
+                    start=block.start,
+                    end=end,
+                    first_line=block.first_line,
+                    format=block.format,
+                )
+            )
+        return FilePlan(tuple(splits), self.stamps, sum(one.end - one.start for one in splits))
+
     def _cut_input(
         self, whole: FileText, file: OpenFile | RemoteFile, number: int, *, is_local: bool
     ) -> list[FileText]:

@@ -16,8 +16,8 @@ from map_reduce.session.cluster import Session
 
 TOLD_BYTES_MIN = 8 << 20
 
-FOR_THE_CACHE = (
-    "with the cache, every node has to see it, and a network disk counts only if the cluster has "
+USUAL_REASON = (
+    "for this run, every node has to see it, and a network disk counts only if the cluster has "
     "MR_SHARED_CACHE_FOLDER"
 )
 
@@ -54,4 +54,4 @@ def tell_of_sending(session: Session, files: FileInput, reason: str) -> None:
     line = f"map-reduce: this script sends {format_size(files.size_bytes)} of input ({name})"
     if line not in session.notices:
         session.notices.add(line)
-        print(f"{line}: {reason}", file=sys.stderr)
+        print(f"{line}: {reason or USUAL_REASON}", file=sys.stderr)
