@@ -52,8 +52,9 @@ from map_reduce.util.scratch import copy_file
 log = logging.getLogger(__name__)
 PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
-KEPT = "kept"
-"""The subfolder with the store of ``kept.py``."""
+KEPT = "map-reduce-uploads"
+"""The subfolder with the store of ``kept.py``. It is deleted as a whole, and users can have folders
+of their own beside it, so its name is no ordinary word."""
 
 START_FREE_BYTES_MIN = 16 << 20
 """A node that starts needs a little room for its records."""
@@ -311,7 +312,7 @@ def delete_leftovers(folder: Path) -> None:
     """
     if not folder.exists():
         return
-    for path in [*folder.glob(f"*{PART_SUFFIX}"), *folder.glob(f"{KEPT}/*{KEPT}*")]:
+    for path in [*folder.glob(f"*{PART_SUFFIX}"), *folder.glob(f"{KEPT}/*kept*")]:
         discard_file(path)
     if disk_bytes(folder)[1] < START_FREE_BYTES_MIN:
         for path in [*folder.iterdir()]:

@@ -83,3 +83,12 @@ def test_the_number_of_parts_is_bounded(node, monkeypatch):
 def test_a_restart_frees_all_parts(node, tmp_path):
     DiskBlockStore(tmp_path, temporary=False)
     assert not [*(tmp_path / KEPT).iterdir()]
+
+
+def test_a_folder_of_the_user_beside_the_parts_stays(tmp_path):
+    own = tmp_path / "kept" / "kept.txt"
+    own.parent.mkdir()
+    own.touch()
+    DiskBlockStore(tmp_path, temporary=False).close()
+    DiskBlockStore(tmp_path / KEPT, temporary=True).close()
+    assert own.exists()
