@@ -121,7 +121,6 @@ class PyroTransport:
         self._bulk_port = bulk_port
         self._handlers_max = (request_handlers_max, bulk_handlers_max)
         self._credentials = credentials
-        self._packing = packing
         self._pool = ConnectionPool(credentials, idle_connections_max, idle_s_max, packing, dialer)
         self._lock = threading.Lock()
         self._address: Address | None = None
@@ -168,7 +167,7 @@ class PyroTransport:
                     self._credentials,
                     plane=plane.instance,
                     welcome=PROTOCOL,
-                    compresses=self._packing,
+                    compresses=self._pool.compresses,
                 ),
             ]
             if IS_MACOS:  # nobody knows a port that the system chose, and others could get it

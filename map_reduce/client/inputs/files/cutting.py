@@ -211,18 +211,17 @@ class FileCuts:
 
     def plan_as_blocks(self) -> FilePlan | None:
         """Return splits with the very records of :func:`read_file_blocks`, which reads all files.
-        Returns None unless each block is a part of a local text file, byte for byte."""
+        Returns None unless all are local text that is read as it is."""
         firsts = {parts[0].path: parts[0] for *_, parts in self._cut if parts}
+        if self._files.stored or not all(map(_is_verbatim, firsts.values())):
+            return None
         splits = []
         for block in read_file_blocks(self._files, self._slots):
-            if isinstance(block, UnreadFile) or self._files.stored or block.path not in firsts:
+            if isinstance(block, UnreadFile):
                 return None
-            kind = get_record_kind(block.format)
-            first = firsts[block.path]
-            with open_file(block.path) as file:
-                is_verbatim = file.read_at(block.start, len(block.data)) == block.data
+            first = firsts.get(block.path)
             end = block.start + len(block.data)
-            if not (kind.is_text and kind.is_cut and is_verbatim and end <= first.file_size):
+            if first is None or end > first.file_size:  # it has grown meanwhile
                 return None
             splits.append(
                 msgspec.structs.replace(
@@ -323,6 +322,19 @@ def _cut_file(
         whole, [(start, line), *((at, 0) for at in cuts[1:])], format
     )
     return [head, *(msgspec.structs.replace(part, is_numbered=False) for part in later)]
+
+
+def _is_verbatim(part: FileText) -> bool:
+    """Whether the blocks of this part's file are neither unpacked nor converted."""
+    try:
+        with open_file(part.path) as file:
+            first = file.read_at(0, DETECTION_BYTES)
+        if not get_record_kind(part.format).is_text or detect_packing(first, part.path):
+            return False
+        format = part.format if part.start else detect_format(first, part.format, part.path)[0]
+    except (InputError, OSError):  # sending the file reports or skips it
+        return False
+    return get_record_kind(format).is_cut and not line_ends(format).is_stateful
 
 
 def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:
