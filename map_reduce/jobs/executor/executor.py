@@ -395,7 +395,7 @@ class Executor:
                 digests=self._outputs.digests, compresses=self._outputs.compresses
             )
             assignment = Assignment(order, local, ended, gave_back, wrote)
-            assignment.has_idle_slots = lambda: order.attempt in self._state.sharing
+            assignment.has_idle_slots = partial(self._has_idle_slots, order)
             with self._lock:
                 assignment.calls = self._state.call_links.get(order.attempt)
             if answers is not None and assignment.calls is not None:
@@ -424,6 +424,10 @@ class Executor:
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
+
+    def _has_idle_slots(self, order: StartAttempt) -> bool:
+        with self._lock:
+            return order.attempt in self._state.sharing
 
     def _keep_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
         """Keep what an attempt has printed, unless it is a probe, which only repeats lines."""
