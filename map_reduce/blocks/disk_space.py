@@ -13,13 +13,13 @@ not change with every file.
 from __future__ import annotations
 
 import errno
-import math
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.system.files import disk_bytes
+from map_reduce.util.advice import describe_full_disk, format_mib
 
 KEEP_SHARE_MAX = 0.1
 """At most this part of a small disk is kept free."""
@@ -32,8 +32,6 @@ large one, and always below twice the space that is kept free."""
 
 RESUME_FACTOR = 1.25
 """A full disk accepts data again once the space that is kept free is there this many times."""
-
-_MARK = " more must be free"
 
 
 class DiskSpace(NamedTuple):
@@ -90,7 +88,7 @@ class DiskSpaceMonitor:
             if disk.free_bytes - more_bytes < keep_bytes:
                 if not more_bytes:
                     self._full |= {folder}
-                return describe_refusal(folder, disk.free_bytes, keep_bytes, more_bytes)
+                return describe_full_disk(folder, disk.free_bytes, keep_bytes, more_bytes)
             self._full -= {folder}
         return ""
 
@@ -135,24 +133,3 @@ class DiskSpaceMonitor:
 
     def _kept_free(self, disk: DiskSpace) -> int:
         return min(self._keep_bytes, int(KEEP_SHARE_MAX * disk.total_bytes))
-
-
-def describe_refusal(folder: Path, free_bytes: int, keep_bytes: int, more_bytes: int) -> str:
-    """Say why a disk takes no data, or no ``more_bytes``, and how much room is missing."""
-    disk = f"the disk of {folder}"
-    problem = f"{format_mib(more_bytes)} do not fit on {disk}" if more_bytes else f"{disk} is full"
-    return (
-        f"{problem}: {format_mib(free_bytes)} are free, and the node accepts no new data below "
-        f"{format_mib(keep_bytes)}, so {format_mib(keep_bytes + more_bytes - free_bytes)}{_MARK}; "
-        "release jobs, or delete files"
-    )
-
-
-def quotes_refusal(text: str) -> bool:
-    """Whether an error is due to a full disk. Nodes pass a refusal on only as text."""
-    return _MARK in text
-
-
-def format_mib(size_bytes: float) -> str:
-    """Round up, since a need of "0 MiB" would make no sense."""
-    return f"{math.ceil(size_bytes / (1 << 20)):,} MiB"

@@ -10,6 +10,7 @@ to them (``discovery.find_origin``).
 
 from __future__ import annotations
 
+import math
 import os
 from typing import Literal, get_args
 
@@ -82,6 +83,8 @@ _UPGRADE_AT_ONCE: dict[ClusterOrigin, str] = {
     "manual": "stop all nodes, install this version on them or in their image, and start them",
 }
 
+_FULL_DISK_MARK = " more must be free"
+
 
 def own_origin() -> ClusterOrigin:
     """Return the origin of the cluster for which this process works; "embedded" in a script."""
@@ -135,3 +138,26 @@ def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:
         at_once: nodes of the two versions cannot work together, so all have to stop first.
     """
     return (_UPGRADE_AT_ONCE if at_once else _UPGRADE)[origin]
+
+
+def describe_full_disk(
+    folder: os.PathLike[str], free_bytes: int, keep_bytes: int, more_bytes: int
+) -> str:
+    """Say why a disk takes no data, or no ``more_bytes``, and how much room is missing."""
+    disk = f"the disk of {folder}"
+    problem = f"{format_mib(more_bytes)} do not fit on {disk}" if more_bytes else f"{disk} is full"
+    return (
+        f"{problem}: {format_mib(free_bytes)} are free, and the node accepts no new data below "
+        f"{format_mib(keep_bytes)}, so {format_mib(keep_bytes + more_bytes - free_bytes)}"
+        f"{_FULL_DISK_MARK}; release jobs, or delete files"
+    )
+
+
+def mentions_full_disk(text: str) -> bool:
+    """Whether an error is due to a full disk. Nodes pass a refusal on only as text."""
+    return _FULL_DISK_MARK in text
+
+
+def format_mib(size_bytes: float) -> str:
+    """Round up, since a need of "0 MiB" would make no sense."""
+    return f"{math.ceil(size_bytes / (1 << 20)):,} MiB"

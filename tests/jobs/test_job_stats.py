@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of, sizes_of
 
-from map_reduce.blocks.disk_space import describe_refusal
 from map_reduce.jobs.scheduling.events import AttemptRefused
 from map_reduce.jobs.scheduling.stats import estimate_room, spread
 from map_reduce.messages import (
@@ -21,6 +20,7 @@ from map_reduce.messages import (
     ReduceOutput,
     Spread,
 )
+from map_reduce.util.advice import describe_full_disk
 
 
 def counts(task):
@@ -127,7 +127,7 @@ def test_the_room_for_a_stage_is_that_of_its_input_its_shuffle_and_its_results()
 
 @pytest.mark.parametrize("is_full", [True, False])
 def test_a_job_that_full_disks_have_ended_says_how_much_room_it_needs(is_full):
-    reason = describe_refusal(Path("data"), 200 << 20, 256 << 20, 0) if is_full else "no answer"
+    reason = describe_full_disk(Path("data"), 200 << 20, 256 << 20, 0) if is_full else "no answer"
     whole = BlockItems(BlockRef("job/input/0", 70 << 20, b""), 10, 0, False)
     cluster = cluster_of([whole], member(1), member(2))
     while cluster.ending is None:

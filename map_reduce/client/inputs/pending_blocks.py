@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from map_reduce.blocks.disk_space import format_mib, quotes_refusal
 from map_reduce.errors import Unreachable
 from map_reduce.messages import LARGE_BYTES_MIN, BlockRef
 from map_reduce.session.cluster import Session
 from map_reduce.transport.threads import try_start_thread
+from map_reduce.util.advice import format_mib, mentions_full_disk
 
 WAITING_BYTES_MAX = 16 << 20
 WAITING_BLOCKS_MAX = 256
@@ -79,7 +79,7 @@ class PendingBlocks:
             try:
                 self._upload(waiting, self._total_bytes, are_functions=False)
             except Unreachable as error:
-                if not quotes_refusal(str(error)):
+                if not mentions_full_disk(str(error)):
                     raise
                 copies = min(self._session.cluster.replicas, len(self._session.last_members))
                 raise Unreachable(

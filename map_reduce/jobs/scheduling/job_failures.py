@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from map_reduce.blocks.disk_space import format_mib, quotes_refusal
 from map_reduce.errors import (
     BadRecordsError,
     ClusterError,
@@ -20,6 +19,7 @@ from map_reduce.errors import (
 from map_reduce.jobs.scheduling.tasks import Task
 from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.util.advice import format_mib, mentions_full_disk
 from map_reduce.util.plurals import format_count
 
 CANCELLED = "the job was cancelled"
@@ -109,14 +109,14 @@ def lost_too_often(task: Task, last: str) -> Failure:
 
 
 def _advise_on_nodes(reason: str) -> str:
-    if quotes_refusal(reason):
+    if mentions_full_disk(reason):
         return "Submit the job again when the disks have room."
     return "Check that the nodes stay up and can reach each other, then submit the job again."
 
 
 def with_needed_room(last: Failure, needed_bytes: float, nodes: int) -> Failure:
     """If full disks have ended a job, add how much room it needs, if that is known."""
-    if not (needed_bytes and nodes and quotes_refusal(last.message)):
+    if not (needed_bytes and nodes and mentions_full_disk(last.message)):
         return last
     return replace(
         last,
