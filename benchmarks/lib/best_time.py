@@ -85,5 +85,7 @@ def observe(command: Sequence[str], env: Mapping[str, str]) -> Observation:
         ended_s = time.perf_counter() - report["hashing_s"]
     seen.digest = report["digest"]
     seen.clock_s = ended_s - began_s
-    seen.best_s = sum(work_s for at_s, work_s in intervals.items() if at_s <= ended_s + INTERVAL_S)
+    counted = {at_s: work_s for at_s, work_s in intervals.items() if at_s <= ended_s}
+    unobserved_s = ended_s - max(counted, default=began_s)  # The script ends alone.
+    seen.best_s = sum(counted.values()) + unobserved_s
     return seen

@@ -29,7 +29,7 @@ from speed import corpus, loops
 from speed.pipelines import removing_output
 
 ROWS = 100_000
-SLEEPING = ("csv", "gzip", "row_group", "frames", "after_sort", "after_aggregate")
+SLEEPING = ("csv", "gzip", "row_group", "row_frames", "after_sort", "after_aggregate")
 PROGRAMS = (*SLEEPING, "to_pandas", "iterations", "calls", *loops.EVERYDAY, *corpus.JOBS)
 HEAD = ("used", "script", "workers", "MB", "clock", "best", "pool's clock", "pool's best", "ratio")
 

@@ -23,7 +23,7 @@ FRAME_ROWS = 500
 POINTS = 20_000
 MODULI = range(2, 32)
 CONCURRENCY = 32
-FILES = {"gzip": "rows.csv.gz", "row_group": "rows.parquet", "frames": "rows.parquet"}
+FILES = {"gzip": "rows.csv.gz", "row_group": "rows.parquet", "row_frames": "rows.parquet"}
 
 
 def score(row: Any) -> int:
@@ -76,7 +76,7 @@ def with_map_reduce(shape: str, path: str, count: int) -> int:
             pairs = (points.map(partial(to_pair, modulus)) for modulus in MODULI)
             return sum(dict(one.reduce_by_key(reducers.sum).collect())[1] for one in pairs)
         rows: Any = server.read(Parquet(path) if path.endswith(".parquet") else Csv(path))
-        if shape == "frames":
+        if shape == "row_frames":
             scores = rows.map_batches(score_frame, size=FRAME_ROWS, format="pandas")
             return int(scores.to_pandas()["id"].sum())
         if shape == "after_sort":
@@ -101,7 +101,7 @@ def with_pool(shape: str, path: str, count: int) -> int:
     if shape == "calls":
         with multiprocessing.pool.ThreadPool(CONCURRENCY) as threads:
             return sum(threads.imap(int.bit_length, range(count // 10)))
-    if shape in ("to_pandas", "frames"):
+    if shape in ("to_pandas", "row_frames"):
         import pandas as pd  # before the fork, so that the workers have it
     with multiprocessing.get_context("fork").Pool(int(os.environ["MR_SLOTS"])) as pool:
         if shape == "to_pandas":
@@ -110,7 +110,7 @@ def with_pool(shape: str, path: str, count: int) -> int:
             parts = cut(POINTS, POINTS // 4)
             rounds = (pool.map(partial(sum_by_remainder, modulus), parts) for modulus in MODULI)
             return sum(sums[1] for one in rounds for sums in one)
-        if shape == "frames":
+        if shape == "row_frames":
             table = pd.read_parquet(path)
             frames = (table[part.start : part.stop] for part in cut(count, FRAME_ROWS))
             return int(pd.concat(pool.imap(score_frame, frames))["id"].sum())
