@@ -236,6 +236,8 @@ def _is_referred_to(kind: Any) -> bool:
     """Whether objects of this type need no copy, or pickle alone cannot make one."""
     if is_pickled_as_list(kind):
         return False
+    if kind.__module__ == "numpy.dtypes":  # all arrays share these, so each would become a part
+        return True
     is_special = is_manager_proxy(kind) or find_cloudpickle_reducer(kind) is not None
     return is_special or kind is object or issubclass(kind, _DEFINITIONS)
 
@@ -246,7 +248,10 @@ class _Pickler(pickle.Pickler):
 
     def persistent_id(self, value: Any) -> int | None:
         kind: Any = type(value)
-        if kind is int or kind is float or not _can_be_part(value):  # pickle asks for each number
+        # pickle asks for each number and each text, so these get their answer without a call.
+        if kind is int or kind is float or (kind is str and len(value) <= SMALL_BYTES_MAX):
+            return None
+        if not _can_be_part(value):
             return None
         if not (_is_referred_to(kind) or is_writable_memmap(value)):  # workers write to these
             if (part := self.find_part(value)) is None:
