@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from map_reduce.errors import ConfigError
@@ -12,7 +14,11 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.work import TaskRules
 from map_reduce.pickling.buffers import without_buffers
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.installed_imports import digest_of_imports, list_packages_of_job
+from map_reduce.shipping.installed_imports import (
+    digest_of_imports,
+    list_packages_of_job,
+    select_large,
+)
 from map_reduce.shipping.modules import UsedModules
 from map_reduce.util.environment import Secrets, known_secrets
 
@@ -30,12 +36,17 @@ def check_placement(session: Session, options: Options) -> None:
 
 
 def describe_imports(
-    session: Session, pickled: bytes, used: UsedModules, work: Job | PipelinePlan
+    session: Session,
+    pickled: bytes,
+    used: UsedModules,
+    work: Job | PipelinePlan,
+    item_packages: Iterable[str] = (),
 ) -> bytes:
     """Return ``Functions.imports`` for the pickled functions of this work."""
     if not session.is_private or session.inline is not None:
         return b"" if session.is_embedded else digest_of_imports()
     packages = {*list_packages_of_job(without_buffers(pickled), used.installed, used.own)}
+    packages.update(select_large(set(item_packages) - sys.stdlib_module_names))
     if session.reads_tables:
         packages.add("pyarrow")
     if not isinstance(work, Job) or work.save_as:

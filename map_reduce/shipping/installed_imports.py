@@ -50,7 +50,7 @@ def list_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -
     roots = {root for root in installed if root.encode() in functions}
     for name in own & sys.modules.keys():
         roots |= _find_named_packages(sys.modules[name])
-    return _select_large(roots)
+    return select_large(roots)
 
 
 def list_packages_of_script() -> list[str]:
@@ -58,7 +58,7 @@ def list_packages_of_script() -> list[str]:
     main = sys.modules.get("__main__")
     if main is None or _is_installed_program(main):
         return []  # a tool has started it, such as pytest
-    return _select_large(_find_named_packages(main))
+    return select_large(_find_named_packages(main))
 
 
 def _find_named_packages(module: types.ModuleType) -> set[str]:
@@ -71,7 +71,8 @@ def _find_named_packages(module: types.ModuleType) -> set[str]:
     return {name.partition(".")[0] for name in modules} - _ALWAYS_IMPORTED - MAIN_NAMES
 
 
-def _select_large(roots: set[str]) -> list[str]:
+def select_large(roots: set[str]) -> list[str]:
+    """Return those of these packages that are installed, and slow to import."""
     if not roots:
         return []
     counts = Counter(name.partition(".")[0] for name in [*sys.modules])

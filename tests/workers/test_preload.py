@@ -167,6 +167,18 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
     del sys.modules["lively"]
 
 
+def test_the_package_of_the_items_of_a_loop_is_imported_before_the_fork() -> None:
+    script = (
+        "import os, map_reduce\n"
+        "def is_ahead(pair):\n"
+        "    return '_multiarray_umath' in open(f'/proc/{os.getppid()}/maps').read()\n"
+        "with map_reduce.ServerInterface('embedded', slots=2, quiet=True) as server:\n"
+        "    import numpy\n"
+        "    print(*server.map(is_ahead, enumerate(numpy.eye(2))))\n"
+    )
+    assert subprocess.check_output([sys.executable, "-c", script]).split() == [b"True", b"True"]
+
+
 def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

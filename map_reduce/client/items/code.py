@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 
 from map_reduce.client.items.needs import CodeBytes
 from map_reduce.client.task_terms import describe_imports, find_held_secrets
@@ -14,11 +15,14 @@ from map_reduce.shipping.functions import gather_functions, pickle_functions
 from map_reduce.shipping.modules import UsedModules
 
 
-def pickle_code(session: Session, job: Job, function: object) -> tuple[CodeBytes, set[Member]]:
+def pickle_code(
+    session: Session, job: Job, function: object, item_packages: Iterable[str] = ()
+) -> tuple[CodeBytes, set[Member]]:
     """Return the job's functions as workers get them, and the nodes to avoid for their packages.
 
     Args:
         function: the one that every item needs.
+        item_packages: those that workers need for the items themselves.
 
     Raises:
         FunctionError: the functions cannot be pickled.
@@ -44,4 +48,6 @@ def pickle_code(session: Session, job: Job, function: object) -> tuple[CodeBytes
         if not (avoided | others).issuperset(session.last_members):
             avoided |= others
     secrets = find_held_secrets(data, session.is_private)
-    return CodeBytes(data, describe_imports(session, data, used, job), secrets), avoided
+    return CodeBytes(
+        data, describe_imports(session, data, used, job, item_packages), secrets
+    ), avoided

@@ -73,6 +73,10 @@ class LoopInput:
         self.count = 0
         return not self._batch
 
+    def peek(self) -> Any:
+        """Return the item that :meth:`is_empty` has found."""
+        return self._batch[0]
+
     def can_read(self) -> bool:
         """Whether :meth:`read` would return an item or find the end. Ask only after all items that
         were read have been sent."""

@@ -16,6 +16,7 @@ from map_reduce import maps
 from map_reduce.calls import CallPolicy, is_async
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
 from map_reduce.client.inputs.items.lengths import count_items
+from map_reduce.client.inputs.items.snapshots import ItemSnapshot
 from map_reduce.client.items import map_loop
 from map_reduce.client.items.batch_feeder import BatchFeeder
 from map_reduce.client.items.call_feeder import CallFeeder
@@ -113,6 +114,15 @@ def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -
     return not PLAIN_TYPES.issuperset(map(type, first))
 
 
+def _find_packages(item: Any) -> set[str]:
+    """Return the packages of an item or of its fields, which a worker imports to unpickle it. A
+    function of frames often does not name pandas."""
+    item = item.value if type(item) is ItemSnapshot else item
+    fields = item if issubclass(type(item), tuple) else [item]
+    kinds = {type(field.value if type(field) is ItemSnapshot else field) for field in fields}
+    return {str(kind.__module__).partition(".")[0] for kind in kinds}
+
+
 def _start(
     session: Session, job: Job, loop: LoopFunction, policy: CallPolicy | None, items: LoopInput
 ) -> map_loop.StartedRun:
@@ -123,7 +133,7 @@ def _start(
         if policy is not None and not job.options.cache:
             arguments.warn_of_unused_version(loop.label.text, policy)
         try:
-            code, avoided = pickle_code(session, job, loop.function)
+            code, avoided = pickle_code(session, job, loop.function, _find_packages(items.peek()))
         except FunctionError:
             _name_unpicklable(loop)
             raise

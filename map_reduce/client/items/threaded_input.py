@@ -44,6 +44,10 @@ class ThreadedInput(LoopInput):
             has_arrived.wait(signals.TURN_S)
         return not (self._arrived or self.read(1))
 
+    def peek(self) -> Any:
+        with self._lock:
+            return self._arrived[0]
+
     def can_read(self) -> bool:
         with self._lock:
             self.is_awaited = self.has_more and not (self._arrived or self._has_ended)

@@ -103,12 +103,14 @@ def end_threads() -> None:
 def import_optional_parts() -> None:
     """Import the parts of this library that only some jobs use. A fork server's first workers
     import those that they need by themselves; all later workers share them."""
+    import map_reduce.execution.loops.batch
     import map_reduce.execution.map.collectors.part
     import map_reduce.execution.map.column_groups
     import map_reduce.execution.map.sort_sample
     import map_reduce.execution.map.wrappers
     import map_reduce.execution.text_batches
     import map_reduce.pickling.pickler
+    import map_reduce.pickling.restoring
     import map_reduce.pickling.results
     import map_reduce.readers.columns.text
     import map_reduce.readers.frames  # noqa: F401
@@ -124,7 +126,10 @@ def import_pipeline_parts() -> None:
     import map_reduce.writers.item_columns
 
     if "pyarrow.parquet" in sys.modules:
+        import map_reduce.execution.pipeline.frames
         import map_reduce.execution.pipeline.staging
+        import map_reduce.readers.tables.arrow_values
+        import map_reduce.readers.tables.rows
         import map_reduce.writers.items
         import map_reduce.writers.parquet  # noqa: F401
 
