@@ -15,7 +15,7 @@ from simulated_pipelines import full_memory, simulate_case
 from waiting import take_time
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.pipeline import join_planner, later_steps
+from map_reduce.client.pipeline import join_planner, later_steps, runner
 from map_reduce.jobs.scheduling import stages, task_divider
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.virtual_cluster import pool
@@ -145,6 +145,7 @@ def test_with_forced_dividing(slots, monkeypatch):
     script = os.getpid()
     counted = random_pipelines.counted
     take_back = task_divider.TaskDivider.take_back
+    start = runner.PipelineRunner.start
     rests = []
 
     def sharing(name, function):
@@ -163,6 +164,12 @@ def test_with_forced_dividing(slots, monkeypatch):
         rests.append(rest)
         take_back(divider, task, rest, *others)
 
+    def start_like_collect(self, planned, *others, **keywords):
+        return start(self, planned._replace(is_for_script=True), *others, **keywords)
+
+    # The cases use start(), and their functions change a module. Both would prevent sharing.
+    monkeypatch.setattr(runner.PipelineRunner, "start", start_like_collect)
+    monkeypatch.setattr(runner, "keeps_state", lambda _: False)
     monkeypatch.setattr(random_pipelines, "counted", sharing)
     monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
     monkeypatch.setattr(task_divider, "PART_S_MIN", 1e-6)

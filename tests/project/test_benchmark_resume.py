@@ -20,7 +20,9 @@ pytestmark = [pytest.mark.long, pytest.mark.linux]
         pytest.param("dataclass", "tuned map pipeline-ring", marks=pytest.mark.slow),
     ],
 )
-def test_all_programs_give_the_same_answers_and_keep_them(kind, rows):
+def test_all_programs_give_the_same_answers_and_keep_them(kind, rows, monkeypatch):
+    # The benchmark counts files, and a ring without data folders keeps so few answers in memory.
+    monkeypatch.setenv("MR_MEMORY_BLOCKS_MB_MAX", "0")
     flags = f"--items 200 --rounds 1 --kind {kind} --rows {rows}".split()
     done = subprocess.run(
         [sys.executable, RUN, "speed/resume", *flags], capture_output=True, text=True

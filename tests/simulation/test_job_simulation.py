@@ -27,7 +27,7 @@ FOUND_BY = {
     "a-useless-output-is-made-as-before": 81,
     "only-the-first-of-a-batch-goes": 1,
     "attempts-of-no-epoch": 21,
-    "old-masters-write": 592,
+    "old-masters-write": 103,
     "the-ledger-is-not-read": 246,
     "a-cancel-is-not-passed-on": 4,
 }
