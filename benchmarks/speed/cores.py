@@ -2,13 +2,14 @@
 
     python benchmarks/run.py speed/cores [--slots 2 16 64] [--scale 1] [--programs csv ...]
 
-The programs are the shapes of ``contenders/shapes.py``, and those of ``speed/loops`` and
-``speed/corpus``. Each is compared with a tuned ``Pool`` of as many processes. The first six sleep
-for 0.5 ms for each of 100,000 rows, so their "clock" is a check of the model.
+The programs are the shapes of ``contenders/shapes.py``, those of ``speed/loops`` and
+``speed/corpus``, and four queries of TPC-H. Each is compared with a tuned ``Pool`` of as many
+processes. The first six sleep for 0.5 ms for each of 100,000 rows, so their "clock" is a check of
+the model.
 
 "best" is the modelled time (``lib/best_time.py``), and "ratio" compares it with that of the pool.
 "used" counts busy workers. "script" and "workers" are processor seconds. The exit status is 1 if
-answers differ. Needs Linux, pandas and pyarrow, and Pillow for "embed".
+answers differ. Needs Linux, pandas and pyarrow, Pillow for "embed", and tpchgen-cli for TPC-H.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import math
+import os
 import statistics
 import sys
 from collections.abc import Mapping, Sequence
@@ -27,10 +29,13 @@ from lib import make_readings, measure
 from lib.best_time import Observation, observe
 from speed import corpus, loops
 from speed.pipelines import removing_output
+from tpch import contender, with_pool
+from tpch.data import make_tables
 
 ROWS = 100_000
 SLEEPING = ("csv", "gzip", "row_group", "row_frames", "after_sort", "after_aggregate")
-PROGRAMS = (*SLEEPING, "to_pandas", "iterations", "calls", *loops.EVERYDAY, *corpus.JOBS)
+QUERIES = {f"tpch_{number}": number for number in with_pool.QUERIES}
+PROGRAMS = (*SLEEPING, "to_pandas", "iterations", "calls", *loops.EVERYDAY, *corpus.JOBS, *QUERIES)
 HEAD = ("used", "script", "workers", "MB", "clock", "best", "pool's clock", "pool's best", "ratio")
 
 
@@ -56,6 +61,12 @@ def prepare(name: str, folder: Path, scale: float, env: Mapping[str, str]) -> li
         measure.run([sys.executable, "-m", "lib.make_corpus", kind, str(folder), size], env)
         script = str(measure.CONTENDERS / "corpus" / f"{name}.py")
         return [(sys.executable, script, way, str(folder)) for way in ("pipeline", "by hand")]
+    if name in QUERIES:
+        tables = folder.with_name("tpch")
+        if not tables.exists():
+            make_tables(tables, scale)
+        query = str(QUERIES[name]), str(tables), os.devnull
+        return [(sys.executable, contender.__file__, way, *query) for way in ("unnamed", "pool")]
     count = math.ceil(ROWS * scale)
     if name in SLEEPING:
         write_rows(folder, count)

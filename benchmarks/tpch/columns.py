@@ -13,11 +13,13 @@ import pyarrow as pa
 from pyarrow import parquet, types
 
 
-def read_rows(folder: Path, name: str, columns: str) -> Iterator[tuple[Any, ...]]:
+def read_rows(
+    folder: Path, name: str, columns: str, row_groups: list[int] | None = None
+) -> Iterator[tuple[Any, ...]]:
     """Yield these columns of a table as tuples."""
     names = columns.split()
     batches = parquet.ParquetFile(folder / f"{name}.parquet").iter_batches(
-        columns=names, use_threads=False
+        row_groups=row_groups, columns=names, use_threads=False
     )
     return chain.from_iterable(
         zip(*(_to_values(batch.column(name)) for name in names), strict=True) for batch in batches

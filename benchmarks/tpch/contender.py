@@ -5,6 +5,7 @@ python benchmarks/run.py tpch/contender CONTENDER NUMBER TABLES ANSWER_FILE
 
 from __future__ import annotations
 
+import hashlib
 import pickle
 import sys
 from pathlib import Path
@@ -21,6 +22,10 @@ def run(contender: str, number: int, tables: Path) -> Answer:
         from tpch import with_loops
 
         return with_loops.run(number, tables)
+    if contender == "pool":  # it has only some queries, so it is none of CONTENDERS
+        from tpch import with_pool
+
+        return with_pool.run(number, tables)
     if contender == "duckdb":
         from tpch import with_duckdb
 
@@ -38,7 +43,7 @@ def main(contender: str, number: str, tables: str, answer_file: str) -> None:
 
     def save() -> str:
         Path(answer_file).write_bytes(pickle.dumps(answer))
-        return "saved"
+        return hashlib.sha256(repr(answer).encode()).hexdigest()
 
     measure.report_digest(save)
 

@@ -47,6 +47,10 @@ def nations_of_suppliers(table: Tables) -> dict[int, str]:
 
 
 def pricing_summary(table: Tables) -> Rows:
+    return average_prices(sum_prices(table))
+
+
+def sum_prices(table: Tables) -> Rows:
     last_day = date(1998, 9, 2)
     groups: defaultdict[Any, list[Any]] = defaultdict(lambda: [0] * 6)
     for flag, status, quantity, price, discount, tax, shipped in table(
@@ -61,9 +65,13 @@ def pricing_summary(table: Tables) -> Rows:
             group[3] += revenue * (1 + tax)
             group[4] += discount
             group[5] += 1
+    return [*groups.items()]
+
+
+def average_prices(groups: Rows) -> Rows:
     return [
         (*key, quantity, price, revenue, charge, quantity / n, price / n, discount / n, n)
-        for key, (quantity, price, revenue, charge, discount, n) in sorted(groups.items())
+        for key, (quantity, price, revenue, charge, discount, n) in sorted(groups)
     ]
 
 

@@ -26,6 +26,7 @@ def test_an_interval_lasts_as_long_as_its_busiest_process(tmp_path, monkeypatch)
 @pytest.mark.slow
 def test_the_shapes_have_the_same_answers_with_a_pool():
     shapes = "gzip row_group row_frames after_sort after_aggregate to_pandas iterations calls"
+    shapes += " tpch_1 tpch_3 tpch_4 tpch_6"
     flags = f"--slots 3 --scale 0.05 --programs {shapes}".split()
     output = subprocess.check_output([sys.executable, RUN, "speed/cores", *flags], text=True)
     assert set(shapes.split()) <= set(output.split())
