@@ -52,6 +52,7 @@ REPEATED_BYTES_MAX = 64 << 10
 """If a batch has the same item several times, each call gets its own copy, up to this size."""
 
 _CONTAINERS = (tuple, dict, list)
+_NEVER_PARTS = ATOMS - {str, bytes} | {slice}
 _VALUE_MODULES = ("datetime", "decimal", "fractions", "pathlib", "uuid")
 _DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType)
 
@@ -228,7 +229,7 @@ def _can_be_part(value: Any) -> bool:
     kind: Any = type(value)
     if kind is str or kind is bytes:
         return len(value) > SMALL_BYTES_MAX
-    return len(value) > SHORT_LENGTH_MAX if kind in _CONTAINERS else kind not in ATOMS
+    return len(value) > SHORT_LENGTH_MAX if kind in _CONTAINERS else kind not in _NEVER_PARTS
 
 
 @lru_cache(maxsize=1024)
@@ -236,7 +237,8 @@ def _is_referred_to(kind: Any) -> bool:
     """Whether objects of this type need no copy, or pickle alone cannot make one."""
     if is_pickled_as_list(kind):
         return False
-    if kind.__module__ == "numpy.dtypes":  # all arrays share these, so each would become a part
+    # All arrays or frames share these, so each would be tried as a part.
+    if kind.__module__ == "numpy.dtypes" or kind.__name__ == "cython_function_or_method":
         return True
     is_special = is_manager_proxy(kind) or find_cloudpickle_reducer(kind) is not None
     return is_special or kind is object or issubclass(kind, _DEFINITIONS)
@@ -249,7 +251,7 @@ class _Pickler(pickle.Pickler):
     def persistent_id(self, value: Any) -> int | None:
         kind: Any = type(value)
         # pickle asks for each number and each text, so these get their answer without a call.
-        if kind is int or kind is float or (kind is str and len(value) <= SMALL_BYTES_MAX):
+        if (kind is str and len(value) <= SMALL_BYTES_MAX) or kind in _NEVER_PARTS:
             return None
         if not _can_be_part(value):
             return None
