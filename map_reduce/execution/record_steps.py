@@ -51,14 +51,17 @@ class ItemSkipper:
     runs these steps, which sets the attributes.
 
     Attributes:
-        skip: gets the failure of an item and the counts of the steps after its border. It returns
+        skip: gets the error of an item, and how many other items are lost with it. It returns
             whether the item is skipped; if not, its whole record or key fails.
+        check: raises UserCodeFailure if the pairs of an item are unusable. It is slow, so only
+            an attempt that has met such a pair has it.
         counters: those of user code.
         limit: how many pairs the task needs at most; None: all.
     """
 
     def __init__(self) -> None:
-        self.skip: Callable[[StepFailure, tuple[StepCount, ...]], bool] = lambda *_: False
+        self.skip: Callable[[BaseException, int], bool] = lambda *_: False
+        self.check: Callable[[list[Any]], None] | None = None
         self.counters: dict[str, int] = {}
         self.limit: int | None = None
 

@@ -1,5 +1,7 @@
 """After a join or a ``rebalance()``, a bad item costs only itself, whatever the plan is."""
 
+import threading
+
 import pytest
 
 from map_reduce import Options, counter
@@ -123,3 +125,30 @@ def test_a_join_separates_the_items_of_a_flat_map(read):
 def test_take_skips_what_collect_skips(read):
     lists = read([NUMBERS[:40], NUMBERS[40:]], options=Options(on_bad_record="skip:1"))
     assert lists.flat_map(list).rebalance().map(check).take(50) == GOOD[:50]
+
+
+def as_key(number):
+    return [] if number in BAD else number
+
+
+def as_result(number):
+    return threading.Lock() if number in BAD else number
+
+
+UNUSABLE = {
+    "count": lambda items: items.count_by(as_key).map(lambda pair: pair[0]),
+    "group": lambda items: items.group_by(as_key).map(lambda pair: pair[0]),
+    "pickle": lambda items: items.map(as_result),
+    "second result": lambda items: items.flat_map(lambda n: [n, as_result(n)]).distinct(str),
+}
+
+
+@pytest.mark.parametrize(
+    ("make", "name"),
+    [*((joined, name) for name in UNUSABLE), (joined_twice, "count"), (grouped, "pickle")],
+)
+def test_an_unusable_result_costs_only_its_item(read, make, name):
+    counted = make(read, rule="skip:1").map(lambda number: counter("seen").add() or number)
+    handle = UNUSABLE[name](counted).start()
+    assert sorted(handle.result()) == GOOD
+    assert (handle.skipped_total, handle.counters["seen"]) == (len(BAD), len(GOOD))

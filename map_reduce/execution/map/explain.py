@@ -41,6 +41,8 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
         pair: the last pair that map gave. A bad pair always causes an error at once. So if this one
             is good, the error was raised in the user's map.
     """
+    if isinstance(error, UserCodeFailure):
+        return error
     if isinstance(error, StepFailure):
         return cursor.step_failure(error)
     if isinstance(error, RejectedPair):

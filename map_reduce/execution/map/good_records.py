@@ -31,7 +31,7 @@ from map_reduce.execution.map.wrappers import trace_head
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.pipeline.lazy_rows import keep_lazy
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
-from map_reduce.execution.record_steps import DividedMap, StepCount, count_other_items
+from map_reduce.execution.record_steps import DividedMap, count_other_items
 from map_reduce.execution.shuffle.values_in_use import can_change
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.tally import BadRecord
@@ -224,7 +224,7 @@ class GoodRecords:
 
     def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure:
         """Discard the items and the counts of the current record, and return its failure."""
-        failure = error if isinstance(error, UserCodeFailure) else map_failure(cursor, error)
+        failure = map_failure(cursor, error)
         if isinstance(error, StepFailure):
             failure.items_lost = count_other_items(error, self._steps.counts)
             clear_frames(error.__traceback__)  # the earlier steps end, and add up their items
@@ -237,11 +237,11 @@ class GoodRecords:
         return failure
 
     def _skip_item(
-        self, cursor: SplitCursor, run: _Run, failed: StepFailure, counts: tuple[StepCount, ...]
+        self, cursor: SplitCursor, run: _Run, failed: BaseException, items_lost: int
     ) -> bool:
         """See :class:`ItemSkipper`. A record that is repeated ends at once, to save calls."""
         failure = map_failure(cursor, failed)
-        failure.items_lost = count_other_items(failed, counts)
+        failure.items_lost = items_lost
         return not self._needs_repeat(cursor, run, failure) and add_bad_item(run.bad_items, failure)
 
     def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:

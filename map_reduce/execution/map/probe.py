@@ -14,7 +14,6 @@ from typing import Any
 
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput
-from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.faults import Fault
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.cursor import SplitCursor
@@ -83,7 +82,7 @@ def _find_doubtful_fault(
     try:
         deque(steps.head([(key, record) if steps.is_keyed else record]), maxlen=0)
     except BaseException as error:
-        failure = error if isinstance(error, UserCodeFailure) else map_failure(cursor, error)
+        failure = map_failure(cursor, error)
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure from error
         return None if failure.fault in (Fault.RECORD, Fault.NODE) else failure.fault

@@ -11,7 +11,7 @@ from map_reduce.execution.error_text import format_value
 from map_reduce.execution.lifecycle import begin_task
 from map_reduce.execution.map.counting import CountingMap, with_ones
 from map_reduce.execution.map.cursor import SplitCursor
-from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, RejectedPair
+from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, RejectedPair, map_failure
 from map_reduce.execution.progress import TraceRecord
 from map_reduce.execution.record_steps import DividedMap, DivisibleMap
 from map_reduce.execution.shuffle.groups import Groups
@@ -123,6 +123,8 @@ class CheckedHead:
         self._note = note
         self._sorts = sorts
         self._pickling = pickling
+        if steps.skipper is not None:
+            steps.skipper.check = self._check  # so an item after a border fails alone
 
     def __call__(self, inputs: Iterable[Any]) -> Iterator[Any]:
         steps, note = self._steps, self._note
@@ -132,20 +134,21 @@ class CheckedHead:
             try:
                 results = steps.head([given])
                 while some := [*islice(results, CHECKED_AT_A_TIME)]:
-                    self._check([(None, item) for item in some] if steps.packs else some)
+                    self._check(some)
                     yield from some
             finally:
                 if note is not None:
                     note("", -1, "", "")
 
-    def _check(self, pairs: list[Any]) -> None:
+    def _check(self, results: list[Any]) -> None:
+        pairs = [(None, item) for item in results] if self._steps.packs else results
         pair = NO_PAIR
         try:
             for pair in pairs:
                 check_pair(pair, self._sorts)
             self._try_keys([key for key, _ in pairs])
         except Exception as error:
-            raise RejectedPair(pair, error) from error
+            raise map_failure(self._cursor, error, pair) from error
         if self._pickling:
             self._try_pickling(pairs)
 

@@ -12,9 +12,10 @@ from itertools import chain, islice
 from traceback import clear_frames
 from typing import Any
 
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.holding import HoldingLimit
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, ItemChain, choose_length
-from map_reduce.execution.record_steps import ItemSkipper
+from map_reduce.execution.record_steps import ItemSkipper, count_other_items
 from map_reduce.execution.step_failures import StepFailure
 
 
@@ -25,7 +26,12 @@ def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
         expands: whether an item can fail after it has given results, so that these have to wait.
     """
     border = _Border(rest, skipper)
-    return rest._replace(many=border.hold_results if expands else border.stream_results)
+
+    def many(items: Iterable[Any]) -> Iterator[Any]:
+        run = border.hold_results if expands or skipper.check else border.stream_results
+        return run(items)
+
+    return rest._replace(many=many)
 
 
 class _Border:
@@ -42,8 +48,9 @@ class _Border:
                 yield from self._rest.many(remaining)
                 return
             except StepFailure as failed:
-                if not self._skip(failed):
+                if failed.label.number not in self._steps:  # it is that of an earlier step
                     raise
+                self._skip_or_raise(failed, count_other_items(failed, self._rest.counts))
 
     def hold_results(self, items: Iterable[Any]) -> Iterator[Any]:
         many, length = self._rest.many, min(ITEMS_AT_FIRST, self._skipper.limit or ITEMS_AT_FIRST)
@@ -52,9 +59,12 @@ class _Border:
                 stream = many((item,))
                 held = [*islice(stream, length)]
                 results = held if len(held) < length else self._hold_more(held, stream)
+                if self._skipper.check:
+                    self._skipper.check(held)
             except StepFailure as failed:
-                if not self._skip(failed):
-                    raise
+                self._skip_or_raise(failed, count_other_items(failed, self._rest.counts))
+            except UserCodeFailure as failure:
+                self._skip_or_raise(failure, 0)
             else:
                 yield from results
 
@@ -76,13 +86,11 @@ class _Border:
                 self._counters = counters.copy()
             yield item
 
-    def _skip(self, failed: StepFailure) -> bool:
+    def _skip_or_raise(self, failed: BaseException, items_lost: int) -> None:
         """Skip the current item and take back its counts, if that is possible."""
         skipper = self._skipper
-        is_own = failed.label.number in self._steps  # errors of earlier steps pass through here
-        if not (is_own and skipper.skip(failed, self._rest.counts)):
-            return False
+        if not skipper.skip(failed, items_lost):
+            raise failed
         clear_frames(failed.__traceback__)  # the later steps end, and add up their items
         skipper.counters.clear()
         skipper.counters.update(self._counters)
-        return True

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -18,7 +19,7 @@ from map_reduce.execution.error_text import describe_key, sanitize_text
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
-from map_reduce.execution.record_steps import ItemSkipper, StepCount, count_other_items
+from map_reduce.execution.record_steps import ItemSkipper
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
 from map_reduce.execution.shuffle.serialization import SCALARS, pickling_error, read_iterator
@@ -147,15 +148,17 @@ class SkippingReduce:
     ) -> Iterable[Any]:
         """Return the results of a key without its bad items. Raises if nothing else remains."""
 
-        def skip(failed: StepFailure, counts: tuple[StepCount, ...]) -> bool:
+        def skip(failed: BaseException, items_lost: int) -> bool:
             failure = reduce_failure(key, values, "", failed, self._step)
-            failure.items_lost = count_other_items(failed, counts)
+            failure.items_lost = items_lost
             ends_try = has_returned or self._needs_repeat(key, original, failure)
             return not ends_try and add_bad_item(self._bad_items, failure)
 
         has_returned = False
         self._bad_items = []
         skipper.skip = skip
+        if self._bad_records.pickling:
+            skipper.check = partial(_check_pickling, key)
         skipper.counters = self._bad_records.counters
         rest = iter(self._function(key, values))
         first = [*islice(rest, FLATTENED_AT_A_TIME if self._streams else None)]
@@ -182,18 +185,21 @@ class SkippingReduce:
             if type(result) in SCALARS:
                 return result, None
             result = read_iterator(result)
-            if bad_records.pickling and (reason := pickling_error(result)):
-                kind = with_article(type(result).__name__)
-                raise reduce_failure(key, None, f"the result, {kind}, cannot be pickled: {reason}")
+            if bad_records.pickling:
+                _check_pickling(key, result)
         except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
             bad_records.restore_counters(counters)
-            if isinstance(error, UserCodeFailure):
-                return None, error
             return None, reduce_failure(key, values, "", error, self._step)
         finally:
             if self._note is not None:
                 self._note("", -1, "", "")
         return result, None
+
+
+def _check_pickling(key: Any, result: Any) -> None:
+    if reason := pickling_error(result):
+        kind = with_article(type(result).__name__)
+        raise reduce_failure(key, None, f"the result, {kind}, cannot be pickled: {reason}")
 
 
 def _task_input(key: Any, values: list[Any]) -> TaskInput:
@@ -209,6 +215,8 @@ def reduce_failure(
     step: StepLabel | None = None,
 ) -> UserCodeFailure:
     """Return a failure of reduce at this key. With ``values``, the call can be replayed."""
+    if isinstance(original, UserCodeFailure):
+        return original
     where = describe_key(key)
     call: tuple[Any, Any] | None = None if values is None else (key, values)
     hint = ""
