@@ -6,6 +6,7 @@ import random
 import warnings
 from collections import Counter
 from datetime import date
+from unittest.mock import Mock
 
 import pytest
 
@@ -272,6 +273,23 @@ def test_rows_that_cannot_fail_later_are_stored_as_without_the_option(
     monkeypatch.setattr(safe_steps, "STEPS_MAX", 0)
     assert STORED in notes(skipping)
     assert [results, saved] == run_with_bad_records(skipping)[:2]
+
+
+@pytest.mark.parametrize("broadcasts", [True, False])
+@pytest.mark.parametrize(("cell", "is_safe"), [("text", True), (b"\xff", False)])
+@pytest.mark.filterwarnings("ignore:.*skipped")
+def test_a_save_of_simple_cells_needs_no_whole_rows(
+    read, tmp_path, cell, is_safe, broadcasts, monkeypatch
+):
+    monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
+    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    monkeypatch.setattr(pruning, "prune_columns", prune := Mock(wraps=pruning.prune_columns))
+    rows = [{"id": 1, "cell": None, "unseen": 0}, {"id": 2, "cell": cell, "unseen": 0}]
+    table = read(write(tmp_path / "cells.parquet", rows), options=SKIP)
+    cells = table.join(table, on="id", merge=True).select("id", "cell")
+    cells.save(tmp_path / "out.jsonl", single_file=True)
+    assert bool(prune.call_args.kwargs["whole_for"]) is not is_safe
+    assert len((tmp_path / "out.jsonl").read_text().splitlines()) == (2 if is_safe else 1)
 
 
 def test_rows_that_can_lack_a_column_are_stored_whole(read, sales, shops, tmp_path, ending):

@@ -135,10 +135,21 @@ def _run_passes(
     if is_cached and not is_stable:
         options = replace(options, cache=False)
     skips = options.skip is not None
-    can_skip_late = skips and (is_stable or not _are_stored_rows_safe(last, output, operations))
+    reads_table = any(one.is_table for one in steps.list_sources(steps.in_running_order(last)))
+    can_skip_late = skips
+    if skips and reads_table and not is_stable:
+        from map_reduce.client.pipeline.safe_steps import are_stored_rows_safe
+
+        can_skip_late = not are_stored_rows_safe(last, None if operations else output)
     whole_for = stable_for or (_BAD_RECORDS if can_skip_late else "")
     shows_items = not isinstance(output, plan.CountItems)
-    pruned = _with_fewer_columns(last, action, shows_items, whole_for, skips)
+    pruned = last
+    if reads_table:
+        from map_reduce.client.pipeline.pruning import prune_columns
+
+        pruned = prune_columns(
+            last, action, shows_items=shows_items, whole_for=whole_for, skips=skips
+        )
     placed = _with_places(pruned, options, shows_items)
     planned = plan_pipeline(
         placed,
@@ -150,7 +161,7 @@ def _run_passes(
         keeps_sides=can_skip_late,
     )
     stages = planned.plan
-    if (whole_for or skips) and pruned is not last:
+    if (whole_for or skips) and reads_table:
         from map_reduce.client.pipeline.feed_pruning import prune_feeds
 
         stages = prune_feeds(planned, pruned, stores_whole=bool(whole_for))
@@ -190,34 +201,6 @@ def has_limit_or_persist(last: steps.Step) -> bool:
     """Whether a part of the pipeline can run as a job of its own."""
     kinds = steps.LimitStep, steps.PersistStep
     return any(isinstance(step, kinds) for step in steps.in_running_order(last))
-
-
-def _reads_table(last: steps.Step) -> bool:
-    return any(source.is_table for source in steps.list_sources(steps.in_running_order(last)))
-
-
-def _are_stored_rows_safe(
-    last: steps.Step, output: plan.StageOutput, operations: tuple[plan.ItemOperation, ...]
-) -> bool:
-    if not _reads_table(last):
-        return False
-    from map_reduce.client.pipeline.safe_steps import are_stored_rows_safe
-
-    is_action_safe = not operations and isinstance(output, plan.StoreItems | plan.CountItems)
-    return are_stored_rows_safe(last, is_action_safe=is_action_safe)
-
-
-def _with_fewer_columns(
-    last: steps.Step, action: steps.Step, shows_items: bool, whole_for: str, skips: bool
-) -> steps.Step:
-    """Return the step without the columns of its tables that nothing can see."""
-    if not _reads_table(last):
-        return last
-    from map_reduce.client.pipeline import pruning
-
-    return pruning.prune_columns(
-        last, action, shows_items=shows_items, whole_for=whole_for, skips=skips
-    )
 
 
 def _with_places(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:

@@ -114,8 +114,7 @@ def prune_columns(
     pruner = _Pruner(ordered, whole_for=whole_for, skips=skips)
     pruner.find_needs({(): (action.name, _SELECT_FIRST)} if shows_items else {})
     warn_of_mixed_columns(ordered, pruner.is_seen)
-    # Further steps would change keys of the cache, and the items that bad records show.
-    return pruner.rewrite(narrows=not whole_for)
+    return pruner.rewrite()
 
 
 def ends_rows(step: Step) -> bool:
@@ -271,7 +270,9 @@ class _Pruner:
             return (*left, *right) if left and right else ()
         return self._columns[step]
 
-    def rewrite(self, *, narrows: bool) -> Step:
+    def rewrite(self) -> Step:
+        # Further steps would change keys of the cache, and the items that bad records show.
+        narrows = not self._whole_for
         sources = self._prune_sources()
         new: dict[Step, Step] = {}
         gone: dict[Step, set[str]] = {}  # the columns that its rows no longer have
@@ -284,7 +285,7 @@ class _Pruner:
             inputs, gone[step] = [], set()
             for side, earlier in enumerate(step.inputs):
                 dropped: tuple[str, ...] = ()
-                if narrows and step in self._input_needs and _stores(step, side):
+                if narrows and _stores(step, side):
                     need = self._input_needs[step][side]
                     dropped = self._list_unseen(earlier, need, gone[earlier])
                 inputs.append(_without(new[earlier], dropped))

@@ -3,7 +3,8 @@
 A bad record is shown whole, and limits count the records of each stage. So the columns that are
 stored, and the side that a join broadcasts, can show in the bad records of a run. They cannot if
 the steps from there to the next aggregate are *safe*: they only name columns that all rows have,
-and their keys are simple values. Then ``on_bad_record`` needs no plan of its own.
+and their keys and the cells that they save are simple values. Then ``on_bad_record`` needs no plan
+of its own.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.known_columns import find_schema
+from map_reduce.client.pipeline.known_columns import find_columns, find_schema
 from map_reduce.client.pipeline.planner import FUSED_MAX
 from map_reduce.client.pipeline.source_columns import has_same_columns
 from map_reduce.client.pipeline.sources import PipelineSource
@@ -26,7 +27,8 @@ from map_reduce.util.schema import Schema
 STEPS_MAX = FUSED_MAX // 4
 """With more steps, the planner could store rows only to end a long stage."""
 
-_KEY_TYPES = ("bool", "bytes", "date", "datetime", "Decimal", "float", "int", "str")
+_TABLE_FORMATS = ("csv", "jsonl", "parquet")
+_SIMPLE_TYPES = ("bool", "bytes", "date", "datetime", "Decimal", "float", "int", "str")
 _FUSED = (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
 
 
@@ -35,11 +37,15 @@ class _Use(NamedTuple):
 
     step: Step
     source: Any
-    is_key: bool
+    must_be_simple: bool
 
 
-def are_stored_rows_safe(last: Step, *, is_action_safe: bool) -> bool:
-    """Whether some rows are stored or joined, and no later step can fail for one of them."""
+def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
+    """Whether some rows are stored or joined, and no later step can fail for one of them.
+
+    Args:
+        output: that of the action; None if the action has operations, which can fail.
+    """
     ordered = steps.in_running_order(last)
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
     stored: set[Step] = set()
@@ -58,9 +64,14 @@ def are_stored_rows_safe(last: Step, *, is_action_safe: bool) -> bool:
             reduced.add(step)
         elif is_late or (step.inputs and consumers[step] > 1):
             stored.add(step)
-    if not uses or len(ordered) > STEPS_MAX or (last in stored and not is_action_safe):
+    if not uses or len(ordered) > STEPS_MAX:
         return False
-    return all(type(use.source) is str for use in uses) and _all_rows_have(uses, ordered)
+    saves = last in stored and not isinstance(output, plan.StoreItems | plan.CountItems)
+    if saves:
+        if type(output) is not plan.WriteFiles or not output.format.startswith(_TABLE_FORMATS):
+            return False
+        uses += (_Use(last, name, True) for name in find_columns(last) or [None])
+    return all(type(use.source) is str for use in uses) and _all_rows_have(uses, ordered, saves)
 
 
 def _adds_empty_group(step: Step) -> bool:
@@ -95,17 +106,20 @@ def _list_uses(step: Step) -> Iterator[_Use]:
     yield from (_Use(earlier, value, False) for value in values)
 
 
-def _all_rows_have(uses: list[_Use], ordered: list[Step]) -> bool:
-    """Whether all rows have the named columns, with values that can be keys if they have to."""
+def _all_rows_have(uses: list[_Use], ordered: list[Step], saves: bool) -> bool:
+    """Whether all rows have the named columns, with simple values if these are needed."""
     before = {step for use in uses for step in steps.in_running_order(use.step)}
     sent = (part for step in ordered for part in (step.item_operation, *step.keys_and_reducers))
     functions = FunctionNeeds(sent)
     if any(_can_break_schema(step, functions) for step in before):
         return False
     known: dict[Step, Schema] = {}
-    for step, name, is_key in uses:
+    for step, name, must_be_simple in uses:
         column = find_schema(step, known).by_name.get(name)
-        if column is None or (is_key and column.type not in _KEY_TYPES):
+        if column is None or (must_be_simple and column.type not in _SIMPLE_TYPES):
+            return False
+        # A text file cannot hold all bytes, and Parquet cannot hold all decimals of a text file.
+        if saves and (column.type == "bytes" or (column.type == "Decimal" and not column.arrow)):
             return False
     sources = cast("list[PipelineSource]", steps.list_sources([*before]))
     return all(has_same_columns(source.data) for source in sources)

@@ -29,3 +29,13 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     show_run("before a join", rows.aggregate("shop", total=("rent", reducers.sum)))
     groups = shops.group_by("shop").flat_map(lambda group: group[1] * 3)
     show_run("after a group", groups.rebalance().map(rent))
+    pairs = shops.join(orders, on="shop", how="left", merge=True)
+    show_run("unusable keys", pairs.count_by(lambda row: [] if row["rent"] == "n/a" else 1))
+    rows.select("city", "note").save("notes.csv", single_file=True)
+    print(sorted(Path("notes.csv").read_text().splitlines()))
+    # Without on_bad_record, the filter would let the join broadcast the shops. Each order of the
+    # bad shop would then count for the limit.
+    Path("few.csv").write_text("shop\n1\n2\n2\n2\n2\n1\n1\n1\n1\n1\n1\n")
+    some = shops.filter(lambda row: row["city"] != "Pune")
+    pairs = some.join(server.read(Csv("few.csv")), on="shop", merge=True)
+    show_run("after a filter", pairs.aggregate("shop", total=(rent, reducers.sum)))
