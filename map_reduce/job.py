@@ -189,6 +189,9 @@ class Options(msgspec.Struct, frozen=True):
             same in every run and on any cluster (``docs/reference/random-numbers.md``).
         calls_max: the maximum number of calls of ``map`` in the job, including retries
             (``docs/reference/calls.md``).
+        divide_by_time: True if your program does not depend on where tasks end. Idle workers then
+            share more kinds of work, but saved files and stored parts can differ from run to run
+            (``docs/reference/inputs.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -210,6 +213,7 @@ class Options(msgspec.Struct, frozen=True):
     on_package_mismatch: str = "warn"
     seed: int | None = None
     calls_max: int | None = None
+    divide_by_time: bool = False
 
     def __post_init__(self) -> None:
         if self.seed is not None:
@@ -265,8 +269,9 @@ class Options(msgspec.Struct, frozen=True):
                 "on_package_mismatch must be 'warn', 'fail' or 'ignore', got "
                 f"{shown(self.on_package_mismatch)}"
             )
-        if type(self.profile) is not bool:
-            raise ConfigError(f"profile must be True or False, got {self.profile!r}")
+        for name in ("profile", "divide_by_time"):
+            if type(value := getattr(self, name)) is not bool:
+                raise ConfigError(f"{name} must be True or False, got {value!r}")
         if self.backups is not None and type(self.backups) is not bool:
             raise ConfigError(f"backups must be True, False or None, got {self.backups!r}")
         if not isinstance(self.cache, bool | Cache):

@@ -62,6 +62,7 @@ class LoadedFunctions(NamedTuple):
         batch_records: how many records fill the first batch of ``map``; 1 if that is unknown.
         has_batches: whether ``map`` calls a function of the user with batches.
         shows_borders: whether results can depend on where map tasks end, as a job's parts do.
+        combiner_shows_borders: whether they can because of the combiner.
         recut: turns the records that are read into those that ``map`` takes and a task counts.
         saving_input: the stage and its input that would only save the results of this reduce task.
     """
@@ -86,6 +87,7 @@ class LoadedFunctions(NamedTuple):
     batch_records: int = 1
     has_batches: bool = False
     shows_borders: bool = True
+    combiner_shows_borders: bool = True
     recut: Callable[[Iterator[Batch]], Iterator[Batch]] | None = None
     saving_input: tuple[int, int] | None = None
 
@@ -183,7 +185,10 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
 def assemble_functions(given: JobFunctions) -> LoadedFunctions:
     """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
     asks for it, values are sorted for reduce, and its results are formatted as text."""
-    functions = _add_combiner(given)._replace(converters=given.converters)
+    functions = _add_combiner(given)._replace(
+        converters=given.converters,
+        combiner_shows_borders=reducers_show_borders(given.reduce, given.combine),
+    )
     if given.save_as:
         return functions._replace(reduce=FormattingReduce(functions.reduce, given.save_as))
     return functions

@@ -122,6 +122,8 @@ def select_functions(
 
         return select_for_batch(functions.map, tracker)
     if not isinstance(functions.map, StagedFunctions) or isinstance(work, CheckWork):
+        if order.rules.divide_by_time:
+            return functions._replace(shows_borders=functions.combiner_shows_borders)
         return functions
     if not order.attempt.stage:
         raise ProtocolError(

@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
 from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain, digest_short
-from map_reduce.job import Cache
+from map_reduce.job import Cache, Options
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
@@ -318,6 +318,8 @@ class ValueDigester:
                 kind,
                 {name: one for name, one in arguments[1].items() if name != "take_over"},
             )
+        if kind is Options:  # the same holds for ``divide_by_time``, and functions can hold options
+            arguments = arguments[: Options.__struct_fields__.index("divide_by_time")]
         if (kind.__module__, kind.__name__) == ("pydantic._internal._decorators", "Decorator"):
             return kind, value.cls_var_name, value.func, value.info  # without the class's address
         return kind, make, arguments, state, [*(items or ())], [*(pairs or ())], fill

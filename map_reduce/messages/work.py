@@ -362,6 +362,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     workers_per_node: Count = 0  # 0: no limit
     gpus_per_worker: Count = 0
     avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
+    divide_by_time: bool = False
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

@@ -20,9 +20,17 @@ from map_reduce.shipping.monkeypatches import MUTATING_METHODS
 from map_reduce.shipping.used_names import iter_scopes
 from map_reduce.util.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
 
+PER_WORKER_MODULE = "map_reduce.workers.per_worker"
+"""It is not imported here, so that ``sys.modules`` shows whether the script uses it."""
 
-def keeps_state(work: object) -> bool:
-    """Whether a function of a plan or a job, or one that it names, changes an outer variable."""
+
+def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
+    """Whether a function of a plan or a job, or one that it names, changes an outer variable.
+
+    Args:
+        counts_per_worker: whether a ``per_worker`` function is state too. Its value belongs to one
+            process, but says nothing about imports.
+    """
     waiting: list[Any] = [work]
     seen: dict[object, Any] = {}  # the values stay alive, so that no others get their ids
     while waiting:
@@ -32,6 +40,8 @@ def keeps_state(work: object) -> bool:
         if (key := (id(function), id(owner))) in seen:
             continue
         seen[key] = value
+        if counts_per_worker and _can_call_per_worker(function):
+            return True
         if type(function) is FunctionType and _is_own(function):
             variables = _list_variables(function, owner)
             if _changes_variable(function.__code__, function.__globals__, variables, waiting):
@@ -39,6 +49,12 @@ def keeps_state(work: object) -> bool:
         else:
             waiting += _list_wrapped(value)
     return False
+
+
+def _can_call_per_worker(value: Any) -> bool:
+    """All globals of a function count, since it can reach them through a class or a container."""
+    near = [*value.__globals__.values()] if type(value) is FunctionType else [value]
+    return any(type(one).__module__ == PER_WORKER_MODULE for one in near)
 
 
 def _is_own(definition: FunctionType | type) -> bool:

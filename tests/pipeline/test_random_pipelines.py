@@ -10,6 +10,7 @@ from itertools import count, islice
 
 import pytest
 import random_pipelines
+from msgspec import structs
 from random_pipelines import JOINS, OPTIONS, Case, draw_case, draw_options, join_lists
 from simulated_pipelines import full_memory, simulate_case
 from waiting import take_time
@@ -164,12 +165,13 @@ def test_with_forced_dividing(slots, monkeypatch):
         rests.append(rest)
         take_back(divider, task, rest, *others)
 
-    def start_like_collect(self, planned, *others, **keywords):
-        return start(self, planned._replace(is_for_script=True), *others, **keywords)
+    def start_dividing(self, planned, options, *others, **keywords):
+        return start(
+            self, planned, structs.replace(options, divide_by_time=True), *others, **keywords
+        )
 
     # The cases use start(), and their functions change a module. Both would prevent sharing.
-    monkeypatch.setattr(runner.PipelineRunner, "start", start_like_collect)
-    monkeypatch.setattr(runner, "keeps_state", lambda _: False)
+    monkeypatch.setattr(runner.PipelineRunner, "start", start_dividing)
     monkeypatch.setattr(random_pipelines, "counted", sharing)
     monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
     monkeypatch.setattr(task_divider, "PART_S_MIN", 1e-6)

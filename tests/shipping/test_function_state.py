@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 from planning import ACTION, read
 
+from map_reduce import per_worker
 from map_reduce.client.needed_modules import list_table_packages
 from map_reduce.client.pipeline.planner import plan_pipeline
 from map_reduce.execution.pipeline import plan
@@ -83,3 +84,17 @@ def test_changes_of_outer_variables_are_found(function, expected):
 def test_a_function_can_set_the_environment_before_numpy_is_imported(function, expected):
     planned = plan_pipeline(read([1]).map(function)._step, ACTION, plan.WriteFiles("parquet"))
     assert bool(list_table_packages(planned.plan)) is expected
+
+
+def test_per_worker_is_state_but_packages_are_still_imported_early():
+    value = per_worker(list)
+    rows = read([1]).map(lambda item: value())
+    planned = plan_pipeline(rows._step, ACTION, plan.WriteFiles("parquet"))
+    assert keeps_state(planned.plan, counts_per_worker=True)
+    assert "pyarrow" in list_table_packages(planned.plan)
+
+
+def test_per_worker_counts_for_all_functions_of_its_module(monkeypatch):
+    assert not keeps_state(change_only_own, counts_per_worker=True)
+    monkeypatch.setitem(globals(), "log", per_worker(list))
+    assert keeps_state(change_only_own, counts_per_worker=True)

@@ -111,13 +111,18 @@ class PipelineRunner:
             # Parts that stay become the tasks of later jobs, and the cache knows files by bytes.
             hides_parts = planned.is_for_script or planned.has_loop
             shared_stages = STAGES_MAX if hides_parts else planned.shared_stages
-            if shared_stages and keeps_state(plan):
+            if options.divide_by_time:
+                shared_stages = STAGES_MAX
+            elif shared_stages and keeps_state(plan, counts_per_worker=True):
                 shared_stages = 0
             # Entries and bad records are counted in record batches.
             if not (for_cache or skips):
                 plan = with_frames_as_records(plan, shared_stages)
+            has_free_parts = planned.is_for_script or (
+                options.divide_by_time and not planned.has_loop
+            )
             # The workers of an engine give no partitions back.
-            can_widen = shared_stages > 0 and planned.is_for_script and not self.session.uses_engine
+            can_widen = shared_stages > 0 and has_free_parts and not self.session.uses_engine
             begins_small = can_widen and can_begin_small(plan, options)
             return self.submit(
                 plan,
@@ -137,6 +142,8 @@ class PipelineRunner:
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
         """Submit a plan whose items only this script uses, and that stay until it ends."""
+        if options.cache:  # the later steps are cached for each part, and would run again
+            options = replace(options, divide_by_time=False)
         handle = self.start(planned, replace(options, result_ttl_s=TTL_S_MAX))
         self.end_with_script(handle)
         return handle
@@ -208,7 +215,7 @@ class PipelineRunner:
         )
         if begins_small:
             inputs = [with_few_chunks(data) for data in inputs]
-        if streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
+        elif streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
             inputs = [_with_quick_start(data) for data in inputs]
         inputs = [_in_whole_batches(plan, number, data) for number, data in enumerate(inputs)]
         with contextlib.ExitStack() as pins:

@@ -283,7 +283,11 @@ class StageSequence:
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)
         own = self._spec.splits[starts[read.source] : starts[read.source + 1]]
-        if self._spec.plan.begins_small and all(isinstance(split, PartItems) for split in own):
+        # Each part of a divided task would become a tiny file. But the cache has a key for each.
+        can_join = self._spec.plan.begins_small or (
+            self._spec.rules.divide_by_time and self._spec.cache is None
+        )
+        if can_join and all(isinstance(split, PartItems) for split in own):
             from map_reduce.jobs.scheduling import joined_splits
 
             return joined_splits.join_kept_parts(own, self._current.joined_bytes)

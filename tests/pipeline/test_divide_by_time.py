@@ -1,0 +1,107 @@
+"""``Options(divide_by_time=True)`` lets more work be shared, and changes no rows and no keys."""
+
+import pickle
+import sys
+
+import pytest
+
+from map_reduce import Options, ServerInterface, per_worker, reducers
+from map_reduce.client.inputs.items.chunking import SINGLE_ITEMS
+from map_reduce.errors import ConfigError
+from map_reduce.execution import attempt
+from map_reduce.fingerprints.values import ValueDigester
+from map_reduce.shipping.function_state import PER_WORKER_MODULE
+
+BY_TIME = Options(divide_by_time=True)
+
+
+def add(key, values):
+    return sum(values)
+
+
+def collect_with_set_up(rows, out):
+    value = per_worker(list)
+    return rows.map(lambda row: value()).collect()
+
+
+@pytest.fixture
+def inline():
+    with ServerInterface("inline", quiet=True) as server:
+        yield server
+
+
+@pytest.fixture
+def can_share(monkeypatch):
+    """For each attempt so far, whether its functions let idle slots share quick records."""
+    select = attempt.select_functions
+    answers = []
+
+    def note(*arguments):
+        functions = select(*arguments)
+        answers.append(not functions.shows_borders)
+        return functions
+
+    monkeypatch.setattr(attempt, "select_functions", note)
+    return answers
+
+
+@pytest.mark.parametrize("by_time", [False, True])
+@pytest.mark.parametrize(
+    "run",
+    [
+        lambda rows, out: rows.persist().start().result(),
+        lambda rows, out: rows.save(out, format="csv.gz"),
+        lambda rows, out: rows.sort("n").save(out, format="csv", rows_per_file=5),
+        lambda rows, out: rows.map(lambda row, seen=[]: seen.append(row)).collect(),
+        collect_with_set_up,
+    ],
+)
+def test_only_the_option_shares_this_work(run, by_time, inline, can_share, tmp_path):
+    run(inline.read([{"n": 1}], options=Options(divide_by_time=by_time)), tmp_path / "out")
+    assert {*can_share} == {by_time}
+
+
+@pytest.mark.parametrize(
+    ("options", "combine", "expected"),
+    [(Options(), None, False), (BY_TIME, None, True), (BY_TIME, add, False)],
+)
+def test_a_job_is_shared_unless_it_has_its_own_combiner(
+    options, combine, expected, inline, can_share
+):
+    inline.startup([1], lambda *pair: [pair], reducers.sum, combine, options=options).result()
+    assert {*can_share} == {expected}
+
+
+def test_the_parts_of_a_cached_persist_do_not_depend_on_time(inline, can_share):
+    inline.read([1], options=Options(cache=True, divide_by_time=True)).map(abs).persist().collect()
+    assert can_share == [False, True]
+
+
+@pytest.mark.long
+def test_small_lists_and_small_parts_become_few_files(tmp_path, monkeypatch):
+    monkeypatch.delitem(sys.modules, PER_WORKER_MODULE)
+    numbers = range(20_000)
+    with ServerInterface("embedded", slots=6, quiet=True) as server:
+
+        def save(data, **options):
+            rows = server.read(data, options=Options(**options))
+            paths = rows.save(tmp_path / "out", "jsonl", mode="overwrite")
+            assert [int(line) for path in paths for line in path.read_text().split()] == [*numbers]
+            return paths
+
+        assert len(save(server.read(numbers, options=BY_TIME).start())) < SINGLE_ITEMS
+        for data, seed in (numbers, None), (server.read(numbers).start(), 1):
+            assert len(save(data, seed=seed, divide_by_time=True)) <= 3 < len(save(data, seed=seed))
+
+
+def test_options_of_a_release_load_and_keep_their_digest():
+    stored = b"cmap_reduce.job\nOptions\n(Vfail\nNNNF1.0\nNI00\nI00\nNNNNI0\nVwarn\nI1\nNtR."
+    digest = "5feaa78d581039bbbb3e2edc32701925"  # pragma: allowlist secret
+    assert pickle.loads(stored) == Options(seed=1)
+    for by_time in (False, True):
+        assert ValueDigester().digest(Options(seed=1, divide_by_time=by_time)).hex() == digest
+
+
+def test_the_option_is_true_or_false():
+    with pytest.raises(ConfigError, match="divide_by_time must be True or False, got 'no'"):
+        Options(divide_by_time="no")
