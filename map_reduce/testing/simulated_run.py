@@ -34,8 +34,9 @@ from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.testing.input_records import copy_records, read_records, recognise_map
 from map_reduce.testing.sequential_run import describe_difference, run_loop
 from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan, shrink
-from map_reduce.testing.virtual_cluster.run import JobVerdict, run_job_plan
+from map_reduce.testing.virtual_cluster.run import JobRun, JobVerdict
 from map_reduce.testing.virtual_cluster.work import UserWork
+from map_reduce.testing.virtual_cluster.world import silenced_log
 from map_reduce.util.blocking import call_and_wait
 
 
@@ -128,9 +129,9 @@ class _SimulatedJob:
         self._cuts: dict[int, tuple[InlineItems, ...]] = {}
 
     def run(self, plan: JobPlan) -> JobVerdict:
-        with tempfile.TemporaryDirectory(prefix="map-reduce-simulated-") as folder:
+        with tempfile.TemporaryDirectory(prefix="map-reduce-simulated-") as folder, silenced_log():
             load = partial(unpickle, self._functions)
-            return run_job_plan(plan, UserWork(load, self._cut, self._judge, Path(folder)))
+            return JobRun(plan, UserWork(load, self._cut, self._judge, Path(folder))).run()
 
     def _cut(self, splits: int) -> Sequence[InlineItems]:
         if splits not in self._cuts:

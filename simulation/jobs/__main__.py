@@ -7,10 +7,11 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 
-from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan, with_overload, with_restarts
+from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan
 from simulation import command
 from simulation.command import Case
 from simulation.jobs.mutants import MUTANTS, mutated
+from simulation.jobs.plan import with_cancels, with_overload, with_restarts
 from simulation.jobs.work import carry_out
 from simulation.verdict import Verdict
 
@@ -37,7 +38,7 @@ def _case(seed: int, flags: argparse.Namespace) -> Case[JobPlan]:
         )
 
     mutant = f" --mutant {flags.mutant}" if flags.mutant else ""
-    replay, plan = f"{COMMAND} --seed {seed}{mutant}", draw_plan(seed, cancels=True)
+    replay, plan = f"{COMMAND} --seed {seed}{mutant}", with_cancels(draw_plan(seed))
     if flags.restarts:
         return Case(f"{replay} --restarts", with_restarts(plan), run)
     if flags.overload:

@@ -27,6 +27,7 @@ from map_reduce.jobs.scheduling.tasks import Attempt, FinalTask, MapTask, Reduce
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
 from map_reduce.testing.virtual_cluster.cluster import ObservedScheduler, SimulatedCluster
+from simulation.jobs.calls import CallingPool
 
 PROGRESS_OF_PHASE = {
     JobPhase.WAITING.value: 0,
@@ -446,6 +447,8 @@ def _initial_ledger(event: Event) -> WrittenLedger:
 @dataclass
 class CheckedCluster(SimulatedCluster):
     """A cluster whose masters check their schedulers."""
+
+    pool_type = CallingPool
 
     listed_parts: ListedParts = field(default_factory=ListedParts)
 

@@ -33,10 +33,10 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.records.record import Birth
-from map_reduce.testing.virtual_cluster import run
 from map_reduce.testing.virtual_cluster.plan import JobPlan
+from map_reduce.testing.virtual_cluster.run import JobVerdict
 from map_reduce.testing.virtual_cluster.work import make_job_spec
-from simulation.jobs.checks import CheckedCluster
+from simulation.jobs.run import run_job_plan
 
 RECORDS = 10
 """Records in a split of :class:`SyntheticWork`."""
@@ -137,6 +137,6 @@ class SyntheticWork:
         return None
 
 
-def carry_out(plan: JobPlan, *, readable: bool = False) -> run.JobVerdict:
+def carry_out(plan: JobPlan, *, readable: bool = False) -> JobVerdict:
     """Run a plan with such work."""
-    return run.run_job_plan(plan, SyntheticWork(), readable=readable, cluster=CheckedCluster)
+    return run_job_plan(plan, SyntheticWork(), readable=readable)

@@ -8,9 +8,8 @@ import msgspec
 
 from map_reduce.testing.virtual_cluster.node import SimulatedNode
 from map_reduce.testing.virtual_cluster.plan import JobPlan
-from map_reduce.testing.virtual_cluster.run import JobRun
 from map_reduce.testing.virtual_cluster.world import SECOND_US
-from simulation.jobs.checks import CheckedCluster
+from simulation.jobs.run import CheckedRun
 from simulation.jobs.work import SyntheticWork
 
 
@@ -25,28 +24,24 @@ class ChangedWork(SyntheticWork):
         return msgspec.structs.replace(super().spec(*args), **self._fields)
 
 
-def run_of(splits: int = 4, **fields: Any) -> JobRun:
+def run_of(splits: int = 4, **fields: Any) -> CheckedRun:
     """Five nodes of one slot; the job is submitted to the first."""
-    run = JobRun(
-        JobPlan(1, True, 5, 1, splits, False, 0.0, 0.0, ()),
-        ChangedWork(**fields),
-        cluster=CheckedCluster,
-    )
+    run = CheckedRun(JobPlan(1, True, 5, 1, splits, False, 0.0, 0.0, ()), ChangedWork(**fields))
     run.nodes[0].masters.submit(run.cluster.spec.job_id, run.specification)
     return run
 
 
-def after(run: JobRun, seconds: float) -> None:
+def after(run: CheckedRun, seconds: float) -> None:
     """So much later."""
     run.world.run_until(run.world.now_us + int(seconds * SECOND_US))
 
 
-def masters_of(run: JobRun) -> list[SimulatedNode]:
+def masters_of(run: CheckedRun) -> list[SimulatedNode]:
     """Those that are, or were, the job's master."""
     return [node for node in run.nodes if node.masters.lines()]
 
 
-def cut_off(run: JobRun) -> None:
+def cut_off(run: CheckedRun) -> None:
     """The first node hears only one other: of five members that is no majority."""
     for number in (1, 2, 3):
         run.network.part(0, number)

@@ -32,6 +32,7 @@ from map_reduce.messages import (
     StopAttempt,
 )
 from map_reduce.testing.virtual_cluster.plan import draw_plan
+from simulation.jobs.plan import with_cancels
 from simulation.jobs.work import carry_out
 
 pytestmark = pytest.mark.long
@@ -143,7 +144,7 @@ GuardedWatch = guarded(
 def test_locks_are_taken(made: list[Any]) -> None:
     for seed in range(20):
         made.clear()
-        assert carry_out(draw_plan(seed, cancels=True)).violation is None
+        assert carry_out(with_cancels(draw_plan(seed))).violation is None
         for instance in made:
             if isinstance(instance, MasterRegistry):
                 ask_masters(instance)

@@ -16,14 +16,13 @@ from map_reduce.job import Job
 from map_reduce.jobs.master.journal import Journal
 from map_reduce.messages import AcceptNodes, Done
 from map_reduce.testing.virtual_cluster.plan import JobPlan
-from map_reduce.testing.virtual_cluster.run import JobRun
-from simulation.jobs.checks import CheckedCluster
+from simulation.jobs.run import CheckedRun
 from simulation.jobs.work import SyntheticWork
 
 
 def test_a_job_that_waits_for_slots_writes_its_records():
     without_slots = JobPlan(1, True, 5, 0, 4, False, 0.0, 0.0, ())
-    run = JobRun(without_slots, SyntheticWork(), cluster=CheckedCluster)
+    run = CheckedRun(without_slots, SyntheticWork())
     run.nodes[0].masters.submit(run.cluster.spec.job_id, run.specification)
     after(run, 0.3)
     (master,) = masters_of(run)

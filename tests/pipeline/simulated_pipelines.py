@@ -22,10 +22,10 @@ from map_reduce.messages import InlineItems, StagePlan
 from map_reduce.pickling.results import read_result_lists
 from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle, unpickle_next
-from map_reduce.testing.virtual_cluster.plan import spread_over_stages
-from map_reduce.testing.virtual_cluster.run import run_job_plan
-from map_reduce.testing.virtual_cluster.work import UserWork, make_job_spec
-from simulation.jobs.checks import CheckedCluster
+from map_reduce.testing.virtual_cluster.work import make_job_spec
+from simulation.jobs.plan import spread_over_stages
+from simulation.jobs.run import run_job_plan
+from simulation.jobs.staged_work import StagedWork
 
 
 def full_memory():
@@ -33,7 +33,7 @@ def full_memory():
     return MemoryGauge(1, measure=partial(next, itertools.count(0, 1 << 30)))
 
 
-class PipelineWork(UserWork):
+class PipelineWork(StagedWork):
     """The work of a case of ``random_pipelines``. ``ending`` is the end that was judged."""
 
     def __init__(self, case, folder, create_gauge, streams):
@@ -83,4 +83,4 @@ def simulate_case(case, plan, create_gauge=None, *, streams=False):
     with tempfile.TemporaryDirectory() as folder, in_blocks:
         work = PipelineWork(case, Path(folder), create_gauge, streams)
         plan = spread_over_stages(plan, len(work.planned.plan.stages))
-        return run_job_plan(plan, work, cluster=CheckedCluster), work
+        return run_job_plan(plan, work), work

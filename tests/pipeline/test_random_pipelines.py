@@ -20,8 +20,9 @@ from map_reduce.client.pipeline import join_planner, later_steps, runner
 from map_reduce.jobs.scheduling import stages, task_divider
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.virtual_cluster import pool
-from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan
 from simulation.jobs.mutants import STAGE_MUTANTS, mutated
+from simulation.jobs.plan import with_cancels, with_restarts
 
 WAIT_S = 60
 SMALL = (0, 1, 5, 40, 40, 150)
@@ -210,7 +211,7 @@ def test_a_join_and_a_sort_of_more_than_the_memory_of_workers(server):
 
 def simulate_seed(server, seed):
     """With an odd seed, workers have no memory to spare, so joins are shuffled."""
-    case, plan = draw_case(server, seed, SMALL, SIMULATED), draw_plan(seed, cancels=True)
+    case, plan = draw_case(server, seed, SMALL, SIMULATED), with_cancels(draw_plan(seed))
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
 

@@ -17,8 +17,11 @@ from simulated_pipelines import simulate_case
 
 from map_reduce.execution.calls import attempt, invocation
 from map_reduce.jobs.scheduling.call_shares import CallShares
-from map_reduce.testing.virtual_cluster import calls, pool
-from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster import pool
+from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan
+from simulation.jobs import calls
+from simulation.jobs.calls import make_calls
+from simulation.jobs.plan import with_restarts
 
 RECORDS, CONCURRENCY, RATE, WINDOW_S = 120, 12, 25, 2.0
 
@@ -67,11 +70,11 @@ def runs(monkeypatch):
     """The attempts that have made calls."""
     made = []
 
-    def make_calls(run, *arguments):
+    def note_calls(run, *arguments):
         made.append(run)
-        return calls.make_calls(run, *arguments)
+        return make_calls(run, *arguments)
 
-    monkeypatch.setattr(pool, "make_calls", make_calls)
+    monkeypatch.setattr(calls, "make_calls", note_calls)
     return made
 
 

@@ -9,8 +9,9 @@ from typing import NamedTuple
 import pytest
 from simulated_pipelines import simulate_case
 
-from map_reduce.testing.virtual_cluster.plan import draw_plan, with_restarts
+from map_reduce.testing.virtual_cluster.plan import draw_plan
 from simulation.jobs.mutants import STREAM_MUTANTS, mutated
+from simulation.jobs.plan import with_restarts
 
 pytestmark = pytest.mark.long
 

@@ -2,17 +2,11 @@
 
 import pytest
 
-from map_reduce.testing.virtual_cluster.plan import (
-    JobFault,
-    JobPlan,
-    draw_plan,
-    with_overload,
-    with_restarts,
-)
-from map_reduce.testing.virtual_cluster.run import JobRun
+from map_reduce.testing.virtual_cluster.plan import JobFault, JobPlan, draw_plan
 from simulation.jobs.__main__ import main
-from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.mutants import MUTANTS, mutated
+from simulation.jobs.plan import with_cancels, with_overload, with_restarts
+from simulation.jobs.run import CheckedRun
 from simulation.jobs.work import SyntheticWork, carry_out
 
 pytestmark = pytest.mark.long
@@ -38,7 +32,7 @@ RARE = {"any-master-may-take-a-report"}
 
 
 def test_jobs_are_right_whoever_dies():
-    outcomes = [carry_out(draw_plan(seed, cancels=True)) for seed in range(16)]
+    outcomes = [carry_out(with_cancels(draw_plan(seed))) for seed in range(16)]
     assert [outcome.violation for outcome in outcomes] == [None] * 16
     assert sum(outcome.takeovers for outcome in outcomes) >= 3
 
@@ -55,7 +49,7 @@ def test_a_job_ends_on_nodes_whose_every_step_is_slow(seed):
 
 def test_each_silent_master_of_a_ring_that_is_not_overloaded_is_replaced_as_quickly():
     acts = tuple(JobFault(at_s * 1_000_000, "vanish", (-1,)) for at_s in (2, 6))
-    run = JobRun(JobPlan(1, True, 5, 1, 60, True, 0.0, 0.0, acts), SyntheticWork())
+    run = CheckedRun(JobPlan(1, True, 5, 1, 60, True, 0.0, 0.0, acts), SyntheticWork())
     epochs = []
     for act in acts:
         run.world.at(act.at_us + 3_000_000, None, lambda: epochs.append(run.cluster.last_epoch))
@@ -68,7 +62,7 @@ def test_each_silent_master_of_a_ring_that_is_not_overloaded_is_replaced_as_quic
 def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s, heavy):
     acts = tuple(JobFault(6_000_000, "restart", (n,), int(s * 1e6)) for n, s in down_s.items())
     plan = JobPlan(1, False, 3, 1, 9 if heavy else 45, True, 0.0, 0.0, acts, heavy=heavy)
-    run = JobRun(plan, SyntheticWork(), cluster=CheckedCluster)
+    run = CheckedRun(plan, SyntheticWork())
     assert run.run().violation is None
     maps = [each for each in run.cluster.runs if each.attempt.phase == "map"]
     early = [each for each in maps if each.node in down_s and (each.ended_s or 6) < 5]
@@ -81,7 +75,7 @@ def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s
 
 
 def test_a_new_master_can_map_again_for_a_reduce_attempt_that_it_has_adopted():
-    run = JobRun(draw_plan(1798319814, cancels=True), SyntheticWork(), cluster=CheckedCluster)
+    run = CheckedRun(with_cancels(draw_plan(1798319814)), SyntheticWork())
     assert run.run().violation is None
     run.cluster.schedulers[-1].reported.clear()
     assert "mapped again" in run._check_repeated_work()
@@ -95,7 +89,9 @@ def test_a_seed_decides_everything():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - RARE))
 def test_the_judge_catches_mutants(name):
-    plan = draw_plan(FOUND_BY[name], cancels="cancel" in name)
+    plan = draw_plan(FOUND_BY[name])
+    if "cancel" in name:
+        plan = with_cancels(plan)
     with mutated(name):
         assert carry_out(plan).violation
     assert carry_out(plan).violation is None

@@ -25,9 +25,6 @@ CENTISECOND_US = SECOND_US // 100
 FAULTS_END_S = 9
 """After this many seconds all faults are over, except those that follow a stage."""
 
-STAGE_CHANGE_US = 150_000
-"""About how long it takes to write the end of a stage, and to start the tasks of the next one."""
-
 
 @dataclass(frozen=True)
 class PlanEvent:
@@ -96,6 +93,7 @@ class JobFault(PlanEvent):
 
     With "cancel" the node is asked to cancel the job. Node -1 is the master. With a ``stage``, the
     time counts from the moment when a master first begins to write the end of that stage.
+    Only ``simulation/jobs/`` has cancellations, restarts and stages.
     """
 
     stage: int = 0
@@ -126,8 +124,8 @@ class JobPlan(EventPlan):
     allowance_s: float = 0.0  # that nodes add to their timeouts, because they notice this
 
 
-def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
-    """Return the plan of a seed. With ``cancels``, some plans cancel the job."""
+def draw_plan(seed: int) -> JobPlan:
+    """Return the plan of a seed."""
     draws = RandomStream(seed, "job plan")
     calm = seed % 3 == 0
     nodes = draws.one_of((3, 5, 5, 5, 6))
@@ -152,10 +150,6 @@ def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
             else:
                 duration_us = draws.within(2, 60) * 10 * CENTISECOND_US
                 acts.append(JobFault(at_us, "cut", (node, draws.below(nodes)), duration_us))
-    cancelling = RandomStream(seed, "job cancelling")
-    if cancels and cancelling.chance(0.2):
-        at_us = cancelling.within(50, 400) * CENTISECOND_US
-        acts.append(JobFault(at_us, "cancel", (cancelling.below(nodes),)))
     rough = not calm and draws.chance(0.6)
     return JobPlan(
         seed,
@@ -170,43 +164,3 @@ def draw_plan(seed: int, *, cancels: bool = False) -> JobPlan:
         draws.chance(0.25),
         draws.chance(0.5),
     )
-
-
-def with_restarts(plan: JobPlan) -> JobPlan:
-    """Return the plan with restarts in place of its deaths: of one node, or of all at once."""
-    draws = RandomStream(plan.seed, "job restarts")
-    acts = [act for act in plan.acts if act.kind not in ("crash", "vanish")]
-    for _ in range(draws.within(1, 2)):
-        at_us = draws.within(20, 500) * CENTISECOND_US
-        for node in range(plan.nodes) if draws.chance(0.5) else [draws.below(plan.nodes)]:
-            acts.append(JobFault(at_us, "restart", (node,), draws.within(10, 300) * CENTISECOND_US))
-    return replace(plan, calm=False, acts=tuple(sorted(acts, key=lambda act: act.at_us)))
-
-
-def with_overload(plan: JobPlan) -> JobPlan:
-    """Return the plan on nodes whose every step is slow, for ever. Of its faults, only the deaths
-    remain. Nodes notice only a part of the delays, as real ones do."""
-    draws = RandomStream(plan.seed, "job overload")
-    step_s_max = draws.one_of((2.0, 4.0, 8.0))
-    deaths = (act for act in plan.acts if act.kind in ("crash", "vanish"))
-    return replace(
-        plan,
-        calm=False,
-        loss=0.0,
-        acts=tuple(replace(act, at_us=int(act.at_us * step_s_max)) for act in deaths),
-        step_s_max=step_s_max,
-        allowance_s=step_s_max * draws.one_of((0.25, 0.5)),
-    )
-
-
-def spread_over_stages(plan: JobPlan, stages: int) -> JobPlan:
-    """Return the plan with its faults in any stage of a pipeline; half of those after the first
-    stage are at about the moment when one stage follows another."""
-    draws = RandomStream(plan.seed, "job stages")
-    acts = []
-    for act in plan.acts:
-        if stage := draws.below(stages):
-            at_us = draws.within(0, STAGE_CHANGE_US if draws.chance(0.5) else 2 * SECOND_US)
-            act = replace(act, at_us=at_us, stage=stage)
-        acts.append(act)
-    return replace(plan, acts=tuple(sorted(acts, key=lambda act: (act.stage, act.at_us))))

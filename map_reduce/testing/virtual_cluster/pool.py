@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,6 +13,7 @@ from map_reduce.messages import (
     Failed,
     MapOutput,
     MapWork,
+    Outcome,
     ReduceWork,
     Rest,
     Running,
@@ -19,12 +21,12 @@ from map_reduce.messages import (
     WholeWork,
 )
 from map_reduce.messages.work import SHARED_S_MIN
-from map_reduce.testing.virtual_cluster.calls import make_calls
-from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
-from map_reduce.testing.virtual_cluster.pieces import SimulatedPieces
 from map_reduce.testing.virtual_cluster.world import Host, RandomStream, VirtualProcess
 from map_reduce.transport.effects import Sleep
 from map_reduce.workers.interface import Assignment, OutputData, matches
+
+if TYPE_CHECKING:
+    from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 
 WORK_MS = (40, 900)
 
@@ -32,6 +34,21 @@ SHARE_MS = (20, 200)
 """With heavy records, an attempt gives back its remaining records after this time."""
 
 RECORD_S = 0.05
+
+
+class SimulatedAttempt(msgspec.Struct):
+    """An attempt that has begun, for the judge."""
+
+    attempt: AttemptId
+    node: int
+    began_s: float
+    ended_s: float | None = None
+    failed: bool = False
+    rejected_sources: bool = False  # map outputs that it had
+    bounds: bytes | None = None  # of the partitions, as sent to a map
+    again: bool = False  # as sent to a map
+    records: range = range(0)  # the records that a map kept in the end
+    calls: list[tuple[float, float]] = msgspec.field(default_factory=list)  # beginnings and ends
 
 
 class SimulatedPool:
@@ -46,7 +63,6 @@ class SimulatedPool:
         self._draws = draws
         self._waiting: list[Assignment] = []
         self._running: dict[AttemptId, SimulatedAttempt] = {}
-        self._last_calls_s: list[float | None] = []
 
     def submit(self, task: Assignment) -> None:
         self._waiting.append(task)
@@ -92,20 +108,7 @@ class SimulatedPool:
 
     def _run(self, assignment: Assignment, run: SimulatedAttempt) -> VirtualProcess[None]:
         order, rest = yield from self._share(assignment, run)
-        if assignment.calls is None:
-            outcome = self._cluster.work.outcome(order, self._node.number)
-        else:
-            pieces = SimulatedPieces(self._cluster.work, assignment, order, run, self._node.number)
-            yield from make_calls(
-                run,
-                assignment.calls,
-                self._draws,
-                self._cluster.world.now_s,
-                lambda: self._running.get(run.attempt) is run,
-                self._last_calls_s,
-                pieces.hand_over,
-            )
-            outcome = pieces.last_outcome()
+        outcome = yield from self._compute(assignment, order, run)
         output: OutputData = None
         if isinstance(outcome, MapOutput):
             outcome = msgspec.structs.replace(outcome, rest=rest)
@@ -117,6 +120,13 @@ class SimulatedPool:
             run.rejected_sources = isinstance(outcome, Failed) and bool(outcome.lost_sources)
             assignment.ended(outcome, output)
             self._fill_slots()
+
+    def _compute(
+        self, assignment: Assignment, order: StartAttempt, run: SimulatedAttempt
+    ) -> VirtualProcess[Outcome]:
+        """Take no time. The calls of pipelines do (``simulation/jobs/calls.py``)."""
+        yield from ()
+        return self._cluster.work.outcome(order, self._node.number)
 
     def _share(
         self, assignment: Assignment, run: SimulatedAttempt

@@ -1,10 +1,7 @@
 """Runs one job under one plan of faults, and judges the outcome.
 
-A :class:`JobRun` checks these rules:
+A :class:`JobRun` checks these rules, and ``simulation/jobs/run.py`` adds J1 and J7:
 
-J1  The scheduler's invariants hold, after each event of each master. Among them: nothing follows
-    from an output before it is in the ledger, the end is written before it is reported, and no slot
-    is free while a task waits. Only the project's own simulations check this.
 J2  The result is right: it has each piece of map output once, in the order of the splits. The
     result of a user's job equals that of the sequential run.
 J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over; a pipeline has this
@@ -17,13 +14,10 @@ J4  If only masters die, and no node is asked to cancel the job: records are map
 J5  All nodes learn that the job has ended.
 J6  Each map attempt, of any master, gets the bounds of the specification, so that all attempts of a
     sorting job agree on the partition of each key.
-J7  If a node was asked to cancel the job, and lives, soon no more attempts begin, and the reported
-    end is either the cancellation or the result.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -32,14 +26,15 @@ import msgspec
 from map_reduce.errors import ClusterError
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
-from map_reduce.messages import Done, OutputPart, names
+from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import RecordState
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
-from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
+from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 from map_reduce.testing.virtual_cluster.node import SimulatedNode
 from map_reduce.testing.virtual_cluster.plan import FAULTS_END_S, JobFault, JobPlan
+from map_reduce.testing.virtual_cluster.pool import SimulatedAttempt
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
@@ -47,22 +42,12 @@ from map_reduce.testing.virtual_cluster.world import (
     Network,
     RandomStream,
     World,
-    silenced_log,
 )
 
 JOB_END_S_MAX = 60.0
 
 SLOW_STEPS_MAX = 1000
 """On overloaded nodes, a stage can take this many of the slowest steps longer."""
-
-NEEDLESS_TAKEOVERS_MAX = 4
-"""Of overloaded masters. After these the lease is longer than the slowest step."""
-
-CANCEL_S_MAX = 1.5
-"""After this time the master knows that the job must end, if no fault happens."""
-
-RECOVERY_S = 8.0
-"""After this time another master is at work, after any fault."""
 
 LATENCY_US = (1_000, 30_000)
 
@@ -83,20 +68,11 @@ class JobVerdict(NamedTuple):
 
 
 class JobRun:
-    """One run of a job under a plan.
+    """One run of a job under a plan."""
 
-    Args:
-        cluster: what the nodes share. ``simulation/jobs/checks.py`` has one that checks J1.
-    """
+    cluster_type = SimulatedCluster
 
-    def __init__(
-        self,
-        plan: JobPlan,
-        work: SimulatedWork,
-        *,
-        readable: bool = False,
-        cluster: type[SimulatedCluster] = SimulatedCluster,
-    ) -> None:
+    def __init__(self, plan: JobPlan, work: SimulatedWork, *, readable: bool = False) -> None:
         self.plan = plan
         draws = RandomStream(plan.seed, "job network")
         self.network = Network(draws, delay_us=LATENCY_US, loss=plan.loss, doubling=plan.doubling)
@@ -109,12 +85,11 @@ class JobRun:
             readable=readable,
             overload=wait_us if plan.step_s_max else None,
         )
-        self.cluster = cluster(
+        self.cluster = self.cluster_type(
             self.world,
             work,
             listed=self.listed,
             blocks=work.blocks,
-            on_store=self._on_store,
             heavy=plan.heavy,
             backups=not plan.calm,
             allowance_s=plan.allowance_s,
@@ -128,10 +103,6 @@ class JobRun:
         for node in self.nodes:
             self.world.place(node)
         self.gone_s: dict[int, float] = {}
-        self.cancelled_s: float | None = None  # when a node agreed to cancel the job
-        self.scheduled: list[JobFault] = []  # with their times since the start
-        self._stage = 1  # the first one whose end no master has begun to write
-        self._restarting = 0  # nodes that are down and will return
         self.judged = False  # after this there are no more faults
         members = tuple(node.replica for node in self.nodes[:5])
         self.cluster.birth = birth = Birth(b"about", b"nonce", members)
@@ -152,7 +123,7 @@ class JobRun:
 
     def run(self) -> JobVerdict:
         plan, world = self.plan, self.world
-        self._schedule_faults(stage=0)
+        self._schedule_faults()
         world.after(FAULTS_END_S + 7, self.network.heal)
         if plan.submitted:
             self.nodes[0].masters.submit(self.cluster.spec.job_id, self.specification)
@@ -171,49 +142,28 @@ class JobRun:
             tuple(world.trace.lines or ()),
         )
 
-    def _schedule_faults(self, stage: int) -> None:
+    def _schedule_faults(self) -> None:
         for act in self.plan.acts:
-            if act.stage == stage:
-                self.world.at(act.at_us, None, self._apply, act)
-                self.scheduled.append(replace(act, at_us=self.world.now_us + act.at_us))
-
-    def _on_store(self, name: str) -> None:
-        job_id, stage = self.cluster.spec.job_id, self._stage
-        epochs = range(1, self.cluster.last_epoch + 1)
-        if any(name == names.stage_end(job_id, epoch, stage) for epoch in epochs):
-            self._stage += 1
-            self._schedule_faults(stage)
+            self.world.at(act.at_us, None, self._apply, act)
 
     def _apply(self, act: JobFault) -> None:
-        world, (number, *others) = self.world, act.nodes
+        number = act.nodes[0]
         node = self._master() if number < 0 else self.nodes[number]
-        if node is None or not node.up or self.judged:
-            return
-        if act.kind in ("crash", "vanish", "restart"):
+        if node is not None and node.up and not self.judged:
+            self._apply_to(node, act)
+
+    def _apply_to(self, node: SimulatedNode, act: JobFault) -> None:
+        world = self.world
+        _, *others = act.nodes
+        if act.kind in ("crash", "vanish"):
             node.up, node.vanished = False, act.kind == "vanish"
             self.gone_s[node.number] = world.now_s() + NOTICED_S
             world.after(NOTICED_S, self._notify_masters)
-            if act.kind == "restart":
-                self._restarting += 1
-                world.at(act.duration_us, None, self._restart, node)
-        elif act.kind == "cancel":
-            if isinstance(node.masters.cancel(self.cluster.spec.job_id), Done):
-                self.cancelled_s = world.now_s()
         elif act.kind == "pause":
             node.pause(act.duration_us)
         elif others != [node.number]:
             self.network.part(node.number, *others)
             world.at(act.duration_us, None, self.network.join, node.number, *others)
-
-    def _restart(self, before: SimulatedNode) -> None:
-        self._restarting -= 1
-        number = before.number
-        draws = RandomStream(self.plan.seed, f"node {number} after {before.member.incarnation}")
-        node = SimulatedNode(self.cluster, number, self.plan.slots, draws, before)
-        self.nodes[number] = node
-        self.world.place(node)
-        node.masters.watcher.changed(self.cluster.spec.job_id)
-        self._notify_masters()
 
     def _master(self) -> SimulatedNode | None:
         masters = [node for node in self.nodes if node.up and node.jobs.leads]
@@ -227,22 +177,15 @@ class JobRun:
         node.masters.nodes_changed(self.listed())
 
     def _is_over(self) -> bool:
-        all_know = not self._restarting and all(n.jobs.over for n in self.nodes if n.up)
-        return bool(self.cluster.problems) or all_know
+        return all(node.jobs.over for node in self.nodes if node.up)
 
     def _violation(self) -> str | None:
-        if self.cluster.problems:
-            return f"J1: {self.cluster.problems[0]}"
         ending = self._ending()
         if ending is None:
             return f"J3: the job has not ended after {self.world.now_s():.0f} s"
-        takeovers = self.cluster.last_epoch - 1
-        if self.plan.step_s_max and takeovers > len(self.plan.acts) + NEEDLESS_TAKEOVERS_MAX:
-            return f"J3: the job was taken over {takeovers} times"
-        if (problem := self._check_cancellation()) is not None:
-            return f"J7: {problem}"
-        if self.cancelled_s is not None and ending.progress.phase == "cancelled":
-            return None if self._is_over() else "J5: a node does not know that the job has ended"
+        return self._check_ending(ending)
+
+    def _check_ending(self, ending: JobEnd) -> str | None:
         if ending.failure is not None:
             return f"J2: the job has failed: {ending.failure.message}"
         if (problem := self.cluster.work.wrong(ending)) is not None:
@@ -251,8 +194,7 @@ class JobRun:
             return "J5: a node does not know that the job has ended"
         if (problem := self._check_bounds()) is not None:
             return f"J6: {problem}"
-        only_masters_die = self.plan.calm and self.cancelled_s is None
-        if only_masters_die and (problem := self._check_repeated_work()) is not None:
+        if self.plan.calm and (problem := self._check_repeated_work()) is not None:
             return f"J4: {problem}"
         return None
 
@@ -287,17 +229,6 @@ class JobRun:
         data = self.cluster.blocks[part.ref.name]
         return msgspec.structs.replace(part, inline=data, ref=None)
 
-    def _check_cancellation(self) -> str | None:
-        cancelled_s, acts = self.cancelled_s, self.scheduled
-        asked = {act.nodes[0] for act in acts if act.kind == "cancel"}
-        if cancelled_s is None or not any(self.nodes[number].up for number in asked):
-            return None
-        ends_us = [act.at_us + act.duration_us for act in acts if act.kind != "cancel"]
-        recovered_s = max(ends_us) / SECOND_US + RECOVERY_S if ends_us else 0.0
-        last_s = max(cancelled_s, recovered_s) + CANCEL_S_MAX
-        late = [run for run in self.cluster.runs if run.began_s > last_s]
-        return f"cancelled at {cancelled_s:g} s, and {late[0].attempt} began" if late else None
-
     def _check_bounds(self) -> str | None:
         bounds = {run.bounds for run in self.cluster.runs if run.bounds is not None}
         return (
@@ -330,15 +261,3 @@ class JobRun:
         written = (each.epoch for each in schedulers if not each.written.isdisjoint(repeats))
         last = min(written, default=self.cluster.last_epoch)
         return {repeat.epoch for repeat in repeats if repeat.epoch in told and repeat.epoch <= last}
-
-
-def run_job_plan(
-    plan: JobPlan,
-    work: SimulatedWork,
-    *,
-    readable: bool = False,
-    cluster: type[SimulatedCluster] = SimulatedCluster,
-) -> JobVerdict:
-    """Run the job under the plan, with the nodes' log silenced."""
-    with silenced_log():
-        return JobRun(plan, work, readable=readable, cluster=cluster).run()

@@ -12,32 +12,26 @@ from msgspec.structs import replace
 from map_reduce.errors import ClusterError
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.batch_reader import read_batches
-from map_reduce.execution.failures import to_failed_outcome
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import SpillGauge
 from map_reduce.jobs.scheduling.partitioning import partitions_for
-from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
+from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
     Functions,
     JobSpec,
     MapOutput,
-    MapWork,
     Outcome,
     OutputPart,
     ReduceOutput,
     ReduceWork,
     Sampled,
-    SideInput,
     Split,
     StartAttempt,
-    WholeWork,
     count_split_records,
-    get_split_block,
-    get_split_pieces,
     names,
 )
 from map_reduce.messages.local_files import LocalInput, LocalSource
@@ -134,10 +128,7 @@ class UserWork:
         if node not in self._loaded:
             self._loaded[node] = assemble_functions(JobFunctions(*self._load()))
         functions, attempt = self._loaded[node], order.attempt
-        try:
-            local = self._local(order)
-        except ClusterError as error:
-            return to_failed_outcome(error, attempt, f"node {node}")
+        local = self._local(order)
         output = self._new_path()
         gauge = None if self._create_gauge is None else self._create_gauge()
         outcome, path = run_attempt(
@@ -166,26 +157,15 @@ class UserWork:
         return replace(part, ref=replace(part.ref, name=name))
 
     def _local(self, order: StartAttempt) -> LocalInput:
-        """Return the files with an attempt's input. Raises ClusterError if a block was deleted."""
+        """Return the files with an attempt's input. A user's job has its items in the order."""
         work = order.work
-        local = LocalInput(side_inputs=tuple(map(self._fetch_side_input, order.side_inputs)))
         if isinstance(work, ReduceWork):
             sources = (
                 LocalSource(self._outputs[source.name], source.offset, source.length_bytes)
                 for source in work.sources
             )
-            return local._replace(sources=tuple(sources))
-        if isinstance(work, MapWork) and (pieces := get_split_pieces(work.split)):
-            data = (piece if isinstance(piece, bytes) else self._read(piece) for piece in pieces)
-            return local._replace(split=self.write_file(b"".join(data)))
-        if isinstance(work, MapWork | WholeWork) and (block := get_split_block(work.split)):
-            return local._replace(split=self.write_file(self._read(block)))
-        return local
-
-    def _fetch_side_input(self, side: SideInput) -> Path:
-        end = StageEnd.decode(self._read(side.end))
-        parts = end.samples if side.is_sample else end.parts
-        return self.write_file(b"".join(map(self._read_part, parts)))
+            return LocalInput(sources=tuple(sources))
+        return LocalInput()
 
     def _read_part(self, part: OutputPart) -> bytes:
         return part.inline if part.ref is None else self._read(part.ref)
@@ -194,12 +174,6 @@ class UserWork:
         if ref.name not in self.blocks:
             raise ClusterError(f"the block {ref.name} was deleted")
         return self.blocks[ref.name]
-
-    def write_file(self, data: bytes) -> Path:
-        """Return a new file with these bytes, which is deleted with the run."""
-        path = self._new_path()
-        path.write_bytes(data)
-        return path
 
     def wrong(self, ending: JobEnd) -> str | None:
         return self._judge([*map(self._read_part, ending.parts)], dict(ending.tally.counters))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import takewhile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from map_reduce.messages import CallStatus
-from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt
+from map_reduce.messages import CallStatus, Outcome, StartAttempt
+from map_reduce.testing.virtual_cluster.pool import SimulatedAttempt, SimulatedPool
 from map_reduce.testing.virtual_cluster.world import RandomStream, VirtualProcess
 from map_reduce.transport.effects import Sleep
+from map_reduce.workers.interface import Assignment
+from simulation.jobs.pieces import SimulatedPieces
 
 if TYPE_CHECKING:
     from map_reduce.workers.call_link import CallLink
@@ -17,6 +19,31 @@ if TYPE_CHECKING:
 CALL_MS = (50, 600)
 
 STEP_S = 0.05
+
+
+class CallingPool(SimulatedPool):
+    """A pool whose attempts can also make calls."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._last_calls_s: list[float | None] = []
+
+    def _compute(
+        self, assignment: Assignment, order: StartAttempt, run: SimulatedAttempt
+    ) -> VirtualProcess[Outcome]:
+        if assignment.calls is None:
+            return (yield from super()._compute(assignment, order, run))
+        pieces = SimulatedPieces(self._cluster.work, assignment, order, run, self._node.number)
+        yield from make_calls(
+            run,
+            assignment.calls,
+            self._draws,
+            self._cluster.world.now_s,
+            lambda: self._running.get(run.attempt) is run,
+            self._last_calls_s,
+            pieces.hand_over,
+        )
+        return pieces.last_outcome()
 
 
 def make_calls(
