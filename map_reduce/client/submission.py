@@ -192,7 +192,7 @@ def submit(
 
         sent = seeding.seed_job(job, sources)
     submission = session.with_retries(
-        lambda: _Submission(session, sent, slots, loads or {}, chained, converters)
+        lambda: _Submission(session, sent, loads or {}, chained, converters)
     )
     with submission.undone_on_failure():
         avoided = submission.check_packages(job if stages is None else stages.work)
@@ -278,7 +278,7 @@ def submit_dataset(
     If that job has a cache, the input is split as for one. Raises as :func:`submit`.
     """
     session.check_usable()
-    submission = session.with_retries(lambda: _Submission(session, job, slots, loads or {}))
+    submission = session.with_retries(lambda: _Submission(session, job, loads or {}))
     with submission.undone_on_failure():
         put, is_cached = submission.put_dataset_block, bool(job.options.cache)
         stored = InputSplitter(session, slots, put, lambda: None, stable=is_cached).store(source)
@@ -316,14 +316,12 @@ class _Submission:
         self,
         session: Session,
         job: Job,
-        slots: int,
         loads: Mapping[Member, float],
         chained: bool = False,
         converters: Converters | None = None,
     ) -> None:
         self._session = session
         self._job = job
-        self._slots = slots
         self._used = UsedModules()
         self._avoided: frozenset[Member] = frozenset()
         if session.inline is None:

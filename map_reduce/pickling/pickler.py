@@ -330,17 +330,17 @@ class Pickler(pickle.Pickler):
         contents = {k: v for k, v in vars(module).items() if k not in _NOT_SENT}
         return rebuild.make_module, (module.__name__,), contents
 
+    def _reduce_by_name(self, value: Any, place: Any) -> Any:
+        """Reduce an object to its place in a module, or return ``BY_VALUE``."""
+        if place is None:
+            return BY_VALUE
+        return self.reduce_own_object(value, *place) if is_user_module(place[0]) else NotImplemented
+
     def _reduce_cached(self, value: Any) -> Any:
         """Reduce a function with ``functools.lru_cache``, without its cache."""
-        place = self._locate(value)
-        if place is not None:
-            reduced = (
-                self.reduce_own_object(value, *place)
-                if is_user_module(place[0])
-                else NotImplemented
-            )
-            if reduced is not BY_VALUE:
-                return reduced
+        reduced = self._reduce_by_name(value, self._locate(value))
+        if reduced is not BY_VALUE:
+            return reduced
         settings = value.cache_parameters()
         function = value.__wrapped__
         arguments = (function, settings["maxsize"], settings["typed"], functools._CacheInfo)
@@ -351,15 +351,9 @@ class Pickler(pickle.Pickler):
         kind: Any = type(value)
         if type(value.__reduce_ex__(PROTOCOL)) is not str:
             return NotImplemented if (reducer := find_reducer(kind)) is None else reducer(value)
-        place = self._locate(value)
-        if place is not None:
-            reduced = (
-                self.reduce_own_object(value, *place)
-                if is_user_module(place[0])
-                else NotImplemented
-            )
-            if reduced is not BY_VALUE:
-                return reduced
+        reduced = self._reduce_by_name(value, self._locate(value))
+        if reduced is not BY_VALUE:
+            return reduced
         return copyreg.__newobj__, (kind,), vars(value)  # type: ignore[attr-defined]
 
     def _reduce_cached_property(self, value: functools.cached_property[Any]) -> Any:
@@ -392,15 +386,9 @@ class Pickler(pickle.Pickler):
 
     def _reduce_typing(self, value: Any) -> Any:
         """Reduce a named object from annotations, such as a TypeVar."""
-        place = locate(value, value.__name__)
-        if place is not None:
-            reduced = (
-                self.reduce_own_object(value, *place)
-                if is_user_module(place[0])
-                else NotImplemented
-            )
-            if reduced is not BY_VALUE:
-                return reduced
+        reduced = self._reduce_by_name(value, locate(value, value.__name__))
+        if reduced is not BY_VALUE:
+            return reduced
         return reduce_typing_by_value(value)
 
 

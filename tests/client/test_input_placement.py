@@ -26,7 +26,7 @@ def owners(loads, count):
         "last_members": MEMBERS,
     }
     access = SimpleNamespace(inline=None, blocks=blocks, records=record, peers=peers, **where)
-    submission = _Submission(access, Job(len, len), 2, loads)
+    submission = _Submission(access, Job(len, len), loads)
     put = [submission.put_input(b"a" * 100).name for _ in range(count)]
     assert len(set(put)) == count
     return [BlockPlacement(MEMBERS).owner(name) for name in put]

@@ -231,7 +231,7 @@ def taken(monkeypatch):
 
     spy(Spiller, "segments", lambda _, held, **__: seen["map"].append(type(held)))
     spy(MapPhase, "_map_generally", lambda _: count("restarts"))
-    spy(grouping, "_group_sorted", lambda _: count("reduce"))
+    spy(grouping, "group_block", lambda _: count("reduce"))
     spy(PackedPairs, "grouped", lambda _, in_order: count("reduce", in_order))
     return seen
 

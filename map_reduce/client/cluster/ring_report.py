@@ -19,10 +19,8 @@ from map_reduce.records.health import RecordsHealth, records_health
 from map_reduce.ring.census import Census, census
 from map_reduce.ring.invariants import (
     compare_with_ideal,
-    disordered_lists,
-    not_one_ring,
+    find_violations,
     principals,
-    without_live_successor,
 )
 from map_reduce.server.discovery import find_cluster
 from map_reduce.session.cluster import Session
@@ -103,7 +101,7 @@ def collect_ring_report(session: Session, start: Sequence[Address]) -> RingRepor
         except ClusterError as error:
             problems.append(f"{place.member} stopped answering: {error}")
     ring = ring_census.ring()
-    wrong = [*without_live_successor(ring), *disordered_lists(ring), *not_one_ring(ring)]
+    wrong = find_violations(ring)
     if ring and not principals(ring):
         wrong.append("R5: every member is missing in some list of successors")
     not_ideal = [f"{silent.member} does not answer: {silent.why}" for silent in ring_census.silent]

@@ -214,7 +214,7 @@ def group_merged_blocks(
     pending: Any = None  # the last key's values so far; more may follow
     key: Any = None
     for block, read_bytes in blocks:
-        keys, lists = _group_block(block)
+        keys, lists = group_block(block)
         filled = gauge.is_over_after(read_bytes)
         if pending is not None:
             if keys[0] == key:
@@ -234,7 +234,8 @@ def group_merged_blocks(
         yield [key], [_view_if_on_disk(pending)], 0
 
 
-def _group_block(block: Pairs) -> tuple[list[Any], list[Any]]:
+def group_block(block: Pairs) -> tuple[list[Any], list[Any]]:
+    """Take the groups out of sorted pairs: their keys, and the values of each."""
     keys, counts = count_sorted_keys(block.keys)
     values = block.values
     block.clear()

@@ -11,13 +11,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from itertools import accumulate, chain, pairwise
+from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.errors import MapReduceError, ReduceError
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch, drain
-from map_reduce.execution.reduce.external_sort import SortedRuns, group_merged_blocks
+from map_reduce.execution.reduce.external_sort import SortedRuns, group_block, group_merged_blocks
 from map_reduce.execution.reduce.overflow import (
     RANGE_LEVELS_MAX,
     PartitionOverflow,
@@ -30,7 +30,6 @@ from map_reduce.execution.shuffle.pairs import (
     Pairs,
     UnorderedKeys,
     are_mostly_different,
-    count_sorted_keys,
 )
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import Segment
@@ -82,7 +81,7 @@ class GeneralMerger:
             if self._sorts_runs and self._part.level < RANGE_LEVELS_MAX:
                 pairs, segments = self._sort_pairs(segments)
                 if pairs is not None and not overflow.has_runs:
-                    yield _group_sorted(pairs)
+                    yield KeyBatch(*group_block(pairs))
                     return
                 if pairs is not None:
                     overflow.spill_sorted(pairs)
@@ -200,13 +199,3 @@ def _try_to_sort(pairs: Pairs) -> bool:
     except UnorderedKeys:
         return False
     return True
-
-
-def _group_sorted(pairs: Pairs) -> KeyBatch:
-    """Take the groups out of sorted pairs."""
-    (keys, counts), values = count_sorted_keys(pairs.keys), pairs.values
-    pairs.clear()
-    if len(keys) == len(values):
-        return KeyBatch(keys, [[value] for value in values])
-    ends = accumulate(counts, initial=0)
-    return KeyBatch(keys, [values[first:last] for first, last in pairwise(ends)])

@@ -40,13 +40,10 @@ def gave_up(task: Task, last: Failure) -> Failure:
         f"attempt {ending.attempt.number + 1} on {ending.node} ({ending.kind})"
         for ending in task.endings
     )
-    return Failure(
-        last.kind,
-        f"{last.message}\nThis was the last of {len(task.endings)} failed attempts at "
+    return replace(
+        last,
+        message=f"{last.message}\nThis was the last of {len(task.endings)} failed attempts at "
         f"{task.phase} task {task.index}: {tries}.",
-        last.exception,
-        last.output,
-        last.call,
     )
 
 
@@ -55,12 +52,8 @@ def repeated(task: Task, last: Failure) -> Failure:
     tries = " and ".join(
         f"attempt {ending.attempt.number + 1} on {ending.node}" for ending in task.endings
     )
-    return Failure(
-        last.kind,
-        f"{last.message}\nThe same happened in {tries}, so it was not tried again.",
-        last.exception,
-        last.output,
-        last.call,
+    return replace(
+        last, message=f"{last.message}\nThe same happened in {tries}, so it was not tried again."
     )
 
 
@@ -70,7 +63,7 @@ def with_unfit_nodes(task: Task, last: Failure) -> Failure:
         return last
     names = _named_nodes(sorted(node.address for node in task.unfit))
     message = f"{last.message}\nThe task failed on every node that could run it: {names}."
-    return Failure(last.kind, message, last.exception, last.output, last.call)
+    return replace(last, message=message)
 
 
 def _named_nodes(addresses: Sequence[Address]) -> str:

@@ -149,7 +149,6 @@ class SimulatedJobService:
     ) -> None:
         assert host.sender is not None, "only a node has jobs"
         self._cluster = cluster
-        self._host = host
         self._driver = driver
         self._has_ended = False
         self.folder = folder = folder or SimulatedDataFolder()
