@@ -9,7 +9,7 @@ import zlib
 from typing import NamedTuple
 
 from map_reduce.client.inputs.finding.listing import local_path
-from map_reduce.client.inputs.finding.local_search import expand_pattern, unique_files
+from map_reduce.client.inputs.finding.local_search import find_local_files, unique_files
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import Storage
 from map_reduce.mrjob.cat import is_compressed
@@ -47,12 +47,12 @@ def find_input_files(argument: str) -> list[NamedFile]:
 def _local_sizes(path: str) -> dict[str, int | None]:
     matches = [path] if os.path.lexists(path) else sorted(glob.glob(path))
     if "**" in path or not any(map(os.path.isdir, matches)):
-        return {file: _local_size(file) for file in expand_pattern(path)}
+        return {file: _local_size(file) for file in find_local_files(path)}
     files: list[str] = []
     for match in matches:
         try:
             if os.path.isdir(match):
-                files += expand_pattern(os.path.join(glob.escape(match), "**"))
+                files += find_local_files(os.path.join(glob.escape(match), "**"))
             elif not is_accidental_match(os.path.basename(match), os.path.basename(path)):
                 files.append(match)
         except InputMissingError:
@@ -92,7 +92,8 @@ def _stored_sizes(address: str) -> dict[str, int | None]:
             raise error from None
     for text in found.warnings:
         warn(text)
-    return {file.address: None if file.error else file.size for file in found.files}
+    # As in Hadoop, the names decide the order, also in a folder that ``save`` has written.
+    return dict(sorted((file.address, None if file.error else file.size) for file in found.files))
 
 
 def _is_empty(path: str, size: int | None) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.finding.local_search import expand_pattern
+from map_reduce.client.inputs.finding.local_search import find_local_files
 from map_reduce.client.inputs.finding.patterns import PathPattern
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.results.destinations import open_destination
@@ -29,7 +29,7 @@ def logs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def matching_files(pattern: str) -> list[str]:
-    return [os.path.relpath(path, "logs") for path in expand_pattern(pattern)]
+    return [os.path.relpath(path, "logs") for path in find_local_files(pattern)]
 
 
 @pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/**", "**/*.log", "**/logs/**/*.log"])
@@ -56,7 +56,7 @@ def test_a_folder_whose_name_is_a_pattern(logs: Path) -> None:
     for pattern in ("logs/copy [1]/*/*.log", "logs/copy [1]/**/*.log"):
         assert matching_files(pattern) == ["copy [1]/x/e.log"]
     with pytest.raises(InputMissingError, match=r"copy \[1\]/\*.log' matches no file"):
-        expand_pattern("logs/copy [1]/*.log")
+        find_local_files("logs/copy [1]/*.log")
 
 
 def test_links_to_files_elsewhere_are_read(logs: Path) -> None:
@@ -88,7 +88,7 @@ def test_a_pattern_can_have_the_dots_and_slashes_of_a_path(pattern: str) -> None
 
 def test_a_slash_at_the_end_matches_only_folders() -> None:
     with pytest.raises(InputMissingError, match="matches only directories"):
-        expand_pattern("logs/*/")
+        find_local_files("logs/*/")
     assert matching_files("logs/**/") == matching_files("logs/**")
 
 
@@ -121,9 +121,9 @@ def test_a_tilde_is_expanded(logs: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("HOME", str(logs))
     assert matching_files("~/c.log") == matching_files("~/*.log") == ["c.log"]
     Path("~").touch()
-    assert expand_pattern("~") == ["~"]
+    assert find_local_files("~") == ["~"]
     with pytest.raises(InputMissingError, match=f"no file '{logs}/z'"):
-        expand_pattern("~/z")
+        find_local_files("~/z")
 
 
 def test_a_list_of_file_names_causes_a_warning(logs: Path) -> None:
@@ -169,7 +169,6 @@ def test_files_that_cannot_be_read_may_be_left_out(logs: Path) -> None:
         ("*/*.log", []),
     ],
 )
-def test_names_match_together_as_one_by_one(pattern: str, expected: list[str]) -> None:
+def test_names_that_match_in_the_folder_itself(pattern: str, expected: list[str]) -> None:
     wanted, names = PathPattern(pattern.split("/")), ["a.log", ".b.log", "A.LOG"]
-    assert wanted.filter_names(names) == expected
-    assert [name for name in names if wanted.matches([name])] == expected
+    assert [name for name in names if wanted.matches((name,))] == expected

@@ -63,7 +63,7 @@ def test_other_systems_keep_all_names():
 def test_a_native_pattern_gives_paths_with_slashes(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "b.txt").touch()
-    found = local_search.expand_pattern(str(tmp_path / "**" / "*.txt"))
+    found = local_search.find_local_files(str(tmp_path / "**" / "*.txt"))
     assert found == [(tmp_path / "a" / "b.txt").as_posix()]
 
 
@@ -74,4 +74,4 @@ def test_patterns_compare_names_as_their_system_does(tmp_path, monkeypatch, fold
     monkeypatch.setattr(local_search, "FOLD_NAME", fold)
     (tmp_path / name).mkdir()
     (tmp_path / name / name).touch()
-    assert len(local_search.expand_pattern(str(tmp_path / pattern / pattern))) == 1
+    assert len(local_search.find_local_files(str(tmp_path / pattern / pattern))) == 1

@@ -1,9 +1,10 @@
 """Finds the files that paths, patterns and addresses name. No other code lists folders for input.
 
 - ``listing`` joins the files of all paths into one ``FileInput``.
-- ``local_search`` and ``local_tables`` search this machine.
-- ``addresses`` looks up remote files. For a pattern, ``store_search`` lists the folders of a store
-  such as S3, and ``web_search`` follows the links that ``web_links`` reads from pages.
-- All searches share the rules of ``patterns``, of ``table_folders`` and of ``table_logs``.
+- ``search`` finds those of one pattern or folder, by the rules of ``patterns``, ``saved_folders``,
+  ``table_folders`` and ``table_logs``.
+- It lists folders through ``local_search`` on this machine, ``store_search`` in a store such as S3,
+  and ``web_search``, which follows the links that ``web_links`` reads from pages.
+- ``addresses`` looks up remote files, and chooses their search.
 - ``pattern_choice`` skips the matches that are of another kind.
 """

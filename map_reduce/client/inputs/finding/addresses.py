@@ -1,17 +1,15 @@
 """Finds the files that an address names in a remote store.
 
-An address can name one file, the matches of a pattern, or the folder of a table.
+An address can name one file, the matches of a pattern, or a folder with a table or a save.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from map_reduce.client.inputs.finding.store_search import (
-    FoundFiles,
-    StoreSearch,
-    in_threads,
-)
+from map_reduce.client.inputs.finding.search import HalfSavedError
+from map_reduce.client.inputs.finding.store_search import RemoteSearch, StoreSearch, in_threads
 from map_reduce.client.inputs.finding.web_search import WebSearch
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import Storage
@@ -22,14 +20,24 @@ from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util.redaction import redact_address
 
 
+class FoundFiles(NamedTuple):
+    """The files of an address. ``is_listed``: it is a pattern or a folder, not a file's name."""
+
+    files: list[StoredFile]
+    is_listed: bool = False
+    warnings: Sequence[str] = ()
+
+
 def find_all_files(
     addresses: Sequence[str], storage: Storage, *, as_tables: bool = False
 ) -> dict[str, FoundFiles]:
-    """Call :func:`find_files` for several addresses at once. Errors are returned, not raised."""
+    """Call :func:`find_files` for several addresses at once. The error of a file is returned."""
 
     def find_or_error(address: str) -> FoundFiles:
         try:
             return find_files(address, storage, as_tables=as_tables)
+        except HalfSavedError:
+            raise
         except InputError as error:
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
@@ -38,7 +46,7 @@ def find_all_files(
 
 
 def find_files(address: str, storage: Storage, *, as_tables: bool = False) -> FoundFiles:
-    """Return the file at an address, or the files that match it as a pattern, sorted by name.
+    """Return the file at an address, or the files of that pattern or saved folder, in order.
 
     Args:
         as_tables: the files are tables, so the address can also be that of a table's folder.
@@ -49,17 +57,21 @@ def find_files(address: str, storage: Storage, *, as_tables: bool = False) -> Fo
     """
     store = open_store(address, storage)
     store.fails_fast = True
+    search: RemoteSearch
     if isinstance(store, WebStore) and store.is_pattern():
-        return WebSearch(store).matches(as_tables=as_tables)
-    try:
-        if file := store.stat():
-            if file.size == 0 or address.endswith("/"):
-                store.check_not_folder()
-            return FoundFiles([file])
-    except FolderError as error:
-        if not as_tables:
+        search = WebSearch(store)
+    else:
+        try:
+            if file := store.stat():
+                if file.size == 0 or address.endswith("/"):
+                    store.check_not_folder()
+                return FoundFiles([file])
+        except FolderError as error:
+            search = StoreSearch(store, is_folder=True)
+            if files := search.table() if as_tables else search.saved_parts():
+                return FoundFiles(files, True, search.warnings)
             raise InputUnreadableError(str(error)) from None
-        return StoreSearch(store, is_folder=True).table()
-    if not store.is_pattern():
-        raise InputMissingError(f"no file {redact_address(address)!r}")
-    return StoreSearch(store).matches(as_tables=as_tables)
+        if not store.is_pattern():
+            raise InputMissingError(f"no file {redact_address(address)!r}")
+        search = StoreSearch(store)
+    return FoundFiles(search.matches(as_tables=as_tables), True, search.warnings)

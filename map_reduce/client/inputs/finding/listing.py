@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.finding.local_search import expand_pattern, list_saved_parts
+from map_reduce.client.inputs.finding.local_search import find_local_files
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
@@ -38,7 +38,7 @@ from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, reda
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.finding.store_search import FoundFiles
+    from map_reduce.client.inputs.finding.addresses import FoundFiles
     from map_reduce.readers.storage.file_status import StoredFile
 
 
@@ -100,11 +100,12 @@ def list_files(
     ]
     addresses = [*filter(local.is_address, user_paths)]
     remote_files = _RemoteFiles(addresses, format, storage_options, names)
+    is_table = readers_kinds.get_record_kind(format).is_table
     groups: list[_PathMatches] = []
     for path in user_paths:
         try:
             is_address = local.is_address(path)
-            group = remote_files.matches(path) if is_address else _match_local(path, format)
+            group = remote_files.matches(path) if is_address else _match_local(path, is_table)
             groups.append(_of_kind(group, format.rows.kind))
         except InputMissingError as error:
             if not skip_unreadable or glob.has_magic(path):
@@ -132,7 +133,7 @@ def list_files(
     if errors and not absolute_paths:
         raise errors[0]
     stored = remote_files.stored
-    if readers_kinds.get_record_kind(format).is_table:
+    if is_table:
         from map_reduce.client.inputs.finding import table_folders  # late: few jobs need them
         from map_reduce.readers.tables.partition_columns import find_text_partitions
 
@@ -190,23 +191,11 @@ def _identity(file: str | StoredFile) -> str:
     return f"{'s3' if scheme in S3_SCHEMES else scheme}://{rest}"
 
 
-def _match_local(path: str, format: TextFormat) -> _PathMatches:
-    """Return the files of a path or pattern, of a folder with saved results, or of a folder with a
-    table, as Spark and Dask save it."""
-    folder = with_slashes(os.path.expanduser(path))
-    is_table = readers_kinds.get_record_kind(format).is_table
-    if is_table:
-        from map_reduce.client.inputs.finding import local_tables  # late: few jobs need it
-
-        if os.path.isdir(long_form(folder)):
-            return _PathMatches(path, local_tables.list_table_folder(folder), is_listed=True)
-    if parts := list_saved_parts(folder):
-        return _PathMatches(path, parts, is_listed=True)
-    files = expand_pattern(path)
-    is_listed = files not in ([path], [folder])
-    if is_table and is_listed:
-        files = local_tables.choose_table_files(path, files)
-    return _PathMatches(path, files, is_listed)
+def _match_local(path: str, is_table: bool) -> _PathMatches:
+    files = find_local_files(path, as_tables=is_table)
+    return _PathMatches(
+        path, files, files not in ([path], [with_slashes(os.path.expanduser(path))])
+    )
 
 
 def _display_name(path: str) -> str:

@@ -1,24 +1,20 @@
-"""Finds the local files that match a pattern (``patterns.py``).
+"""Searches the disks of this machine (``search.py``).
 
 No record must be counted twice. So a file that is found in several ways, such as by a link, is
-found once, and wildcards skip ``_temporary`` folders.
+found once.
 """
 
 from __future__ import annotations
 
 import glob
 import os
-import re
-import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce.client.inputs.finding import patterns
-from map_reduce.errors import (
-    InputMissingError,
-    InputUnreadableError,
-    shortened,
-)
+from map_reduce.client.inputs.finding.patterns import Names, PathPattern
+from map_reduce.client.inputs.finding.saved_folders import MANIFEST, STAGING, is_unfinished
+from map_reduce.client.inputs.finding.search import MAGIC_BYTES, Entry, FileSearch
+from map_reduce.errors import InputError, InputMissingError, shortened
 from map_reduce.readers.detection.names import is_hidden_name, is_system_file
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
@@ -26,7 +22,6 @@ from map_reduce.system.paths import (
     FOLD_NAME,
     absolute_path,
     join_path,
-    long_folder,
     long_form,
     real_path,
     split_root,
@@ -35,68 +30,140 @@ from map_reduce.system.paths import (
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
 
-STAGING = re.compile(r"\.staging-\d+-[0-9a-f]{24}")
-"""The name of a folder into which the tasks of a running ``save`` put their files."""
 
-
-def expand_pattern(path: str) -> list[str]:
-    """Return the file itself if it exists, or else the files that match the pattern, by name and
-    without folders.
+def find_local_files(path: str, *, as_tables: bool = False) -> list[str]:
+    """Return the files of a pattern, of a folder that ``save`` has written, or of a table's folder.
+    For any other path that exists, return that path.
 
     Raises:
         InputMissingError: there is no such file.
+        InputUnreadableError: the files could have too many or too few rows.
     """
     path = with_slashes(path)
-    if path == STANDARD_INPUT or _exists(path):
+    expanded = with_slashes(os.path.expanduser(path))
+    if os.path.isdir(long_form(expanded)):
+        search = LocalSearch(expanded, join_path(expanded, ""), "**")
+        files = search.table() if as_tables else search.saved_parts()
+        if not files:
+            return [path if _exists(path) else expanded]
+    elif path == STANDARD_INPUT or _exists(path):
         return [path]
-    if path.startswith("~") and (expanded := os.path.expanduser(path)) != path:
-        return expand_pattern(expanded)
-    if broken := local.explain_broken_address(path):
-        raise InputMissingError(broken)
-    quoted = repr(shortened(redact_argument(path), 300))
-    where = "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
-    if not glob.has_magic(path):
-        raise InputMissingError(f"no file {quoted}{where}")
-    links: list[str] = []
-    matched = sorted(glob_files(path, links))
-    for folder in map(Path.as_posix, Path(path).parents if not matched else ()):
-        if glob.has_magic(folder) and _exists(folder):  # for example "copy [1]"
-            matched = sorted(glob_files(glob.escape(folder) + path[len(folder) :], links))
-            break
-    notes: list[str] = []
-    files = patterns.without_temporary(path, unique_files(matched), notes)
-    for note in notes:
-        warn(note)
-    warn_of_links(path, links)
-    if not files:
-        outcome = "only temporary files" if notes else "only directories" if matched else "no file"
-        raise InputMissingError(f"the pattern {quoted} matches {outcome}{where}")
+    elif _exists(expanded):
+        return [expanded]
+    else:
+        search = _choose_search(expanded)
+        files = search.matches(as_tables=as_tables)
+    for text in search.warnings:
+        warn(text)
     return files
 
 
-def list_saved_parts(folder: str) -> list[str]:
-    """Return the files of a folder if all are parts of a complete ``save``, in their order."""
-    try:
-        names = list_partitioned(long_folder(folder)) if os.path.isdir(long_form(folder)) else []
-    except OSError:
-        return []
-    if ".saving" in names:
-        refuse_half_saved(folder)
-        names = [name for name in names if name != ".saving" and not is_unfinished(name)]
-    if not all(re.fullmatch(r"(.*/)?part-\d{5,}(\.\w+)+", name) for name in names):
-        return []
-    names.sort(key=lambda name: (name.rpartition("/")[0], len(name), name))
-    return [join_path(folder, name) for name in names]
+def _choose_search(pattern: str) -> LocalSearch:
+    """Return the search for a path that does not exist. Raises InputMissingError."""
+    if broken := local.explain_broken_address(pattern):
+        raise InputMissingError(broken)
+    if not glob.has_magic(pattern):
+        shown = shortened(redact_argument(pattern), 300)
+        raise InputMissingError(f"no file {shown!r}{_describe_start(pattern)}")
+    search = LocalSearch(pattern, *split_root(pattern))
+    for folder in map(Path.as_posix, Path(pattern).parents):
+        if glob.has_magic(folder) and _exists(folder) and not search.walk():  # as "copy [1]" does
+            return LocalSearch(pattern, *split_root(glob.escape(folder) + pattern[len(folder) :]))
+    return search
 
 
-def refuse_half_saved(folder: str) -> None:
-    """Raise InputUnreadableError if the manifest of a save says that some files must go."""
-    manifest = Path(folder, ".saving")
-    if manifest.is_file() and manifest.read_bytes().splitlines()[-1:] not in ([], [b"[]"]):
-        raise InputUnreadableError(
-            f"a save is renaming its files in {folder!r}, or was killed partway through, so rows "
-            "could be missing or repeated. The next save into this folder repairs it"
-        )
+def _describe_start(path: str) -> str:
+    return "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
+
+
+class LocalSearch(FileSearch[str]):
+    """A search whose files and folders are described by their paths."""
+
+    def __init__(self, given: str, root: str, pattern: str) -> None:
+        parts = pattern.split("/")
+        if not parts[-1] and os.path.basename(pattern.rstrip("/")) != "**":
+            parts[-1] = os.curdir  # only folders match
+        super().__init__(given, root, root, PathPattern(parts, FOLD_NAME))
+        self._no_match = f"no file{_describe_start(given)}"
+        self._has_warned_of_link = False
+
+    def _list(self, path: Names, folder: str) -> Iterator[Entry[str]]:
+        parts = self._pattern.next_parts(path)
+        start = join_path(folder, "")
+        for name, is_folder in self._scan(start, [*parts, MANIFEST]).items():
+            below = (*path, name)
+            if is_folder and self._pattern.matches(below):
+                self._no_match = f"only directories{_describe_start(self._given)}"
+            if is_folder and "**" in parts and (name == os.curdir or os.path.islink(start + name)):
+                self._pattern.links.add(below)
+                if not (is_hidden_name(name) or self._has_warned_of_link):
+                    self._warn_of_link(start + name)
+            yield below, start + name, is_folder
+
+    def _scan(self, start: str, parts: list[str]) -> dict[str, bool]:
+        """Return the names in a folder that can match these parts, and whether each is a folder.
+
+        Only a wildcard needs the permission to list the folder.
+        """
+        entries = {
+            part: os.path.isdir(long_form(start + part))
+            for part in parts
+            if not glob.has_magic(part) and _exists(start + part)
+        }
+        if any(map(glob.has_magic, parts)):
+            try:
+                with os.scandir(long_form(os.path.dirname(start) or os.curdir)) as listing:
+                    for entry in listing:
+                        is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+                        entries[entry.name] = is_folder
+            except OSError as error:
+                if not isinstance(error, FileNotFoundError | NotADirectoryError):
+                    self.warnings.append(
+                        f"the files in {error.filename!r} are skipped: {error.strerror}"
+                    )
+        return entries
+
+    def _warn_of_link(self, link: str) -> None:
+        """Warn if a link leads to a folder elsewhere, because its files are not read."""
+        start = real_path(self._given.partition("**")[0] or ".")
+        if not f"{real_path(link)}/".startswith(join_path(start, "")):
+            inside = join_path(link, "**", self._pattern.file_name)
+            self._has_warned_of_link = True
+            self.warnings.append(
+                f"** does not follow links to folders, and {link!r} is such a link; to read its "
+                f"files too, pass {inside!r} as a further path"
+            )
+
+    def _list_names(self, folder: str) -> list[str] | None:
+        try:
+            return os.listdir(long_form(folder))
+        except OSError:
+            return None
+
+    def _distinct(self, files: dict[str, str]) -> dict[str, str]:
+        return {path: path for path in unique_files(sorted(files))}
+
+    def _check_versions(self, paths: list[str]) -> None:
+        """Check the folders above the files, also where links lead."""
+        real = {folder: real_path(folder) for folder in set(map(os.path.dirname, paths))}
+        files = [join_path(real[folder], name) for folder, name in map(os.path.split, paths)]
+        super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))])
+
+    def _read(self, path: str) -> bytes:
+        return Path(long_form(path)).read_bytes()
+
+    def _try_read(self, path: str) -> bytes:
+        try:
+            return self._read(path)
+        except (FileNotFoundError, PermissionError, IsADirectoryError):
+            return b""
+
+    def _read_magic(self, file: str) -> bytes | None:
+        try:
+            with local.open_file(file) as opened:
+                return opened.read_at(0, MAGIC_BYTES)
+        except (InputError, OSError):
+            return None
 
 
 def list_partitioned(folder: str | Path) -> list[str]:
@@ -117,20 +184,6 @@ def list_partitioned(folder: str | Path) -> list[str]:
     return names
 
 
-def is_unfinished(name: str) -> bool:
-    """Whether this is the name that a save gives to a file until it is complete."""
-    name = name.rpartition("/")[2]
-    return name.startswith(".") and name.endswith(".unfinished")
-
-
-def list_folder(folder: str) -> list[str] | None:
-    """Return the names in a folder, or None if it cannot be listed."""
-    try:
-        return os.listdir(folder)
-    except OSError:
-        return None
-
-
 def _exists(path: str) -> bool:
     try:
         return os.path.lexists(long_form(path))
@@ -138,58 +191,14 @@ def _exists(path: str) -> bool:
         return False
 
 
-def glob_files(pattern: str, links: list[str]) -> Iterator[str]:
-    """Yield the files and folders that match. Adds links to folders that ``**`` met to
-    ``links``."""
-    root, pattern = split_root(with_slashes(pattern))
-    parts = pattern.split("/")
-    if not parts[-1] and os.path.basename(pattern.rstrip("/")) != "**":
-        parts[-1] = os.curdir  # only folders match
-    folders = [(root, patterns.PathPattern(parts, FOLD_NAME))]
-    while folders:
-        folder, wanted = folders.pop()
-        entries = _entries(folder, wanted.first_parts())
-        for name in wanted.filter_names(entries):
-            yield join_path(folder, name)
-        for name, is_folder in entries.items():
-            if is_folder and wanted.enters((name,)):
-                path = join_path(folder, name)
-                is_link = os.path.islink(path)
-                if is_link and wanted.is_recursive(()) and not is_hidden_name(name):
-                    links.append(path)
-                folders.append((path, wanted.below(name, is_link=is_link or name == os.curdir)))
-
-
-def _entries(folder: str, parts: list[str]) -> dict[str, bool]:
-    """Return the names in a folder that can match these parts, and whether each is a folder.
-
-    Only a wildcard needs the permission to list the folder.
-    """
-    paths = {part: join_path(folder, part) for part in parts if not glob.has_magic(part)}
-    entries = {
-        name: os.path.isdir(long_form(path)) for name, path in paths.items() if _exists(path)
-    }
-    if any(map(glob.has_magic, parts)):
-        try:
-            with os.scandir(long_form(folder or os.curdir)) as listing:
-                for entry in listing:
-                    is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
-                    entries[entry.name] = is_folder
-        except OSError as error:
-            _warn_of_folder(error)
-    return entries
-
-
 def unique_files(paths: list[str]) -> list[str]:
-    """Return the paths without folders, and with one path for each file."""
+    """Return one path for each file, in order."""
     by_identity: dict[tuple[int, int, str], str] = {}
     for path in paths:
         try:
             status = os.stat(long_form(path))
         except OSError:  # the job reports it when it reads the file
             by_identity[0, 0, os.path.abspath(path)] = path
-            continue
-        if stat.S_ISDIR(status.st_mode):
             continue
         # Hard links count as different files, because nothing tells which name is the original.
         # Some network drives give all files the inode 0.
@@ -198,23 +207,3 @@ def unique_files(paths: list[str]) -> list[str]:
         if identity not in by_identity or real_path(path) == absolute_path(path):
             by_identity[identity] = path
     return sorted(by_identity.values())
-
-
-def _warn_of_folder(error: OSError) -> None:
-    """Warn of a folder that cannot be read. The other folders are still used, as with all
-    patterns."""
-    if not isinstance(error, FileNotFoundError | NotADirectoryError):
-        warn(f"the files in {error.filename!r} are skipped: {error.strerror}")
-
-
-def warn_of_links(pattern: str, links: list[str]) -> None:
-    """Warn if the pattern meets links to folders elsewhere, because their files are not read."""
-    for link in links:
-        real, start = real_path(link), real_path(pattern.partition("**")[0] or ".")
-        if not f"{real}/".startswith(join_path(start, "")) and os.path.isdir(real):
-            inside = join_path(link, "**", pattern.rpartition("/")[2])
-            warn(
-                f"** does not follow links to folders, and {link!r} is such a link; to read its "
-                f"files too, name it: Files({pattern!r}, {inside!r})"
-            )
-            return

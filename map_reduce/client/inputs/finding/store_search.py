@@ -1,19 +1,14 @@
-"""Finds the matches of a pattern, or the files of a table's folder, in a remote store.
-
-A pattern is matched by listing only the folders that it can enter. The ``glob`` of fsspec is not
-used, because it leaves out files without an error: those in folders that cannot be listed, keys
-that are also prefixes, and many forms of links in web pages.
-"""
+"""Searches a remote store (``search.py``), with few requests, which run at the same time."""
 
 from __future__ import annotations
 
 import time
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
 
-from map_reduce.client.inputs.finding import table_folders
-from map_reduce.client.inputs.finding.patterns import PathPattern, without_temporary
+from map_reduce.client.inputs.finding.patterns import Names, PathPattern
+from map_reduce.client.inputs.finding.search import MAGIC_BYTES, Entry, FileSearch, T, U
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.readers.storage import file_status, store_errors, time_limits
 from map_reduce.readers.storage import store as storage_store
@@ -27,19 +22,6 @@ from map_reduce.util.scratch import temporary_path
 LOOKUP_THREADS = 16
 """How many files or folders are looked up at the same time."""
 
-T = TypeVar("T")
-U = TypeVar("U")
-
-Names = tuple[str, ...]
-
-
-class FoundFiles(NamedTuple):
-    """The files of an address. ``is_listed``: it is a pattern or a folder, not a file's name."""
-
-    files: list[StoredFile]
-    is_listed: bool = False
-    warnings: Sequence[str] = ()
-
 
 def in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
     """Return the results for all items, in their order, from calls that run at the same time."""
@@ -49,67 +31,27 @@ def in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
         return list(threads.map(function, items))
 
 
-class ListedEntry(NamedTuple):
-    """A file or folder, with its path below the folder where the search began."""
+class RemoteSearch(FileSearch[StoredFile]):
+    """A search below the address ``root``. Paths are addresses without queries and escapes."""
 
-    path: Names
-    file: StoredFile
-    is_folder: bool
+    _map = staticmethod(in_threads)
 
-
-class FileSearch:
-    """A search for the files below ``root`` that match a pattern."""
-
-    hint = ""
-    """What to try if nothing matches."""
-
-    def __init__(self, store: RemoteStore, root: str, pattern: PathPattern) -> None:
+    def __init__(self, store: RemoteStore, given: str, root: str, parts: list[str]) -> None:
+        super().__init__(given, f"{root}/", StoredFile(root, None, 0), PathPattern(parts))
         self._store = store
-        self._root = root
-        self._pattern = pattern
-        self._warnings: list[str] = []
-        self._folders: set[Names] = set()  # all that were seen
         self._until_s = time.monotonic() + time_limits.LIST_S_MAX
 
-    def matches(self, *, as_tables: bool) -> FoundFiles:
-        """Return the matching files. Raises as :func:`find_files`."""
-        files = self._files()
-        kept = without_temporary(self._store.address, list(files), self._warnings)
-        if as_tables:
-            kept = [path for path in kept if path.rpartition("/")[2] not in table_folders.SUMMARIES]
-            self._refuse_versioned_tables(kept)
-        if not kept:
-            pattern = redact_address(self._store.address)
-            reasons = "".join(f"; {text}" for text in self._warnings) or self.hint
-            raise InputMissingError(f"the pattern {pattern!r} matches no file{reasons}")
-        return FoundFiles([files[path] for path in kept], True, self._warnings)
+    @abstractmethod
+    def _request_entries(self, path: Names, address: str) -> list[Entry[StoredFile]]:
+        """Like :meth:`_list`, but raises InputError for any folder."""
 
-    def _files(self) -> dict[str, StoredFile]:
-        """Return the matching files in order, by their addresses without queries and escapes."""
-        files: dict[str, StoredFile] = {}
-        folders = [ListedEntry((), StoredFile(self._root, None, 0), True)]
-        entered: set[Names] = set()
-        while folders:
-            listings, folders = in_threads(self._list_or_warn, folders), []
-            for entry in (entry for listing in listings for entry in listing):
-                path = entry.path
-                self._folders.update(path[:end] for end in range(len(path) + entry.is_folder))
-                if not entry.is_folder:
-                    if self._pattern.matches(path):
-                        files.setdefault("/".join((self._root, *path)), entry.file)
-                elif path not in entered and self._pattern.enters(path):
-                    entered.add(path)
-                    folders.append(entry)
-        return dict(sorted(files.items(), key=lambda item: item[1].address))
-
-    def _list_or_warn(self, folder: ListedEntry) -> list[ListedEntry]:
-        """List a folder. As with local files, a subfolder without access causes a warning."""
+    def _list(self, path: Names, folder: StoredFile) -> list[Entry[StoredFile]]:
         self._check_time()
         try:
-            return self._list(folder)
+            return self._request_entries(path, folder.address)
         except InputError as error:
-            if folder.path and not store_errors.is_transient_error(error):
-                self._warnings.append(f"the files of a folder are skipped: {error}")
+            if path and not store_errors.is_transient_error(error):
+                self.warnings.append(f"the files of a folder are skipped: {error}")
             elif not isinstance(error, InputMissingError):
                 raise
             return []
@@ -121,30 +63,34 @@ class FileSearch:
                 f"{time_limits.LIST_S_MAX:g} s; pass several narrower patterns"
             )
 
-    def _refuse_versioned_tables(self, paths: Sequence[str]) -> None:
-        table_folders.refuse_versioned_tables(
-            paths,
-            lambda folders: in_threads(self._list_names, folders),
-            lambda logs: in_threads(self._read, logs),
-        )
+    def _distinct(self, files: dict[str, StoredFile]) -> dict[str, StoredFile]:
+        return dict(sorted(files.items(), key=lambda item: item[1].address))
 
-    def _read(self, address: str) -> bytes:
-        """Return the contents of a file."""
-        with temporary_path() as path:
-            encodings = open_store(address, self._store.storage).download(path)
-            with open(path, "rb") as file:
-                return b"".join(decode_content(file, encodings, redact_address(address)))
+    def _read(self, path: str) -> bytes:
+        with temporary_path() as copy:
+            encodings = open_store(path, self._store.storage).download(copy)
+            with open(copy, "rb") as file:
+                return b"".join(decode_content(file, encodings, redact_address(path)))
 
-    def _list(self, folder: ListedEntry) -> list[ListedEntry]:
-        """Return the entries of a folder; they can be at any depth below it."""
-        raise NotImplementedError
+    def _try_read(self, path: str) -> bytes:
+        try:
+            return self._read(path)
+        except InputError as error:
+            if store_errors.is_transient_error(error):
+                raise
+            return b""
 
-    def _list_names(self, folder: str) -> list[str] | None:
-        """Return the names in a folder, or None if it is empty, missing or not accessible."""
-        raise NotImplementedError
+    def _read_magic(self, file: StoredFile) -> bytes | None:
+        if file.size == 0:
+            return b""
+        try:
+            store = open_store(file.address, file_status.storage_for(file, self._store.storage))
+            return store.head(min(MAGIC_BYTES, file.size or MAGIC_BYTES))
+        except InputError:
+            return None
 
 
-class StoreSearch(FileSearch):
+class StoreSearch(RemoteSearch):
     """A search in a store that lists its files, such as S3 or HDFS."""
 
     def __init__(self, store: RemoteStore, *, is_folder: bool = False) -> None:
@@ -156,77 +102,62 @@ class StoreSearch(FileSearch):
                 f"pattern; pass {redact_address(plain)!r}, and the other parts as storage_options"
             )
         self._server = address.removesuffix(store.path)
-        self.hint = "" if "**" in address else "; for files in subfolders, use **"
+        self._has_keys = address.partition("://")[0] in storage_store.OBJECT_STORES
+        self._folders: set[Names] = set()  # all that were seen
+        self._no_match = (
+            "no file" if "**" in address else "no file; for files in subfolders, use **"
+        )
         if is_folder:
             root, parts = address, ["**"]
         else:
             root, parts = split_at_wildcard(address, "*?[", len(self._server))
-        if (
-            len(root) < len(self._server)
-            and address.partition("://")[0] in storage_store.OBJECT_STORES
-        ):
+        if self._has_keys and len(root) < len(self._server):
             raise InputUnreadableError(
                 f"{redact_address(address)!r} has a wildcard in its bucket name; pass a pattern "
                 "for each bucket"
             )
-        super().__init__(store, root, PathPattern(parts))
+        super().__init__(store, address, root, parts)
+        if self._has_keys and self._pattern.prefix:
+            self._unlisted.add(self._root)
 
-    def table(self) -> FoundFiles:
-        """Return the files of the table in this folder. Raises as :func:`find_files`."""
-        files = self._files()
-
-        def read_heads(paths: list[str]) -> list[bytes | None]:
-            return in_threads(self._head, [files[path] for path in paths])
-
-        paths = table_folders.table_files(self._root, list(files), read_heads, self._warnings)
-        self._refuse_versioned_tables(paths)
-        return FoundFiles([files[path] for path in paths], True, self._warnings)
-
-    def _head(self, file: StoredFile) -> bytes | None:
-        if file.size == 0:
-            return b""
-        try:
-            store = open_store(file.address, file_status.storage_for(file, self._store.storage))
-            return store.head(
-                min(table_folders.MAGIC_BYTES, file.size or table_folders.MAGIC_BYTES)
-            )
-        except InputError:
-            return None
-
-    def _list(self, folder: ListedEntry) -> list[ListedEntry]:
-        path = folder.file.address[len(self._server) :]
-        prefix = "" if folder.path else self._pattern.prefix
-        is_deep = bool(prefix) or self._pattern.is_recursive(folder.path)
-        is_key = (
-            self._server.partition("://")[0] in storage_store.OBJECT_STORES
-        )  # each slash counts
-        start = f"{path if is_key else path.rstrip('/')}/".lstrip("/")
+    def _request_entries(self, path: Names, address: str) -> list[Entry[StoredFile]]:
+        folder = address[len(self._server) :]
+        prefix = "" if path else self._pattern.prefix
+        is_deep = prefix or "**" in self._pattern.next_parts(path)
+        # In a key, each slash counts.
+        start = f"{folder if self._has_keys else folder.rstrip('/')}/".lstrip("/")
         entries = []
-        address = folder.file.address if folder.path else ""
-        for info in self._store.listing(path, prefix if is_deep else None, address):
+        for info in self._store.listing(
+            folder, prefix if is_deep else None, address if path else ""
+        ):
             is_folder = info["type"] == "directory"
             name = info["name"].lstrip("/")
             below = name.removeprefix(start).rstrip("/")
             if name.startswith(start) and below and (is_folder or not name.endswith("/")):
-                file = file_status.status_from_listing(f"{folder.file.address}/{below}", info)
-                entries.append(ListedEntry((*folder.path, *below.split("/")), file, is_folder))
+                names = (*path, *below.split("/"))
+                self._folders.update(names[:end] for end in range(len(names) + is_folder))
+                file = file_status.status_from_listing(f"{address}/{below}", info)
+                entries.append((names, file, is_folder))
         return entries
 
     def _list_names(self, folder: str) -> list[str] | None:
-        if folder.startswith(f"{self._root}/"):
-            path = tuple(folder[len(self._root) + 1 :].split("/"))
-            is_parent_listed = len(path) > 1 and self._pattern.enters(path[:-1])
-            if is_parent_listed and path not in self._folders:
+        if folder.startswith(self._root):
+            path = tuple(folder.removeprefix(self._root).split("/"))
+            is_listed = path[0].startswith(self._pattern.prefix) and self._pattern.next_parts(
+                path[:-1]
+            )
+            if is_listed and path not in self._folders:
                 return None
+        folder = folder.removeprefix(self._server)
         try:
-            if not self._store.is_folder(folder.removeprefix(self._server)):
-                return None
-            listing = self._store.listing(folder.removeprefix(self._server))
+            listing = self._store.listing(folder) if self._store.is_folder(folder) else []
         except InputError as error:
             if store_errors.is_transient_error(error):
                 raise
             return None
-        return [info["name"].rstrip("/").rpartition("/")[2] for info in listing] or None
+        paths = [info["name"].rstrip("/") for info in listing]
+        # A key can mark the folder itself.
+        return [path.rpartition("/")[2] for path in paths if path != folder] or None
 
 
 def split_at_wildcard(pattern: str, wildcards: str, start: int) -> tuple[str, list[str]]:

@@ -21,11 +21,6 @@ from map_reduce.readers.detection.contents import TABLE_MAGIC
 from map_reduce.system.paths import real_path
 from map_reduce.util.redaction import redact_argument
 
-MAGIC_BYTES = max(map(len, TABLE_MAGIC))
-
-SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
-"""Files that describe the other files of a table. The first two look like Parquet files."""
-
 _BACKUP_SUFFIX = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
 _DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
 _HUDI_LOG = re.compile(r"hoodie\.properties|timeline|\d+\.\w*commit.*")

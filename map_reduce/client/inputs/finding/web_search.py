@@ -5,11 +5,10 @@ from __future__ import annotations
 from fnmatch import fnmatchcase
 from urllib.parse import unquote
 
-from map_reduce.client.inputs.finding.patterns import PathPattern
+from map_reduce.client.inputs.finding.patterns import Names
+from map_reduce.client.inputs.finding.search import Entry
 from map_reduce.client.inputs.finding.store_search import (
-    FileSearch,
-    ListedEntry,
-    Names,
+    RemoteSearch,
     in_threads,
     split_at_wildcard,
 )
@@ -29,21 +28,23 @@ EMPTY_PAGES_MAX = 10
 """A listing ends after this many pages without a new link. Some servers always offer a next one."""
 
 
-class WebSearch(FileSearch):
+class WebSearch(RemoteSearch):
     """A search along the links of a web server's pages. A query of the pattern, such as a token,
     is added to each link that has none."""
 
-    hint = "; patterns work only on servers that list their files"
+    _no_match = "no file; patterns work only on servers that list their files"
 
     def __init__(self, store: WebStore) -> None:
         location, mark, query = store.address.partition("?")
         root, parts = split_at_wildcard(location, "*[", location.find("/", len("https://")))
-        super().__init__(store, root, PathPattern([unquote(part) for part in parts]))
+        super().__init__(store, store.address, root, [*map(unquote, parts)])
+        self._unlisted.clear()  # servers report a missing file with all kinds of errors
+        self._address = root
         self._web = store
         self._query = mark + query
 
-    def _files(self) -> dict[str, StoredFile]:
-        links = super()._files()
+    def _distinct(self, files: dict[str, StoredFile]) -> dict[str, StoredFile]:
+        links = super()._distinct(files)
         files = dict(zip(links, in_threads(self._stat, list(links.values())), strict=True))
         listed = {self._key(file.address) for file in files.values() if not file.redirect}
         return {
@@ -53,7 +54,7 @@ class WebSearch(FileSearch):
         }
 
     def _key(self, address: str) -> tuple[Names | None, str]:
-        return path_below(self._root, address), address.partition("?")[2]
+        return path_below(self._address, address), address.partition("?")[2]
 
     def _stat(self, link: StoredFile) -> StoredFile:
         if link.error is not None:
@@ -71,30 +72,30 @@ class WebSearch(FileSearch):
         is_same = bool(file.redirect) and path_below(file.address, file.redirect) == ()
         return is_same and file.redirect.partition("?")[0].endswith("/")
 
-    def _list(self, folder: ListedEntry) -> list[ListedEntry]:
-        if len(folder.path) > DEPTH_MAX:
+    def _request_entries(self, path: Names, address: str) -> list[Entry[StoredFile]]:
+        if len(path) > DEPTH_MAX:
             raise store_errors.transient_error(
-                f"the folders of {redact_address(self._root)!r} are more than {DEPTH_MAX} levels "
-                "deep, so their links probably form a cycle; pass a pattern without **"
+                f"the folders of {redact_address(self._address)!r} are more than {DEPTH_MAX} "
+                "levels deep, so their links probably form a cycle; pass a pattern without **"
             )
-        location, mark, query = folder.file.address.partition("?")
+        location, mark, query = address.partition("?")
         address = f"{location.rstrip('/')}/{mark + query or self._query}"
         moved_to, links = self._links(address)
         by_path: dict[tuple[Names, bool], list[str]] = {}
         for link in links:
-            path = path_below(address, link)
-            if path is None:
-                path = path_below(moved_to, link)
-            if path is None:
-                self._warn_of_link(folder, link)
-            elif path:
+            below = path_below(address, link)
+            if below is None:
+                below = path_below(moved_to, link)
+            if below is None:
+                self._warn_of_link(path, link)
+            elif below:
                 is_folder = link.partition("?")[0].endswith("/")
-                by_path.setdefault(((*folder.path, *path), is_folder), []).append(link)
+                by_path.setdefault((path + below, is_folder), []).append(link)
         entries = [
-            ListedEntry(path, self._choose_link(same, is_folder=is_folder), is_folder)
-            for (path, is_folder), same in by_path.items()
+            (names, self._choose_link(same, is_folder=is_folder), is_folder)
+            for (names, is_folder), same in by_path.items()
         ]
-        if any(entry.is_folder for entry in entries):
+        if any(is_folder for _, is_folder in by_path):
             return entries
         return in_threads(self._classify, entries)  # some servers write no slash after folders
 
@@ -137,8 +138,8 @@ class WebSearch(FileSearch):
 
     def _authorise(self, link: str) -> str:
         """Add the pattern's credentials and query to a link on the same server."""
-        link = with_credentials(link, self._root)
-        is_here = link.startswith("/".join(self._root.split("/")[:3]) + "/")
+        link = with_credentials(link, self._address)
+        is_here = link.startswith("/".join(self._address.split("/")[:3]) + "/")
         if not (self._query and is_here) or self._query[1:] in link:
             return link
         return f"{link}{'&' if '?' in link else '?'}{self._query[1:]}"
@@ -155,29 +156,30 @@ class WebSearch(FileSearch):
         )
         return file._replace(error=error)
 
-    def _classify(self, entry: ListedEntry) -> ListedEntry:
-        if not self._pattern.enters(entry.path):
+    def _classify(self, entry: Entry[StoredFile]) -> Entry[StoredFile]:
+        path, link, _ = entry
+        if not self._pattern.next_parts(path):
             return entry
-        file = self._stat(entry.file)
+        file = self._stat(link)
         if file.error is not None and store_errors.is_transient_error(file.error):
             raise file.error
-        return entry._replace(is_folder=self._is_folder(file))
+        return path, link, self._is_folder(file)
 
-    def _warn_of_link(self, folder: ListedEntry, link: str) -> None:
+    def _warn_of_link(self, folder: Names, link: str) -> None:
         """Warn of a link to another folder or server, if its name looks like that of a match."""
         name = unquote(link.partition("?")[0].rpartition("/")[2])
         wanted = self._pattern.file_name
         is_alike = wanted != "*" and fnmatchcase(name, wanted)
-        if is_alike and self._pattern.matches((*folder.path, name)):
-            if path_below(self._root, link) and self._pattern.is_recursive(()):
+        if is_alike and self._pattern.matches((*folder, name)):
+            if path_below(self._address, link) and "**" in self._pattern.next_parts(()):
                 return  # the search reaches it in its own folder
-            self._warnings.append(
-                f"links that lead out of {redact_address(self._root)!r} are skipped, such as "
+            self.warnings.append(
+                f"links that lead out of {redact_address(self._address)!r} are skipped, such as "
                 f"{redact_address(link)!r}; to read them, pass their addresses"
             )
 
-    def _read(self, address: str) -> bytes:
-        return super()._read(address + self._query)
+    def _read(self, path: str) -> bytes:
+        return super()._read(path + self._query)
 
     def _list_names(self, folder: str) -> list[str] | None:
         try:
