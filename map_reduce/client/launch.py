@@ -91,7 +91,8 @@ def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput
     """Return the job and its inputs, with what is recognised in their files."""
     with searching_here(has_cluster=not session.is_embedded):
         sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
-    warn_of_named_partitions(sources, (job.map, job.combine, job.reduce))
+    for source in sources:
+        warn_of_named_partitions(source, (job.map, job.combine, job.reduce))
     sources, function = recognise_inputs(session, sources, job.map)
     return job if function is job.map else replace(job, map=function), sources
 

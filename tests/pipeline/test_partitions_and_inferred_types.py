@@ -60,12 +60,51 @@ def day_of(row):
 def test_only_a_column_that_is_used_causes_a_warning(server, tmp_path, kind):
     files = kind(write_folders(tmp_path / "in", kind))
     rows = server.read(files)
-    assert told(rows.collect)[1] == told(rows.count_by("n").collect)[1] == []
-    assert told(lambda: rows.save(tmp_path / "out.parquet"))[1] == []
+    names = server.read([{"n": "1"}])
+    for action in (
+        rows.count,
+        rows.count_by("n").collect,
+        rows.filter(bool).select("n").collect,
+        rows.map(lambda row: row["n"]).collect,
+        names.join(rows, "n", how="semi").collect,
+    ):
+        assert told(action)[1] == []
     [text] = told(
         lambda: server.startup(files, lambda _, row: [(day_of(row), 1)], reducers.sum).result()
     )[1]
     assert "the column 'day' of" in text
+
+
+@pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
+def test_a_copy_loses_no_column_silently(server, tmp_path, kind):
+    rows = server.read(kind(write_folders(tmp_path / "in", kind)))
+    for action in (
+        rows.collect,
+        lambda: rows.take(1),
+        lambda: rows.sort("n").save(tmp_path / "out.parquet"),
+        rows.assign(m=lambda row: row["n"]).to_arrow,
+        rows.map(dict).collect,
+        server.read([{"n": "1"}]).join(rows, "n").map(lambda pair: pair[1]).collect,
+    ):
+        are_missing = ["missing from the rows" in text for text in told(action)[1]]
+        assert are_missing == ([] if kind is Parquet else [True])
+
+
+def test_a_type_that_depends_on_the_folders_that_are_read(server, tmp_path):
+    parquet, pyarrow = map(pytest.importorskip, ("pyarrow.parquet", "pyarrow"))
+    for month in ("09", "10", "11"):
+        (tmp_path / f"month={month}").mkdir()
+        parquet.write_table(pyarrow.table({"n": [1]}), tmp_path / f"month={month}" / "data")
+
+    def count(pattern, month, **how):
+        rows = server.read(Parquet(tmp_path / pattern / "*", **how))
+        return told(rows.filter(lambda row: row["month"] == month).count)
+
+    found, [text] = count("*", 10)
+    assert (found, "as text here, but as ints" in text) == (0, True)
+    found, [text] = count("month=1?", "10")
+    assert (found, "never equal '10'" in text) == (0, True)
+    assert count("month=1?", 10) == count("*", 10, partitions={"month": int}) == (1, [])
 
 
 def test_folders_that_need_no_warning(read, tmp_path):

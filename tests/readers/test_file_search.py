@@ -23,10 +23,12 @@ from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_serv
 
 from map_reduce.client.inputs.describe import describe_input, describe_inputs
 from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.finding.search import FileSearch
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.execution.batch_reader import read_batches
-from map_reduce.files import Csv, Files, Parquet, WholeFiles
+from map_reduce.files import Csv, Files, JsonLines, Parquet, WholeFiles
+from map_reduce.readers.storage.store import RemoteStore
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")]
 
@@ -331,6 +333,97 @@ def test_a_table_and_its_partition_are_read_once(with_folders: Place) -> None:
     with_folders.put("t/y=1/a.parquet", table(1))
     with_folders.put("t/y=2/a.parquet", table(2))
     assert numbers(with_folders.read(Parquet, "t", "t/y=1")) == [1, 2]
+
+
+def test_a_disk_and_a_store_find_the_same_files(disk: Place, bucket: Place) -> None:
+    folders = ("", "a/", "a-b/", "a/a/", "y=1/", ".h/")
+    for path in (folder + name for folder in folders for name in ("a.txt", "b", ".c")):
+        disk.put(path, b"x")
+        bucket.put(path, b"x")
+
+    def find(place: Place, pattern: str) -> list[str]:
+        files: Any = describe_input(Files(f"{place.root}/{pattern}", storage_options=place.options))
+        return [path.removeprefix(place.root) for path in files.paths]
+
+    for start in ("", "*/", "**/", "a*/", "a/**/", "*/a/", "**/a/", ".*/", "y=1/"):
+        for end in ("*", "**", "a*", "?", ".*"):
+            assert find(disk, start + end) == find(bucket, start + end)
+
+
+def test_a_saved_folder_is_read_by_its_name(with_folders: Place) -> None:
+    parts = ["y=1/part-99999.csv", "y=1/part-100000.csv", "y=1-2/part-00000.csv"]
+    for name in (*parts, ".DS_Store", f".staging-1-{'0' * 24}/a", ".part-00001.csv.unfinished"):
+        with_folders.put(f"out.csv/{name}", f"name\n{name}\n".encode())
+    with_folders.put("out.csv/.saving", b"[]\n")
+    for path in ("out.csv", "out.csv/"):
+        assert [row["name"] for row in with_folders.read(Csv, path)] == parts
+    with_folders.put("out.csv/y=1/other.csv", b"")
+    with pytest.raises(InputUnreadableError, match=r"is a (folder|directory); for the files"):
+        with_folders.read(Csv, "out.csv")
+
+
+def test_no_path_reads_a_half_saved_folder(with_folders: Place) -> None:
+    names = ["y=1/part-00000.parquet", "y=1/part-00001.parquet", "y=2/part-00000.parquet"]
+    for number, name in enumerate(names):
+        with_folders.put(f"t/{name}", table(number))
+    with_folders.put("t/.saving", json.dumps(names[:1]).encode())
+    for kind in (Files, Parquet):
+        for path in ("t", "t/y=1", "t/**", "t/y*/*", "t/y=1/part*", "*/y=1/*.parquet", "**"):
+            paths = (f"{with_folders.root}/{one}" for one in (path, f"t/{names[2]}"))
+            with pytest.raises(InputUnreadableError, match=r"/t/'.* missing or repeated"):
+                describe_input(kind(*paths, storage_options=with_folders.options), True)
+    with pytest.warns(UserWarning, match="either the old or the new rows"):
+        assert numbers(with_folders.read(Parquet, "t/y=2")) == [2]
+    with_folders.put("t/.saving", json.dumps(names).encode())
+    with pytest.warns(UserWarning, match="either the old or the new rows"):
+        assert numbers(with_folders.read(Parquet, "t")) == [0, 1, 2]
+
+
+def test_a_save_that_ends_during_the_search(
+    with_folders: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with_folders.put("t/part-00000.txt", b"a")
+    with_folders.put("t/.saving", b'["part-00000.txt", "part-00001.txt"]')
+    walk = FileSearch.walk
+
+    def walk_and_finish(search: Any) -> Any:
+        files = walk(search)
+        with_folders.put("t/part-00001.txt", b"b")
+        with_folders.put("t/.saving", b"[]")
+        return files
+
+    monkeypatch.setattr(FileSearch, "walk", walk_and_finish)
+    with pytest.raises(InputUnreadableError, match="missing or repeated"):
+        with_folders.read(Files, "t/*")
+    assert with_folders.read(Files, "t/*") == ["a", "b"]
+
+
+def test_partitions_cost_no_further_requests(
+    bucket: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    methods = []
+    ask = RemoteStore.ask
+
+    def note(store: RemoteStore, method: str, *arguments: Any, **named: Any) -> Any:
+        methods.append(method)
+        return ask(store, method, *arguments, **named)
+
+    monkeypatch.setattr(RemoteStore, "ask", note)
+    counts = set()
+    for year in range(3):
+        bucket.put(f"t/y={year}/m=1/part-00000.parquet", table(1))
+        methods.clear()
+        for kind, path in ((Files, "t"), (Parquet, "t"), (Files, "t/y*/**")):
+            describe_input(kind(f"{bucket.root}/{path}", storage_options=bucket.options))
+        counts.add(len(methods))
+    assert len(counts) == 1
+
+
+def test_a_commit_file_beside_json_parts_is_named(anywhere: Place) -> None:
+    anywhere.put("out/part-0.json", b'{"n": 1}')
+    anywhere.put("out/_committed_12", b'{"added": ["part-0.json"]}')
+    with pytest.warns(UserWarning, match=r"another kind: '[^']*/_committed_12'\. To choose"):
+        anywhere.read(JsonLines, "out/*")
 
 
 def test_a_pattern_at_the_top_of_another_file_system(tmp_path: Path) -> None:

@@ -175,7 +175,15 @@ def _run_passes(
         from map_reduce.client.pipeline import later_steps
 
         stages = later_steps.with_later_steps(stages, only_joins=skips)
-    return planned._replace(plan=stages)
+    return planned._replace(
+        plan=stages, is_copied=lambda source: shows_items and _is_copied(source, pruned)
+    )
+
+
+def _is_copied(source: steps.SourceFacts, last: steps.Step) -> bool:
+    from map_reduce.client.pipeline import pruning
+
+    return source in pruning.list_copied_sources(last)
 
 
 def _explain_stable_options(options: Options) -> str:

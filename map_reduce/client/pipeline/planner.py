@@ -21,6 +21,7 @@ Joins are planned in ``join_planner.py``, and steps with ``dedupe`` in ``dedupe.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -67,6 +68,8 @@ class Planned(NamedTuple):
     is_for_script: bool = False
     shared_stages: int = 0
     is_awaited: bool = True  # as in ``PipelineStages``
+    # Whether whole rows of a source can be in the result. Few runs ask, so it is found on demand.
+    is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False
 
 
 def plan_pipeline(

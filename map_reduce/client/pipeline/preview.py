@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, cast
 
@@ -121,6 +122,7 @@ class _Preview:
         self._runner = runner
         self._options = options
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
+        self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))
         self._known: dict[int, list[Any]] = {number: [] for number in self._stages}
         self._wanted: dict[int, int] = {}
@@ -250,7 +252,7 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
-                warn_of_named_partitions([data], feed)
+                warn_of_named_partitions(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:  # they were not sampled

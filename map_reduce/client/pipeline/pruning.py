@@ -123,6 +123,17 @@ def ends_rows(step: Step) -> bool:
     return not isinstance(function, _KEEPING_COLUMNS) and _find_union(step) is None
 
 
+def list_copied_sources(last: Step) -> list[steps.SourceFacts]:
+    """Return the sources whose whole rows can be in the items of a step."""
+    ordered = steps.in_running_order(last)
+    pruner = _Pruner(ordered, whole_for="", skips=False)
+    copied = {last}
+    for step in reversed(ordered):
+        if step in copied and pruner.can_copy(step):
+            copied.update(step.inputs[:1] if step.join_kind in ("semi", "anti") else step.inputs)
+    return steps.list_sources([*copied])
+
+
 class _Pruner:
     def __init__(self, ordered: list[Step], *, whole_for: str, skips: bool) -> None:
         self._skips = skips
@@ -182,6 +193,13 @@ class _Pruner:
         """Whether later steps can see a column of a step's rows."""
         need = self.needs[step]
         return not all(map(_is_column, need)) or name not in _choose_unseen(["", name], need)
+
+    def can_copy(self, step: Step) -> bool:
+        """Whether the items of a step can contain whole rows of its inputs."""
+        if _keeps_items(step) or not ends_rows(step):
+            return True
+        paths = self._find_paths(tuple(self._list_keys(step, 0)))
+        return any(str not in map(type, path) for path in paths)  # a number can be a side of a pair
 
     def _pass_need(self, step: Step, need: Need) -> list[Need]:
         """Return what later steps can see of each input of a step."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.kinds import AnyInput
-from map_reduce.client.inputs.recognition import recognise_inputs, warn_of_named_partitions
+from map_reduce.client.inputs.recognition import recognise_inputs
 from map_reduce.client.pipeline.frames import with_batch_sources
 from map_reduce.client.pipeline.steps import HELPER
 from map_reduce.execution.pipeline.plan import (
@@ -50,7 +50,6 @@ def recognise_plan(
     session: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
 ) -> tuple[PipelinePlan, list[AnyInput]]:
     """Return a plan and its sources, after :func:`recognise_feed` for each feed that reads one."""
-    warn_of_named_partitions(sources, plan)
     inputs, stages = [*sources], []
     for stage in plan.stages:
         feeds = []

@@ -8,6 +8,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from map_reduce.client.formatting import printable
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.kinds import FileInput, ItemInput
-from map_reduce.client.inputs.recognition import list_inferred_types
+from map_reduce.client.inputs.recognition import list_inferred_types, warn_of_named_partitions
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.pipeline.arguments import warn_of_unused_version
 from map_reduce.client.pipeline.flows import NAME_CHARACTERS_MAX
@@ -107,6 +108,8 @@ class PipelineRunner:
             stored = [source.stored for source in sources if source.stored is not None]
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
+            for data, source in zip(inputs, sources, strict=True):
+                warn_of_named_partitions(data, planned.plan, partial(planned.is_copied, source))
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
             # Parts that stay become the tasks of later jobs, and the cache knows files by bytes.
             hides_parts = planned.is_for_script or planned.has_loop

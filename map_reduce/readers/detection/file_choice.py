@@ -53,7 +53,7 @@ class FileChoice:
             self.note_read(name)
             return True
         own, foreign = _FORMATS[self._kind]
-        named = format_of_name(_NUMBER.sub("", name))
+        named = _format_of(name)
         if named in own:
             self._has_table = True
         elif named in foreign or is_document(name) or is_hidden:
@@ -80,12 +80,19 @@ class FileChoice:
                 f"{'is' if count == 1 else 'are'} skipped: {self.describe_left_out()}. {advice}",
                 subject=f"files are left out: {', '.join(sorted(self._left_out))}",
             )
-        if doubtful := self._readmes + (self._unknown if self._has_table else []):
+        # Spark gives JSON lines the ending .json, so such files are the tables if no others are.
+        others = [name for name in self._unknown if self._has_table or not _format_of(name)]
+        has_table = self._has_table or others != self._unknown
+        if doubtful := self._readmes + (others if has_table else []):
             warn(
                 f"files of {where} are read as records, although their names suggest another "
                 f"kind: {_listed(doubtful)}. {advice}",
                 subject="files of another kind are read",
             )
+
+
+def _format_of(name: str) -> str:
+    return format_of_name(_NUMBER.sub("", name))
 
 
 def _listed(names: list[str]) -> str:

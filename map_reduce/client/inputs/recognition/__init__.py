@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, find_cell_rules
@@ -71,13 +71,14 @@ def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
     return tuple(found)
 
 
-def warn_of_named_partitions(sources: Iterable[AnyInput], work: object) -> None:
-    """Warn if ``work``, a plan or a job's functions, names a column that needs ``partitions=``."""
-    for one in sources:
-        if isinstance(one, FileInput) and one.format.rows.kind and "=" in "".join(one.paths[:1]):
-            from map_reduce.client.inputs.recognition import partition_warnings  # few jobs need it
+def warn_of_named_partitions(
+    data: AnyInput, work: object, is_copied: Callable[[], bool] = lambda: False
+) -> None:
+    """Warn if ``work``, a plan or a job's functions, uses a column that needs ``partitions=``."""
+    if isinstance(data, FileInput) and data.format.rows.kind and "=" in "".join(data.paths[:1]):
+        from map_reduce.client.inputs.recognition import partition_warnings  # few jobs need it
 
-            partition_warnings.warn_of_partitions(one, work)
+        partition_warnings.warn_of_partitions(data, work, is_copied)
 
 
 def recognise_inputs(

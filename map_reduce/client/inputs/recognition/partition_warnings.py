@@ -1,13 +1,13 @@
-"""Warns of columns in the names of folders that the rows lack, or that they get as text.
+"""Warns of columns in the names of folders that the rows lack, or that get a doubtful type.
 
 Many folders have such names only to order files. So a column counts only if a step or a function
-mentions its name.
+mentions its name, or if whole rows are saved or returned without it.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
 from functools import partial
 from operator import itemgetter
@@ -42,40 +42,67 @@ NAMES_MAX = 1000
 _READERS = {"csv": "Csv", "json": "JsonLines", "array": "JsonArray"}
 
 
-def warn_of_partitions(files: FileInput, work: object) -> None:
-    """Warn once if ``work`` mentions such a column, and say which ``partitions=`` to write."""
-    rows, is_table = files.format.rows, get_record_kind(files.format).is_table
-    if is_table:
-        named = dict(rows.partitions or ())
-        types = {
-            name: kind
-            for name, kind in _infer_partitions(files).items()
+def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], bool]) -> None:
+    """Warn once if ``work`` uses such a column, and say which ``partitions=`` to write.
+
+    Args:
+        is_copied: returns whether whole rows can reach the result.
+    """
+    rows = files.format.rows
+    texts = _collect_texts(work)
+    named = dict(rows.partitions or ())
+    columns = _list_partitions(files)
+    if is_table := get_record_kind(files.format).is_table:
+        problems = {
+            name: problem
+            for name, values in columns.items()
             if name not in (*named, *rows.unread) and (not rows.columns or name in rows.columns)
-            if kind != "str" and (kind != "int" or name in rows.texts)
+            if (problem := _describe_type(name, values, texts, is_mixed=name in rows.texts))
         }
-    elif rows.kind in _READERS and rows.named and rows.partitions is None:
-        are_chosen = rows.cells and rows.cells.columns
-        named, types = {}, {} if are_chosen else _infer_partitions(files)
+    elif (
+        rows.kind in _READERS and rows.named and not (named or (rows.cells and rows.cells.columns))
+    ):
+        problems = dict.fromkeys(columns, "it is missing from the rows")
     else:
         return
-    if not types or rows.partitions == ():
-        return
-    texts = _collect_texts(work)
-    used = [name for name in types if find_name(name, texts)]
-    if not used or (own := _read_own_columns(files)) is None:
+    used = [name for name in problems if find_name(name, texts)]
+    if problems and not is_table and is_copied():
+        used += problems
+    if not used or rows.partitions == () or (own := _read_own_columns(files)) is None:
         return
     if not (used := [name for name in used if not find_name(name, own)]):
         return
-    types = {name: kind for name, kind in types.items() if not find_name(name, own)}
+    types = {
+        name: _infer_type(name, columns[name]) for name in problems if not find_name(name, own)
+    }
     listed = ", ".join(f"{name!r}: {kind}" for name, kind in (named | types).items())
-    reader = "Parquet" if is_table else _READERS[rows.kind]
-    problem = "so it is read as text" if is_table else "so it is missing from the rows"
+    reader = _READERS.get(rows.kind, "Parquet")
     warn(
         f"the column {used[0]!r} of {files.name_of(files.paths[0])!r} appears only in folder "
-        f"names, {problem}. To get it with its type, pass {reader}(…, partitions={{{listed}}}). "
-        "To keep the rows as they are, pass partitions={}",
+        f"names, so {problems[used[0]]}. To get it with its type, pass "
+        f"{reader}(…, partitions={{{listed}}}). To keep the rows as they are, pass partitions={{}}",
         subject=f"the partitions {listed}",
     )
+
+
+def _describe_type(name: str, values: set[str], texts: set[str], *, is_mixed: bool) -> str:
+    """Say what is doubtful about the type that Parquet rows get for a column; "" if nothing is.
+
+    Args:
+        texts: those that the work mentions.
+        is_mixed: whether some of the values would be ints without the others.
+    """
+    kind = _infer_type(name, values)
+    if is_mixed and all(map(str.isdecimal, values)):
+        return "it is read as text here, but as ints if no folder that is read has a leading zero"
+    if kind == "int" and not is_mixed:
+        compared = values & texts
+        return f"it is read as ints, which never equal {min(compared)!r}" if compared else ""
+    return "" if kind == "str" else "it is read as text"
+
+
+def _infer_type(name: str, values: set[str]) -> str:
+    return infer_type(name, values, "", ()).type
 
 
 def _collect_texts(work: object) -> set[str]:
@@ -113,19 +140,19 @@ def _list_parts(value: Any) -> Iterable[Any]:
     return type(value).__call__, *column_names(value), *getattr(value, "__dict__", {}).values()
 
 
-def _infer_partitions(files: FileInput) -> dict[str, str]:
-    """Return the types of the columns that all paths have. A folder that the user has written, and
-    that all files share, is only a place."""
+def _list_partitions(files: FileInput) -> dict[str, set[str]]:
+    """Return the values of the columns that all paths have. A folder that the user has written,
+    and that all files share, is only a place."""
     folders = {f"{files.name_of(path).rpartition('/')[0]}/" for path in files.paths}
     found = [find_partition_texts(folder) for folder in sorted(folders)]
     given = [find_partition_texts(f"{absolute_path(path)}/") for path in files.given_paths]
-    types = {}
+    columns = {}
     for name in found[0]:
         if all(name in own for own in found):
             texts = {own[name] for own in found}
             if len(texts) > 1 or not any(own.get(name, "") in texts for own in given):
-                types[name] = infer_type(name, filter(None, texts), "", ()).type
-    return types
+                columns[name] = set(filter(None, texts))
+    return columns
 
 
 def _read_own_columns(files: FileInput) -> Collection[str] | None:
