@@ -50,13 +50,19 @@ class FrameLike(Protocol):
     def __getitem__(self, key: Any, /) -> Any: ...  # Csv has columns too, but not this
 
 
+class ArrowStream(Protocol):
+    """An object that exports its rows through Arrow's stream interface."""
+
+    def __arrow_c_stream__(self) -> object: ...
+
+
 Paths: TypeAlias = str | os.PathLike[str] | Sequence[os.PathLike[str]]
 """Text files: ``map(line_number, line)``."""
 
 Keyed: TypeAlias = Files[InKey, InValue] | JobHandle[InKey, InValue] | Mapping[InKey, InValue]
 """Inputs whose type names the types of both arguments of map."""
 
-Untyped: TypeAlias = Dataset | FrameLike | Sequence[StoredInput | Files]
+Untyped: TypeAlias = Dataset | FrameLike | ArrowStream | Sequence[StoredInput | Files]
 """Inputs whose type says nothing about their records."""
 
 Mixed: TypeAlias = list[StoredInput | Files | Paths | Mapping[Any, Any] | list[Any]]

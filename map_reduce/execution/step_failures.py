@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from map_reduce.execution.error_text import user_frames
+from map_reduce.util.column_names import find_name
 
 
 class StepLabel(NamedTuple):
@@ -49,6 +50,13 @@ class StepFailure(Exception):
                 "\n  the item is a string, not a row; to get the rows of a file, read it as "
                 "Csv(path) or JsonLines(path)"
             )
+        if type(self.item) is dict and type(error) is KeyError and error.args:
+            name = error.args[0]
+            if (own := find_name(name, self.item)) and own != name:
+                return (
+                    f"\n  the row spells this column {own!r}; use that name, or put "
+                    f"rename({{{own!r}: {name!r}}}) before this step"
+                )
         lacks_arguments = isinstance(error, TypeError) and "required positional" in str(error)
         if not lacks_arguments or user_frames(error.__traceback__):
             return ""

@@ -1,4 +1,4 @@
-"""Turns the rows of a data frame into dicts.
+"""Turns the rows of a data frame or of an Arrow stream into dicts.
 
 Frames of pandas, Polars and pyarrow can all export their contents in Arrow's form. The client reads
 them from there and sends them by columns. Workers turn them into dicts, many at a time, and need
@@ -10,7 +10,7 @@ A pandas column of Python objects does not go through Arrow, which would force t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from datetime import date
 from decimal import Decimal
 from itertools import repeat
@@ -18,6 +18,7 @@ from typing import Any
 
 from map_reduce.errors import InputTypeError, InputUnreadableError, shortened
 from map_reduce.util.native import compiled
+from map_reduce.util.user_warnings import warn
 
 BATCH_ROWS = 1 << 12
 
@@ -28,6 +29,57 @@ _UNIFORM_OBJECTS = ("string", "bytes", "boolean", "empty")
 def is_frame(data: object) -> bool:
     """Whether this object has columns and rows, and is not a single column."""
     return hasattr(data, "__arrow_c_stream__") and hasattr(data, "columns")
+
+
+def open_if_stream(data: Any) -> Any:
+    """Return a lazy iterator over the items of an Arrow stream, and any other data unchanged.
+
+    The items are rows, unless a loop over the object gives other items that can be sent, such as
+    the values of a Series or the batches of pyarrow's reader.
+    """
+    kind = type(data)
+    if not hasattr(kind, "__arrow_c_stream__"):
+        return data
+    has_items = hasattr(kind, "__iter__") or hasattr(kind, "__getitem__") or is_frame(data)
+    if not has_items or _library(data) in ("arro3", "nanoarrow"):  # their items do not pickle
+        return _warn_if_empty(_read_stream(data))
+    return _warn_if_empty(data) if isinstance(data, Iterator) else data
+
+
+def _read_stream(stream: Any) -> Iterator[Any]:
+    """Yield the rows of a stream, with one of its batches in memory at a time."""
+    from map_reduce.readers.tables.pyarrow_import import import_pyarrow
+
+    try:
+        batches = import_pyarrow("to read an Arrow stream").RecordBatchReader.from_stream(stream)
+    except (OSError, RuntimeError, ValueError) as error:
+        raise InputUnreadableError(
+            f"the Arrow stream cannot be opened: {error}. Pass a stream of a table that has not "
+            "been read yet"
+        ) from error
+    for batch in batches:
+        frame = DataFrameRows.of(batch)
+        for start in range(0, len(frame), BATCH_ROWS):
+            columns, problems = frame[start : start + BATCH_ROWS]._values(to_pickle=False)
+            if problems:  # the items of an iterator cannot be marked as bad records
+                raise InputUnreadableError(
+                    f"a row of the Arrow stream cannot be read: {min(problems.values())}. Exclude "
+                    "this column or such rows where the stream is made"
+                )
+            yield from rows_of(batch.schema.names, columns)
+
+
+def _warn_if_empty(items: Iterable[Any]) -> Iterator[Any]:
+    """Yield the items of a stream. One that is used up looks like one of an empty table."""
+    is_empty = True
+    for item in items:
+        is_empty = False
+        yield item
+    if is_empty:
+        warn(
+            "the Arrow stream has no rows. If it has been read before, pass a new one, or reuse "
+            "the pipeline of the first read()"
+        )
 
 
 def lazy_frame_method(data: object) -> str:

@@ -11,7 +11,7 @@ a list or tuple of Paths               these files
 :class:`map_reduce.Parquet`            Parquet and Arrow files: ``map(row_number, row)``
 :class:`map_reduce.TextRecords`        longer records: ``map(line_number, record)``
 :class:`map_reduce.WholeFiles`         files as records: ``map(path, text)``
-a data frame or a table of pyarrow     ``map(row_number, row)``
+a data frame or an Arrow stream        ``map(row_number, row)``
 a mapping                              ``map(key, value)``
 a job's handle                         ``map(key, result)`` of its results
 a :class:`Dataset`                     like the data that it was made from
@@ -44,7 +44,7 @@ from map_reduce.errors import (
 )
 from map_reduce.files import Csv, Files
 from map_reduce.messages import Rows, TextFormat
-from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method
+from map_reduce.readers.frames import DataFrameRows, is_frame, lazy_frame_method, open_if_stream
 from map_reduce.util.user_warnings import warn
 
 
@@ -147,6 +147,7 @@ def describe_input(
             "data.decode().splitlines() for its lines, [data] for one item, or the path of a file "
             "as a str"
         )
+    data = open_if_stream(data)
     if is_frame(data):
         frame = DataFrameRows.of(data)
         return ItemInput(frame, keyed=False, length=len(frame))

@@ -22,6 +22,7 @@ from map_reduce.errors import InputError, shortened, with_article
 from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.files import Csv, Files, Parquet
 from map_reduce.messages import PartItems, Split
+from map_reduce.readers.frames import open_if_stream
 from map_reduce.util.redaction import redact_links
 from map_reduce.util.schema import Schema
 
@@ -58,6 +59,7 @@ class PipelineSource:
         data = data.files if self._is_read_once else data
         self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
         self.is_unordered = isinstance(data, JobHandle)
+        data = open_if_stream(data)  # after the name, which is that of the stream
         self._data = data
         self._store = store
         self._lock = threading.RLock()

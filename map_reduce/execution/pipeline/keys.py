@@ -79,8 +79,16 @@ def _no_column_error(item: Any, name: str | int) -> Exception:
             f"the item {shown(item)}, of type {type(item).__name__}, has no column {name!r}. Give "
             "a function as the key, or read a table with Csv(…), JsonLines(…) or Parquet(…)"
         )
-    listed = shortened(", ".join(names))
-    return KeyError(f"no column {name!r}{did_you_mean(str(name), names)}; the columns are {listed}")
+    return missing_column_error(name, names, "this step")
+
+
+def missing_column_error(name: str | int, names: list[str], step: str) -> KeyError:
+    """Return the error for a row that has only these other columns."""
+    return KeyError(
+        f"no column {name!r}{did_you_mean(str(name), names)}; the columns are "
+        f"{shortened(', '.join(names))}. If only some rows have it, write "
+        f"map(lambda row: {{{name!r}: None, **row}}) before {step}"
+    )
 
 
 def frozen(value: Any) -> Any:

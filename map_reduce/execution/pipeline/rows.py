@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any
 
-from map_reduce.errors import did_you_mean, shortened, shown
+from map_reduce.errors import shown
 from map_reduce.execution.pipeline.getters import fuse_getters, write_tuple
-from map_reduce.execution.pipeline.keys import KeyFunction, key_function
+from map_reduce.execution.pipeline.keys import KeyFunction, key_function, missing_column_error
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.util.descending import descending
@@ -168,10 +168,5 @@ def _no_row_error(method: str, item: Any) -> TypeError:
 def _find_own(method: str, name: str, row: Mapping[Any, Any]) -> str:
     """Return a row's spelling of a name. Raises KeyError if it has no such column."""
     if (found := find_name(name, row)) is None:
-        names = [*map(str, row)]
-        raise KeyError(
-            f"no column {name!r}{did_you_mean(name, names)}; the columns are "
-            f"{shortened(', '.join(names))}. If only some rows have it, write "
-            f"map(lambda row: {{{name!r}: None, **row}}) before {method}"
-        )
+        raise missing_column_error(name, [*map(str, row)], method)
     return found

@@ -46,7 +46,11 @@ CODE_BYTES_MAX = 1.5
 _OTHER_TABLES = (
     (b"ORC", "an ORC file", "orc.read_table(path)"),
     (b"FEA1", "an old Feather file", "feather.read_table(path)"),
-    (b"\xff\xff\xff\xff", "an Arrow stream", "ipc.open_stream(path).read_all()"),
+    (
+        b"\xff\xff\xff\xff",
+        "an Arrow stream",
+        "ipc.open_stream(path).read_all(), or datasets.load_from_disk(folder) after save_to_disk",
+    ),
 )
 
 
@@ -352,7 +356,9 @@ def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> Tab
         return respelled
     if missing := [name for name in columns if name not in available]:
         raise InputUnreadableError(
-            f"{path!r} has no column {missing[0]!r}; it has {', '.join(map(repr, table.names))}"
+            f"{path!r} has no column {missing[0]!r}; it has {', '.join(map(repr, table.names))}. "
+            "If only some files have it, omit columns= and write "
+            f"map(lambda row: {{{missing[0]!r}: None, **row}})"
         )
     return table
 

@@ -42,6 +42,15 @@ _OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3}")
 _DOS_LETTER = re.compile(rb"[A-Za-z][\x80-\x89\x8b\x8d-\x91\x93-\x99\x9b\x9d][a-z]")
 """Bytes within a word that are letters only in the code pages of DOS and old Macs."""
 
+_ADVICE_BY_ENDING = {
+    (".orc",): "an ORC file; pass pyarrow.orc.read_table(path)",
+    (".arrow",): "an Arrow stream; for a folder of save_to_disk, pass "
+    "datasets.load_from_disk(folder), and otherwise pyarrow.ipc.open_stream(path).read_all()",
+    (".snappy", ".deflate", ".lz4"): "a compression format of Hadoop and Spark, which is not "
+    "supported; write it with gzip or zstd, or unpack it with hadoop fs -text",
+}
+"""For files that have turned out to be no text. Their first bytes cannot prove their format."""
+
 
 def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int]:
     """Detect a text's format from its first bytes. Also returns the length of its byte-order mark.
@@ -115,6 +124,9 @@ def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
     """Say what to do about a file that is not in the expected encoding."""
     around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
     if len(around.translate(None, _CONTROLS)) < len(around):
+        for endings, advice in _ADVICE_BY_ENDING.items():
+            if path.endswith(endings):
+                return f"Its name suggests {advice}"
         return (
             "It also has control characters, so it is probably damaged or not a text file; exclude "
             'it, or pass errors="replace" to read it anyway'

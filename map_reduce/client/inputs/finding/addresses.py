@@ -12,6 +12,7 @@ from map_reduce.client.inputs.finding.search import HalfSavedError
 from map_reduce.client.inputs.finding.store_search import RemoteSearch, StoreSearch, in_threads
 from map_reduce.client.inputs.finding.web_search import WebSearch
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
+from map_reduce.messages import Rows
 from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.remote import open_store
@@ -29,13 +30,13 @@ class FoundFiles(NamedTuple):
 
 
 def find_all_files(
-    addresses: Sequence[str], storage: Storage, *, as_tables: bool = False
+    addresses: Sequence[str], storage: Storage, table: Rows | None = None
 ) -> dict[str, FoundFiles]:
     """Call :func:`find_files` for several addresses at once. The error of a file is returned."""
 
     def find_or_error(address: str) -> FoundFiles:
         try:
-            return find_files(address, storage, as_tables=as_tables)
+            return find_files(address, storage, table)
         except HalfSavedError:
             raise
         except InputError as error:
@@ -45,11 +46,11 @@ def find_all_files(
     return dict(zip(distinct, in_threads(find_or_error, distinct), strict=True))
 
 
-def find_files(address: str, storage: Storage, *, as_tables: bool = False) -> FoundFiles:
+def find_files(address: str, storage: Storage, table: Rows | None = None) -> FoundFiles:
     """Return the file at an address, or the files of that pattern or saved folder, in order.
 
     Args:
-        as_tables: the files are tables, so the address can also be that of a table's folder.
+        table: how the files are read, if they are tables. The address can then be their folder.
 
     Raises:
         InputMissingError: there is no such file, or no match.
@@ -68,10 +69,10 @@ def find_files(address: str, storage: Storage, *, as_tables: bool = False) -> Fo
                 return FoundFiles([file])
         except FolderError as error:
             search = StoreSearch(store, is_folder=True)
-            if files := search.table() if as_tables else search.saved_parts():
+            if files := search.table(table) if table else search.saved_parts():
                 return FoundFiles(files, True, search.warnings)
             raise InputUnreadableError(str(error)) from None
         if not store.is_pattern():
             raise InputMissingError(f"no file {redact_address(address)!r}")
         search = StoreSearch(store)
-    return FoundFiles(search.matches(as_tables=as_tables), True, search.warnings)
+    return FoundFiles(search.matches(table), True, search.warnings)

@@ -21,7 +21,7 @@ from map_reduce.errors import (
     InputUnreadableError,
     is_missing_package,
 )
-from map_reduce.messages import FileText, Storage, TextFormat, UnreadFile
+from map_reduce.messages import FileText, Rows, Storage, TextFormat, UnreadFile
 from map_reduce.readers import kinds as readers_kinds
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage import pipes as storage_pipes
@@ -100,12 +100,12 @@ def list_files(
     ]
     addresses = [*filter(local.is_address, user_paths)]
     remote_files = _RemoteFiles(addresses, format, storage_options, names)
-    is_table = readers_kinds.get_record_kind(format).is_table
+    table = format.rows if readers_kinds.get_record_kind(format).is_table else None
     groups: list[_PathMatches] = []
     for path in user_paths:
         try:
             is_address = local.is_address(path)
-            group = remote_files.matches(path) if is_address else _match_local(path, is_table)
+            group = remote_files.matches(path) if is_address else _match_local(path, table)
             groups.append(_of_kind(group, format.rows.kind))
         except InputMissingError as error:
             if not skip_unreadable or glob.has_magic(path):
@@ -133,12 +133,14 @@ def list_files(
     if errors and not absolute_paths:
         raise errors[0]
     stored = remote_files.stored
-    if is_table:
+    if table:
         from map_reduce.client.inputs.finding import table_folders  # late: few jobs need them
         from map_reduce.readers.tables.partition_columns import find_text_partitions
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
-        table_folders.refuse_mixed_versions(file for file in named_in_full if isinstance(file, str))
+        table_folders.refuse_mixed_versions(
+            (file for file in named_in_full if isinstance(file, str)), table.partitions
+        )
         if texts := find_text_partitions(absolute_paths):
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
@@ -191,8 +193,8 @@ def _identity(file: str | StoredFile) -> str:
     return f"{'s3' if scheme in S3_SCHEMES else scheme}://{rest}"
 
 
-def _match_local(path: str, is_table: bool) -> _PathMatches:
-    files = find_local_files(path, as_tables=is_table)
+def _match_local(path: str, table: Rows | None) -> _PathMatches:
+    files = find_local_files(path, table)
     return _PathMatches(
         path, files, files not in ([path], [with_slashes(os.path.expanduser(path))])
     )
@@ -256,7 +258,9 @@ class _RemoteFiles:
             from map_reduce.client.inputs.finding.addresses import find_all_files
 
             is_table = readers_kinds.get_record_kind(format).is_table
-            self._listings = find_all_files(addresses, self._storage, as_tables=is_table)
+            self._listings = find_all_files(
+                addresses, self._storage, format.rows if is_table else None
+            )
 
     def matches(self, address: str) -> _PathMatches:
         """Return the files at an address, and warn of files that are skipped."""

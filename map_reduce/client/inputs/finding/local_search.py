@@ -15,6 +15,7 @@ from map_reduce.client.inputs.finding.patterns import Names, PathPattern
 from map_reduce.client.inputs.finding.saved_folders import MANIFEST, STAGING, is_unfinished
 from map_reduce.client.inputs.finding.search import MAGIC_BYTES, Entry, FileSearch
 from map_reduce.errors import InputError, InputMissingError, shortened
+from map_reduce.messages import Rows
 from map_reduce.readers.detection.names import is_hidden_name, is_system_file
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
@@ -31,7 +32,7 @@ from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
 
 
-def find_local_files(path: str, *, as_tables: bool = False) -> list[str]:
+def find_local_files(path: str, table: Rows | None = None) -> list[str]:
     """Return the files of a pattern, of a folder that ``save`` has written, or of a table's folder.
     For any other path that exists, return that path.
 
@@ -43,7 +44,7 @@ def find_local_files(path: str, *, as_tables: bool = False) -> list[str]:
     expanded = with_slashes(os.path.expanduser(path))
     if os.path.isdir(long_form(expanded)):
         search = LocalSearch(expanded, join_path(expanded, ""), "**")
-        files = search.table() if as_tables else search.saved_parts()
+        files = search.table(table) if table else search.saved_parts()
         if not files:
             return [path if _exists(path) else expanded]
     elif path == STANDARD_INPUT or _exists(path):
@@ -52,7 +53,7 @@ def find_local_files(path: str, *, as_tables: bool = False) -> list[str]:
         return [expanded]
     else:
         search = _choose_search(expanded)
-        files = search.matches(as_tables=as_tables)
+        files = search.matches(table)
     for text in search.warnings:
         warn(text)
     return files
@@ -143,11 +144,11 @@ class LocalSearch(FileSearch[str]):
     def _distinct(self, files: dict[str, str]) -> dict[str, str]:
         return {path: path for path in unique_files(sorted(files))}
 
-    def _check_versions(self, paths: list[str]) -> None:
+    def _check_versions(self, paths: list[str], table: Rows) -> None:
         """Check the folders above the files, also where links lead."""
         real = {folder: real_path(folder) for folder in set(map(os.path.dirname, paths))}
         files = [join_path(real[folder], name) for folder, name in map(os.path.split, paths)]
-        super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))])
+        super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))], table)
 
     def _read(self, path: str) -> bytes:
         return Path(long_form(path)).read_bytes()

@@ -28,6 +28,7 @@ from map_reduce.client.inputs.finding.saved_folders import (
     parse_manifest,
 )
 from map_reduce.errors import InputMissingError, InputUnreadableError, shortened
+from map_reduce.messages import Rows
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.util.redaction import redact_argument
 
@@ -78,13 +79,13 @@ class FileSearch(ABC, Generic[File]):
             root = root[: partition.start()]
             self._unlisted.add(root)
 
-    def matches(self, *, as_tables: bool = False) -> list[File]:
+    def matches(self, table: Rows | None = None) -> list[File]:
         """Return the files that match the pattern, in order. There is at least one."""
         files = self._distinct(self._find())
         paths = without_temporary(self._given, [*files], self.warnings)
-        if as_tables:
+        if table:
             paths = [path for path in paths if path.rpartition("/")[2] not in SUMMARIES]
-            self._check_versions(paths)
+            self._check_versions(paths, table)
         if not paths:
             pattern = shortened(redact_argument(self._given), 300)
             outcome = "no file with data" if files else self._no_match
@@ -92,7 +93,7 @@ class FileSearch(ABC, Generic[File]):
             raise InputMissingError(f"the pattern {pattern!r} matches {reasons}")
         return [files[path] for path in paths]
 
-    def table(self) -> list[File]:
+    def table(self, table: Rows) -> list[File]:
         """Return the Parquet and Arrow files of the table in the folder."""
         from map_reduce.client.inputs.finding import table_folders  # late: few jobs need it
 
@@ -103,7 +104,7 @@ class FileSearch(ABC, Generic[File]):
             lambda some: self._map(self._read_magic, [files[path] for path in some]),
             self.warnings,
         )
-        self._check_versions(paths)
+        self._check_versions(paths, table)
         return [files[path] for path in paths]
 
     def saved_parts(self) -> list[File]:
@@ -164,12 +165,16 @@ class FileSearch(ABC, Generic[File]):
                     waiting.append((path, file))
         return files
 
-    def _check_versions(self, paths: list[str]) -> None:
+    def _check_versions(self, paths: list[str], table: Rows) -> None:
         """Refuse files that can have old rows of a Delta, Hudi or Iceberg table."""
         from map_reduce.client.inputs.finding import table_folders  # late: few jobs need it
 
         table_folders.refuse_versioned_tables(
-            paths, partial(self._map, self._list_names), partial(self._map, self._read)
+            paths,
+            partial(self._map, self._list_names),
+            partial(self._map, self._read),
+            table.partitions,
+            self.warnings,
         )
 
     def _map(self, function: Callable[[T], U], items: Sequence[T]) -> Iterable[U]:

@@ -4,11 +4,14 @@ Delta, Hudi and Iceberg keep files with changed and deleted rows beside the curr
 their logs say which are which. Folders and patterns that reach into such a table are refused,
 unless their files are certain to be current. Files that are named in full can be those of any
 version, so they are refused only if they are certain to mix versions.
+
+Anything else that a Delta log changes causes only a warning, because a count, or a sum of another
+column, is still right.
 """
 
 from __future__ import annotations
 
-import json
+import glob
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,11 +23,18 @@ from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.readers.detection.contents import TABLE_MAGIC
 from map_reduce.system.paths import real_path
 from map_reduce.util.redaction import redact_argument
+from map_reduce.util.user_warnings import warn
 
 _BACKUP_SUFFIX = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
 _DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
 _HUDI_LOG = re.compile(r"hoodie\.properties|timeline|\d+\.\w*commit.*")
 _ICEBERG_LOG = re.compile(r".*\.metadata\.json(\.gz)?")
+
+_HUDI_ADVICE = "Install hudi, and pass the rows of the table's latest snapshot"
+_ICEBERG_ADVICE = (
+    "Load the table with pyiceberg, and write server.read(row for batch in "
+    "table.scan().to_arrow_batch_reader() for row in batch.to_pylist())"
+)
 
 NAMES_SHOWN = 3
 
@@ -65,7 +75,9 @@ def table_files(
     name = redact_argument(folder)
     if not data_files:
         raise InputMissingError(
-            f"there is no .parquet file in {name!r}, and no other Parquet or Arrow file"
+            f"there is no .parquet file in {name!r}, and no other Parquet or Arrow file "
+            "(Arrow streams do not count: for a folder of save_to_disk, pass "
+            "datasets.load_from_disk(folder))"
         )
     if with_data := sorted(path[start:] for path in left_out if heads[path] != b""):
         names = ", ".join(map(repr, with_data[:NAMES_SHOWN]))
@@ -79,12 +91,17 @@ def table_files(
 
 
 def refuse_versioned_tables(
-    paths: Sequence[str], list_folders: table_logs.ListFolders, read: table_logs.ReadFiles
+    paths: Sequence[str],
+    list_folders: table_logs.ListFolders,
+    read: table_logs.ReadFiles,
+    partitions: table_logs.Partitions,
+    warnings: list[str],
 ) -> None:
     """Check that no file can have old rows of a Delta, Hudi or Iceberg table.
 
     Args:
         paths: absolute paths, or addresses without queries.
+        warnings: gets one if the rows can differ from those of a Delta table in another way.
 
     Raises:
         InputUnreadableError: a file can have such rows.
@@ -105,38 +122,49 @@ def refuse_versioned_tables(
             versions = [*filter(_ICEBERG_LOG.fullmatch, names)]
             is_numbered = any(re.match(r"v?\d", name) for name in versions)
             if is_numbered or (versions and f"{root}/data" in parents):
-                raise _versioned_error(table, "an Iceberg", "pyiceberg", "table.scan().to_arrow()")
+                raise _versioned_error(table, "an Iceberg", _ICEBERG_ADVICE)
             continue
         files = [file for file in paths if file.startswith(f"{root}/")]
         if log == "_delta_log":
             is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
-            if is_table and not table_logs.are_current_in_delta(root, files, names, read):
-                raise _delta_error(table)
+            if is_table and not table_logs.are_current_in_delta(
+                root, files, names, read, partitions, warnings.append
+            ):
+                raise _versioned_error(table, "a Delta", table_logs.DELTA_ADVICE)
         else:
             is_table = not names or any(map(_HUDI_LOG.fullmatch, names))
             if is_table and not table_logs.are_current_in_hudi(root, files, names, list_folders):
-                raise _hudi_error(table)
+                raise _versioned_error(table, "a Hudi", _HUDI_ADVICE)
 
 
-def refuse_mixed_versions(paths: Iterable[str]) -> None:
+def refuse_mixed_versions(paths: Iterable[str], partitions: table_logs.Partitions) -> None:
     """Check that local files, such as those of a pattern that a shell has expanded, are not from
-    different versions of a Delta or Hudi table.
+    different versions of a Delta or Hudi table. Warn if a Delta log changes their rows.
 
     Raises:
         InputUnreadableError: they are.
     """
     files = set(map(real_path, paths))
-    if len(files) < 2:
-        return
     folders = {os.path.dirname(file) for file in files}
     for root in sorted({parent for folder in folders for parent in _ancestors(folder)}):
-        if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
-            raise _delta_error(repr(root))
+        if log := glob.glob("*", root_dir=f"{root}/_delta_log"):
+            if len(files) > 1 and not _are_one_delta_version(root, files):
+                raise _versioned_error(repr(root), "a Delta", table_logs.DELTA_ADVICE)
+            inside = [file for file in files if file.startswith(f"{root}/")]
+            # The files may be those of an earlier version, so they need not be current.
+            table_logs.are_current_in_delta(
+                root,
+                inside,
+                log,
+                lambda logs: map(Path.read_bytes, map(Path, logs)),
+                partitions,
+                warn,
+            )
         if os.path.isdir(f"{root}/.hoodie"):
-            inside = (file for file in files if file.startswith(f"{root}/"))
+            inside = [file for file in files if file.startswith(f"{root}/")]
             groups = [match[1] for match in map(table_logs.HUDI_FILE.fullmatch, inside) if match]
             if len(set(groups)) < len(groups):
-                raise _hudi_error(repr(root))
+                raise _versioned_error(repr(root), "a Hudi", _HUDI_ADVICE)
 
 
 def _are_one_delta_version(root: str, files: set[str]) -> bool:
@@ -160,17 +188,16 @@ def _are_one_delta_version(root: str, files: set[str]) -> bool:
 def _changes(commit: Path, root: str, files: set[str]) -> dict[str, bool]:
     """Return which of the files a commit adds (True) or removes (False)."""
     try:
-        actions = [json.loads(line) for line in commit.read_bytes().splitlines() if line.strip()]
+        actions = table_logs.parse_delta_actions(commit.name, commit.read_bytes())
     except (OSError, ValueError) as error:
         raise InputUnreadableError(
             f"cannot read {str(commit)!r}, which says which files of the Delta table are current: "
             f"{error}"
         ) from error
     changes = {
-        os.path.join(root, unquote(action[kind]["path"])): kind == "add"
+        os.path.join(root, unquote(file["path"])): kind == "add"
         for kind in ("remove", "add")  # a commit can remove a file and add it again
-        for action in actions
-        if action.get(kind)
+        for file in actions[kind]
     }
     return {file: is_added for file, is_added in changes.items() if file in files}
 
@@ -182,18 +209,7 @@ def _ancestors(folder: str) -> Iterator[str]:
         yield folder
 
 
-def _delta_error(table: str) -> InputUnreadableError:
-    return _versioned_error(
-        table, "a Delta", "deltalake", f"Parquet(*DeltaTable({table}).file_uris())"
-    )
-
-
-def _hudi_error(table: str) -> InputUnreadableError:
-    return _versioned_error(table, "a Hudi", "hudi", "the rows of the table's latest snapshot")
-
-
-def _versioned_error(table: str, kind: str, package: str, rows: str) -> InputUnreadableError:
+def _versioned_error(table: str, kind: str, advice: str) -> InputUnreadableError:
     return InputUnreadableError(
-        f"{table} is {kind} table, so its files also contain deleted rows. Install {package}, and "
-        f"pass {rows}"
+        f"{table} is {kind} table, so its files also contain deleted rows. {advice}"
     )

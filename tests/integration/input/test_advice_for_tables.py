@@ -1,0 +1,106 @@
+"""Errors and warnings about the tables of other programs give the reason, and a way out."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pyarrow as pa
+import pytest
+from pyarrow import parquet
+
+from map_reduce import Csv, Parquet
+from map_reduce.errors import InputError, MapReduceError, MapReduceWarning
+
+pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+
+FILE = "shop=10/a.parquet"
+
+
+def metadata(mapping="none", **partitions):
+    fields = [{"name": name, "type": kind} for name, kind in {"n": "long", **partitions}.items()]
+    return {
+        "metaData": {
+            "schemaString": json.dumps({"fields": fields}),
+            "partitionColumns": [*partitions],
+            "configuration": {"delta.columnMapping.mode": mapping},
+        }
+    }
+
+
+def write_delta(folder, *actions):
+    (folder / FILE).parent.mkdir()
+    parquet.write_table(pa.table({"n": [1]}), folder / FILE)
+    (folder / "_delta_log").mkdir()
+    for version, action in enumerate([{"add": {"path": FILE}}, *actions]):
+        (folder / f"_delta_log/{version}.json").write_text(json.dumps(action))
+
+
+@pytest.mark.parametrize("path", ["", FILE])
+@pytest.mark.parametrize(
+    ("actions", "ignored"),
+    [
+        ([metadata(shop="string")], "type string of the partition column 'shop'"),
+        ([metadata(shop="double")], "type double"),
+        ([metadata(town="string")], "column 'town'"),
+        ([metadata("name")], "column mapping"),
+        ([metadata(), metadata(shop="long")], "changes of the schema"),
+        ([{"protocol": {"readerFeatures": ["typeWidening"]}}], "typeWidening"),
+    ],
+)
+def test_ignored_parts_of_a_delta_log_are_named(server, tmp_path, path, actions, ignored):
+    write_delta(tmp_path, *actions)
+    with pytest.warns(MapReduceWarning, match=f"{ignored}.*DeltaTable") as caught:
+        assert server.read(Parquet(tmp_path / path)).collect() == [{"n": 1, "shop": 10}]
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "partitions", "shop"),
+    [("long", None, 10), ("string", {"shop": str}, "10"), ("string", {}, 10)],
+)
+def test_a_plain_delta_table_has_no_warning(server, tmp_path, kind, partitions, shop):
+    write_delta(
+        tmp_path, metadata(shop=kind), {"protocol": {"readerFeatures": ["deletionVectors"]}}
+    )
+    assert server.read(Parquet(tmp_path, partitions=partitions)).collect() == [
+        {"n": 1, "shop": shop}
+    ]
+
+
+def test_a_named_file_with_a_deletion_vector(server, tmp_path):
+    write_delta(tmp_path, {"add": {"path": FILE, "deletionVector": {"cardinality": 1}}})
+    with pytest.warns(MapReduceWarning, match="deleted rows"):
+        server.read(Parquet(tmp_path / FILE)).collect()
+
+
+def test_older_files_lack_a_column(server, tmp_path):
+    parquet.write_table(pa.table({"a": [1]}), tmp_path / "1.parquet")
+    parquet.write_table(pa.table({"a": [2], "b": [3]}), tmp_path / "2.parquet")
+    rows = server.read(Parquet(tmp_path))
+    for failing in (
+        rows.select("b"),
+        rows.count_by("b"),
+        server.read(Parquet(tmp_path, columns=["b"])),
+    ):
+        with pytest.raises(MapReduceError, match=re.escape("map(lambda row: {'b': None, **row})")):
+            failing.collect()
+    assert dict(rows.map(lambda row: {"b": None, **row}).count_by("b").collect()) == {None: 1, 3: 1}
+
+
+def test_a_header_in_capitals(server, tmp_path):
+    (tmp_path / "a.csv").write_text("ID,AMOUNT\n1,30\n")
+    rows = server.read(Csv(tmp_path / "a.csv", types={"amount": float}))
+    with pytest.raises(MapReduceError, match=re.escape("rename({'AMOUNT': 'amount'})")):
+        rows.map(lambda row: row["amount"]).collect()
+    assert rows.rename({"AMOUNT": "amount"}).map(lambda row: row["amount"]).collect() == [30.0]
+
+
+@pytest.mark.parametrize(
+    ("ending", "advice"),
+    [("orc", "an ORC file"), ("arrow", "load_from_disk"), ("csv.snappy", "Hadoop")],
+)
+def test_other_formats_are_not_called_damaged(server, tmp_path, ending, advice):
+    (tmp_path / f"a.{ending}").write_bytes(b"\xff\xff\xff\xff\x01\x02")
+    with pytest.raises(InputError, match=advice):
+        server.read(tmp_path / f"a.{ending}").collect()

@@ -1,0 +1,93 @@
+"""The recipes of the manual and the errors, with the real libraries: ``.ci/run heavy``."""
+
+from __future__ import annotations
+
+import json
+import re
+import struct
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("deltalake")
+
+import datasets
+import deltalake
+import nanoarrow
+import pyarrow as pa
+from arro3.core import Table
+from pyiceberg.catalog.sql import SqlCatalog
+from pyiceberg.utils.concurrent import ExecutorFactory
+
+from map_reduce import Parquet
+from map_reduce.errors import InputError, MapReduceWarning
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_connection_stays")]
+
+# deltalake keeps the sockets of its runtimes. This opens all but one before the check for leaks.
+deltalake.QueryBuilder().execute("select 1").read_all()
+
+MANUAL = Path(__file__).parents[3] / "docs/reference/table-files.md"
+ROWS = [{"id": number, "shop": f"{number % 2}"} for number in range(4)]
+TABLE = pa.Table.from_pylist(ROWS)
+
+
+def follow_advice(server, refused, package, **names):
+    """Return the rows of the manual's recipe, which the error for a folder must give too."""
+    recipe = re.search(rf"`{package}` \| `server.read\((.*)\)`", MANUAL.read_text("utf-8"))[1]
+    with pytest.raises(InputError, match=re.escape(recipe)):
+        server.read(Parquet(refused)).collect()
+    return server.read(eval(f"({recipe})", names)).sort("id").collect()
+
+
+def test_delta_with_a_deletion_vector(server, tmp_path):
+    deltalake.write_deltalake(
+        tmp_path, TABLE, configuration={"delta.enableDeletionVectors": "true"}
+    )
+    # A roaring bitmap of the rows 0 and 1, in Z85. Spark writes these, but deltalake does not.
+    bitmap = struct.pack("<IQIIIHHI2H", 1681511377, 1, 0, 12346, 1, 0, 1, 16, 0, 1)
+    digits = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
+    words = struct.unpack(">9I", bitmap)
+    text = "".join(digits[word // 85**place % 85] for word in words for place in (4, 3, 2, 1, 0))
+    vector = {"storageType": "i", "pathOrInlineDv": text, "sizeInBytes": 36, "cardinality": 2}
+    first = map(json.loads, (tmp_path / f"_delta_log/{0:020}.json").read_text().splitlines())
+    (file,) = [action["add"] for action in first if "add" in action]
+    second = [{"remove": file}, {"add": {**file, "deletionVector": vector}}]
+    (tmp_path / f"_delta_log/{1:020}.json").write_text("\n".join(map(json.dumps, second)))
+    names = {"DeltaTable": deltalake.DeltaTable, "path": tmp_path}
+    assert follow_advice(server, tmp_path, "deltalake", **names) == ROWS[2:]
+    with pytest.warns(MapReduceWarning, match="deletion vectors"):
+        server.read(Parquet(*deltalake.DeltaTable(tmp_path).file_uris())).count()
+
+
+def test_delta_with_a_checkpoint_and_a_partition_of_text(server, tmp_path):
+    deltalake.write_deltalake(tmp_path, TABLE, partition_by="shop")
+    table = deltalake.DeltaTable(tmp_path)
+    table.create_checkpoint()
+    with pytest.warns(MapReduceWarning, match="type string of the partition column 'shop'"):
+        server.read(Parquet(tmp_path)).count()
+    stream = table.scan()
+    assert server.read(stream).sort("id").collect() == ROWS
+    with pytest.raises(InputError, match="has not been read yet"):
+        server.read(stream).count()
+
+
+def test_iceberg(server, tmp_path):
+    with SqlCatalog("lake", uri="sqlite:///:memory:", warehouse=tmp_path.as_uri()) as catalog:
+        catalog.create_namespace("shops")
+        table = catalog.create_table("shops.sales", TABLE.schema)
+        table.append(TABLE)
+        table.delete("id < 2")
+        assert follow_advice(server, tmp_path, "pyiceberg", table=table) == ROWS[2:]
+    ExecutorFactory.get_or_create().shutdown()
+
+
+def test_hugging_face_datasets(server, tmp_path, monkeypatch):
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # its thread would outlive the test
+    datasets.Dataset(TABLE).save_to_disk(tmp_path)
+    assert follow_advice(server, tmp_path, "datasets", datasets=datasets, folder=tmp_path) == ROWS
+
+
+@pytest.mark.parametrize("convert", [Table.from_arrow, nanoarrow.ArrayStream, nanoarrow.Array])
+def test_small_arrow_libraries_give_rows(server, convert):
+    assert server.read(convert(TABLE)).collect() == ROWS
