@@ -7,7 +7,8 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.messages import CallStatus, Outcome, StartAttempt
-from map_reduce.testing.virtual_cluster.pool import SimulatedAttempt, SimulatedPool
+from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt
+from map_reduce.testing.virtual_cluster.pool import SimulatedPool
 from map_reduce.testing.virtual_cluster.world import RandomStream, VirtualProcess
 from map_reduce.transport.effects import Sleep
 from map_reduce.workers.interface import Assignment

@@ -448,8 +448,7 @@ def _initial_ledger(event: Event) -> WrittenLedger:
 class CheckedCluster(SimulatedCluster):
     """A cluster whose masters check their schedulers."""
 
-    pool_type = CallingPool
-
+    create_pool: type[CallingPool] = CallingPool
     listed_parts: ListedParts = field(default_factory=ListedParts)
 
     def create_scheduler(self, spec: JobSpec, **settings: Any) -> ObservedScheduler:

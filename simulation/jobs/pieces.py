@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from map_reduce.messages import Allowance, MapOutput, MapWork, Outcome, PartSpan, StartAttempt
 from map_reduce.messages.local_files import PIECE_FILE
-from map_reduce.testing.virtual_cluster.pool import SimulatedAttempt
+from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.workers.interface import Assignment
-from simulation.jobs.staged_work import StagedWork
+from simulation.jobs.staged_work import StagedUserWork
 
 
 class SimulatedPieces:
@@ -44,7 +44,7 @@ class SimulatedPieces:
         end = self._run.records.start + answered
         if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
             return
-        assert isinstance(self._work, StagedWork)
+        assert isinstance(self._work, StagedUserWork)
         if isinstance(piece := self._compute(replace(self._mapping, last=end), end), MapOutput):
             description = self._work.write_file(msgspec.msgpack.encode(piece))
             self._assignment.made_entry(f"{PIECE_FILE}-{self._mapping.first}", description)

@@ -20,7 +20,9 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.testing.virtual_cluster.work import UserWork
 
 
-class StagedWork(UserWork):
+class StagedUserWork(UserWork):
+    """Also gives attempts their stored splits and side inputs."""
+
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
         try:
             return super().outcome(order, node)

@@ -25,7 +25,7 @@ from map_reduce.shipping.items import pickle_items, unpickle, unpickle_next
 from map_reduce.testing.virtual_cluster.work import make_job_spec
 from simulation.jobs.plan import spread_over_stages
 from simulation.jobs.run import run_job_plan
-from simulation.jobs.staged_work import StagedWork
+from simulation.jobs.staged_work import StagedUserWork
 
 
 def full_memory():
@@ -33,7 +33,7 @@ def full_memory():
     return MemoryGauge(1, measure=partial(next, itertools.count(0, 1 << 30)))
 
 
-class PipelineWork(StagedWork):
+class PipelineWork(StagedUserWork):
     """The work of a case of ``random_pipelines``. ``ending`` is the end that was judged."""
 
     def __init__(self, case, folder, create_gauge, streams):

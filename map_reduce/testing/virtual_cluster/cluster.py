@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+
 from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect
 from map_reduce.jobs.scheduling.events import Committed, Event, NodeSlots
 from map_reduce.jobs.scheduling.scheduler import JobScheduler
@@ -19,9 +21,24 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Identifier, Member
 from map_reduce.records.record import Birth
-from map_reduce.testing.virtual_cluster.pool import SimulatedAttempt, SimulatedPool
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.testing.virtual_cluster.world import VirtualProcess, World
+from map_reduce.workers.interface import WorkerPool
+
+
+class SimulatedAttempt(msgspec.Struct):
+    """An attempt that has begun, for the judge."""
+
+    attempt: AttemptId
+    node: int
+    began_s: float
+    ended_s: float | None = None
+    failed: bool = False
+    rejected_sources: bool = False  # map outputs that it had
+    bounds: bytes | None = None  # of the partitions, as sent to a map
+    again: bool = False  # as sent to a map
+    records: range = range(0)  # the records that a map kept in the end
+    calls: list[tuple[float, float]] = msgspec.field(default_factory=list)  # beginnings and ends
 
 
 class ObservedScheduler(JobScheduler):
@@ -54,8 +71,6 @@ class ObservedScheduler(JobScheduler):
 class SimulatedCluster:
     """The state that all nodes of a run share: the job, and notes about it."""
 
-    pool_type = SimulatedPool
-
     world: World
     work: SimulatedWork
     spec: Any = None
@@ -66,6 +81,7 @@ class SimulatedCluster:
     problems: list[str] = field(default_factory=list)
     blocks: dict[str, bytes] = field(default_factory=dict)  # all blocks of the ring
     on_store: Callable[[str], None] = lambda name: None  # called with the name of each new block
+    create_pool: Callable[..., WorkerPool] | None = None  # in place of ``SimulatedPool``
     takeovers: int = 0
     last_epoch: int = 0  # of any scheduler
     heavy: bool = False  # attempts give back records that they have not begun

@@ -53,6 +53,7 @@ from map_reduce.records.paxos import Acceptor, Persist, Proposer
 from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 from map_reduce.testing.virtual_cluster.driver import VirtualDriver
+from map_reduce.testing.virtual_cluster.pool import SimulatedPool
 from map_reduce.testing.virtual_cluster.world import TIMEOUT_S, Host, RandomStream, VirtualProcess
 from map_reduce.transport import Ask
 from map_reduce.transport.batching import AnswerCallback, Outbox
@@ -158,7 +159,7 @@ class SimulatedJobService:
             me=me,
             driver=driver,
             fetching=lambda wanted: fetcher or SimulatedFetcher(),
-            pool=cluster.pool_type(cluster, host, draws, slots),
+            pool=(cluster.create_pool or SimulatedPool)(cluster, host, draws, slots),
             clock=clock,
             outputs=OutputStore(self._store, lambda names, size_bytes: names[0]),
             masters=MasterContact(

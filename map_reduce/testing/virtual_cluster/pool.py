@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,12 +20,10 @@ from map_reduce.messages import (
     WholeWork,
 )
 from map_reduce.messages.work import SHARED_S_MIN
+from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
 from map_reduce.testing.virtual_cluster.world import Host, RandomStream, VirtualProcess
 from map_reduce.transport.effects import Sleep
 from map_reduce.workers.interface import Assignment, OutputData, matches
-
-if TYPE_CHECKING:
-    from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 
 WORK_MS = (40, 900)
 
@@ -34,21 +31,6 @@ SHARE_MS = (20, 200)
 """With heavy records, an attempt gives back its remaining records after this time."""
 
 RECORD_S = 0.05
-
-
-class SimulatedAttempt(msgspec.Struct):
-    """An attempt that has begun, for the judge."""
-
-    attempt: AttemptId
-    node: int
-    began_s: float
-    ended_s: float | None = None
-    failed: bool = False
-    rejected_sources: bool = False  # map outputs that it had
-    bounds: bytes | None = None  # of the partitions, as sent to a map
-    again: bool = False  # as sent to a map
-    records: range = range(0)  # the records that a map kept in the end
-    calls: list[tuple[float, float]] = msgspec.field(default_factory=list)  # beginnings and ends
 
 
 class SimulatedPool:

@@ -31,10 +31,9 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import RecordState
 from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
-from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
+from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
 from map_reduce.testing.virtual_cluster.node import SimulatedNode
 from map_reduce.testing.virtual_cluster.plan import FAULTS_END_S, JobFault, JobPlan
-from map_reduce.testing.virtual_cluster.pool import SimulatedAttempt
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
@@ -70,7 +69,7 @@ class JobVerdict(NamedTuple):
 class JobRun:
     """One run of a job under a plan."""
 
-    cluster_type = SimulatedCluster
+    cluster_type: type[SimulatedCluster] = SimulatedCluster
 
     def __init__(self, plan: JobPlan, work: SimulatedWork, *, readable: bool = False) -> None:
         self.plan = plan
