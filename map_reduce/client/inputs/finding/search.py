@@ -134,8 +134,8 @@ class FileSearch(ABC, Generic[File]):
         for folder, leftovers in zip(folders, map(parse_manifest, manifests), strict=True):
             found = _below(folder, files)
             state = (
-                f"a save is publishing its files in {redact_argument(folder or '.')!r}, or was "
-                "interrupted"
+                f"a save is renaming its files in {redact_argument(folder or '.')!r}, or was "
+                "killed partway through"
             )
             cure = "If it has ended, the next save into this folder repairs it"
             # All of the leftovers, without any other file, are one complete set too.
