@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from map_reduce.errors import InputError, InputMissingError
+from map_reduce.errors import InputError, InputMissingError, MapReduceError
 from map_reduce.messages.splits import FileText, Storage
 from map_reduce.readers.storage import time_limits
 from map_reduce.readers.storage.connections import PendingRequest, StoreConnections
@@ -98,18 +98,33 @@ class RemoteStore:
         Raises:
             InputMissingError, InputUnreadableError: there is no such file, or it cannot be read.
         """
+        sent = [pending] if pending else []
+
+        def attempt() -> T:
+            response = (sent.pop() if sent else send()).wait()
+            check(response)
+            return response
+
+        return self.repeat(attempt, address, is_read=True)
+
+    def call(self, method: str, *args: Any, **keywords: Any) -> Any:
+        """Return the answer to :meth:`ask`, with the retries and errors of :meth:`repeat`."""
+        return self.repeat(lambda: self.ask(method, *args, **keywords).wait())
+
+    def repeat(self, attempt: Callable[[], T], address: str = "", *, is_read: bool = False) -> T:
+        """Call a function that sends requests, and call it again if that can help.
+
+        Raises its last error, which can contain credentials, or for a read as :meth:`retry`.
+        """
         start_s, address = time.monotonic(), address or self.address
         pauses_s = iter(time_limits.PAUSES_S[: 1 if self.retries_itself else None])
         for tries in itertools.count(1):
             try:
-                response = (pending or send()).wait()
-                check(response)
-                return response
-            except (InputError, MemoryError):
+                return attempt()
+            except (MapReduceError, MemoryError):
                 raise
             except Exception as error:  # noqa: BLE001  each store has its own kinds
                 last_error = error
-            pending = None
             left_s = start_s + time_limits.TRIES_S_MAX - time.monotonic()
             wanted_s = read_retry_after_s(last_error)
             pause_s = max(wanted_s, time_limits.PAUSES_S[0]) if wanted_s else next(pauses_s, None)
@@ -127,7 +142,7 @@ class RemoteStore:
                 describe_store_error(last_error, self.storage, address),
             )
             time.sleep(pause_s)
-        raise read_error(address, last_error, self.storage, tries)
+        raise read_error(address, last_error, self.storage, tries) if is_read else last_error
 
     def listing(
         self, folder: str, prefix: str | None = None, address: str = ""
