@@ -50,17 +50,17 @@ def _read_stream(stream: Any) -> Iterator[Any]:
     """Yield the rows of a stream, with one of its batches in memory at a time."""
     from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 
+    pa = import_pyarrow("to read an Arrow stream")
     try:
-        batches = import_pyarrow("to read an Arrow stream").RecordBatchReader.from_stream(stream)
+        batches = pa.RecordBatchReader.from_stream(stream)
     except (OSError, RuntimeError, ValueError) as error:
         raise InputUnreadableError(
             f"the Arrow stream cannot be opened: {error}. Pass a stream of a table that has not "
             "been read yet"
         ) from error
     for batch in batches:
-        frame = DataFrameRows.of(batch)
-        for start in range(0, len(frame), BATCH_ROWS):
-            columns, problems = frame[start : start + BATCH_ROWS]._values(to_pickle=False)
+        for part in pa.table(batch).to_batches(BATCH_ROWS):
+            columns, problems = DataFrameRows.of(part)._values(to_pickle=False)
             if problems:  # the items of an iterator cannot be marked as bad records
                 raise InputUnreadableError(
                     f"a row of the Arrow stream cannot be read: {min(problems.values())}. Exclude "

@@ -169,37 +169,28 @@ def refuse_mixed_versions(paths: Iterable[str], partitions: table_logs.Partition
 
 def _are_one_delta_version(root: str, files: set[str]) -> bool:
     """Whether the commits in the log allow a version of the table that has all of these files."""
-    commits = [
-        _changes(commit, root, files)
-        for commit in sorted(Path(root).glob("_delta_log/*.json"))
-        if commit.stem.isdigit()
-    ]
-    first_changes = {
-        file: is_added for commit in commits[::-1] for file, is_added in commit.items()
-    }
-    absent = {file for file, is_added in first_changes.items() if is_added}
-    for commit in commits:
-        if not absent:
-            break
-        absent = {file for file in absent | commit.keys() if not commit.get(file)}
-    return not absent
-
-
-def _changes(commit: Path, root: str, files: set[str]) -> dict[str, bool]:
-    """Return which of the files a commit adds (True) or removes (False)."""
-    try:
-        actions = table_logs.parse_delta_actions(commit.name, commit.read_bytes())
-    except (OSError, ValueError) as error:
-        raise InputUnreadableError(
-            f"cannot read {str(commit)!r}, which says which files of the Delta table are current: "
-            f"{error}"
-        ) from error
-    changes = {
-        os.path.join(root, unquote(file["path"])): kind == "add"
-        for kind in ("remove", "add")  # a commit can remove a file and add it again
-        for file in actions[kind]
-    }
-    return {file: is_added for file, is_added in changes.items() if file in files}
+    seen: set[str] = set()
+    absent: set[str] = set()
+    has_version = True
+    for commit in sorted(Path(root).glob("_delta_log/*.json")):
+        if not commit.stem.isdigit():
+            continue
+        try:
+            actions = table_logs.parse_delta_actions(commit.name, commit.read_bytes())
+        except (OSError, ValueError) as error:
+            raise InputUnreadableError(
+                f"cannot read {str(commit)!r}, which says which files of the Delta table are "
+                f"current: {error}"
+            ) from error
+        removed, added = (
+            files & {os.path.join(root, unquote(file["path"])) for file in actions[kind]}
+            for kind in ("remove", "add")
+        )
+        absent = (absent | removed) - added
+        # A file that is added for the first time rules out all earlier versions.
+        has_version = not absent or (has_version and added <= seen)
+        seen |= removed | added
+    return has_version
 
 
 def _ancestors(folder: str) -> Iterator[str]:
