@@ -15,6 +15,7 @@
     ├── InputError                 your input
     │   ├── InputMissingError          no such file, or the pattern matches none
     │   ├── InputUnreadableError       a directory, no permission, a broken archive
+    │   │   └── CredentialsError           a store's credentials are missing, wrong or expired
     │   ├── InputChangedError          the file was written to while the job read it
     │   ├── InputEncodingError         bytes that are not text in the named encoding
     │   └── InputTypeError             neither items, nor a mapping, nor files
@@ -124,6 +125,10 @@ class InputMissingError(InputError):
 
 class InputUnreadableError(InputError):
     """The path is a directory, the file has no read permission, or the archive is damaged."""
+
+
+class CredentialsError(InputUnreadableError):
+    """The credentials for a store are missing, wrong or expired. No file is skipped for that."""
 
 
 class InputChangedError(InputError):
@@ -244,6 +249,11 @@ class MapReduceWarning(UserWarning):
 def is_missing_package(error: InputError) -> bool:
     """Whether input cannot be read only because a package is not installed."""
     return isinstance(error.__cause__ or error.__context__, ImportError)
+
+
+def blames_no_file(error: InputError) -> bool:
+    """Whether an error ends even a run that skips unreadable files."""
+    return isinstance(error, CredentialsError) or is_missing_package(error)
 
 
 def shortened(text: str, length_max: int = 60) -> str:

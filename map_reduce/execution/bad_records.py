@@ -222,10 +222,17 @@ class BadRecordFilter:
             self._unconfirmed += not failure.is_further_item
             self.skip(phase, failure.bad_record(), given, failure)
 
-    def is_bad_file(self, path: str, error: InputError) -> bool:
-        """Whether a file that cannot be read here counts as a bad record."""
+    def is_bad_file(self, path: str, error: InputError, was_read: bool) -> bool:
+        """Whether a file that cannot be read here counts as a bad record.
+
+        Args:
+            was_read: the reader passes over records that the store has sent before. It would pass
+                over a refusal among them too, and lose the rest silently. So that is raised.
+        """
         is_stale = isinstance(error, InputChangedError)  # perhaps only this node's copy
         fault = Fault.RESOURCE if is_stale else classify_library_error(error)
+        if was_read and fault is not Fault.RECORD:
+            raise error
         self.doubts.has_bad_file |= fault is not Fault.RECORD
         return self.doubts.is_bad(("file", path), fault, error)
 

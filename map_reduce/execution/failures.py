@@ -28,6 +28,7 @@ from map_reduce.errors import (
     BadRecordsError,
     CombineError,
     CounterError,
+    CredentialsError,
     FunctionError,
     InputMissingError,
     MapReduceError,
@@ -257,13 +258,13 @@ def to_failed_outcome(error: MapReduceError, attempt: AttemptId, node: str) -> F
 def classify_library_error(error: MapReduceError) -> Fault:
     """Classify an error of reading input or of loading functions."""
     fault, cause = classify(error), error.__cause__
-    if fault is Fault.NODE:
-        return fault
+    if fault is Fault.NODE or isinstance(error, CredentialsError):
+        return Fault.NODE
     if isinstance(cause, OSError) and cause.errno is not None:
         return Fault.ENVIRONMENT
     if isinstance(cause, AttributeError):  # in unpickling: another version of a package
         return Fault.NODE
-    if isinstance(error, InputMissingError) or str(error).startswith("no access to"):
+    if isinstance(error, InputMissingError):
         return Fault.RESOURCE
     # An OSError without a number is how decompressors report a damaged file.
     return fault if fault is Fault.RESOURCE else Fault.RECORD

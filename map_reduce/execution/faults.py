@@ -70,7 +70,7 @@ class Fault(IntEnum):
     """Any other OSError, or a MemoryError. Another process or another node can succeed."""
 
     NODE = 4
-    """The node lacks a package, a library, disk space or descriptors. No record is at fault."""
+    """The node lacks a package, credentials, disk space or descriptors. No record is at fault."""
 
     @property
     def is_local(self) -> bool:

@@ -61,8 +61,8 @@ class Fingerprint(NamedTuple):
 
     @property
     def digests(self) -> tuple[bytes, ...]:
-        """Its digest today, in 0.5.0 and in 0.4.0."""
-        return self.digest, *(self.released or (self.digest, self.digest))
+        """Its digest today, and in 0.6.0, 0.5.0 and 0.4.0."""
+        return self.digest, self.digest, *(self.released or (self.digest, self.digest))
 
 
 def fingerprint_code(

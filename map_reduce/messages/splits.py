@@ -5,7 +5,7 @@ They are stored in job specifications, so their names and the order of their fie
 
 from collections.abc import Iterator, Sequence
 from itertools import takewhile
-from typing import TypeVar, cast
+from typing import TypeGuard, TypeVar, cast
 
 import msgspec
 
@@ -385,3 +385,8 @@ def get_split_bytes(split: Split) -> int:
     if (block := get_split_block(split)) is not None:
         return block.content_bytes
     return len(split.data if isinstance(split, InlineItems) else split.inline)  # type: ignore[union-attr]
+
+
+def is_remote_file(split: Split) -> TypeGuard[FileText]:
+    """Whether a split is one file at an address, or a part of it."""
+    return isinstance(split, FileText) and "://" in split.path

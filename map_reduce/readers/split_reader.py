@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from map_reduce.errors import InputChangedError, InputUnreadableError, is_missing_package
+from map_reduce.errors import InputChangedError, InputUnreadableError, blames_no_file
 from map_reduce.messages.splits import FileText, FileTexts, TextFormat
 from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.storage.archives import ARCHIVE_READERS
@@ -235,7 +235,7 @@ def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Itera
     try:
         yield from texts
     except InputUnreadableError as error:
-        if "members=" not in str(error) and not is_missing_package(error):
+        if "members=" not in str(error) and not blames_no_file(error):
             error.args = (f"{error}. To skip it, choose files with members= or --members",)
         yield Text(path, format, 0, 0, _failing(error), True)
 

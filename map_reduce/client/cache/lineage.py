@@ -124,7 +124,7 @@ class Lineage:
         fingerprints = code.output, *(feed.fingerprint for feed in code.feeds)
         released = [one.released for one in fingerprints]
         released += (content.released for content in filter(None, self._contents(number)))
-        versions = 1 + max(map(len, released))
+        versions = len(code.output.digests) if any(released) else 1
         keys = [*dict.fromkeys(self._key(number, version) for version in range(versions))]
         for key in keys:
             if key != _UNKNOWN and (stored := store.find(key)) is not None:

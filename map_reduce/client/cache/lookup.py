@@ -23,6 +23,7 @@ from map_reduce.client.cache.feeds import (
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
 from map_reduce.client.cache.namesakes import Namesakes
+from map_reduce.client.cache.old_refusals import without_refusals
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
 from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.job import Options
@@ -166,6 +167,8 @@ class CacheLookup:
                 )
                 for key in own_keys
             }
+            for key in own_keys[1:] if content.files else ():  # those of releases
+                usable[key] = without_refusals(usable[key], self.store)
             key, ranges = max(usable.items(), key=lambda pair: measure_ranges(pair[1]))
             own = entries.get(key, ())
             splits.append(CachedSplit(key, content.place, ranges, content.stamps))

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
+from map_reduce.client.cache.old_refusals import has_refusal
 from map_reduce.execution.pipeline.side_inputs import adopt_earlier_tokens
 from map_reduce.messages import BlockRef, CachedStage, ObjectTokens
 
@@ -50,8 +51,8 @@ def restore_bad_records(
 ) -> CachedStage | None:
     """Return a stored stage whose tally names blocks of this job. Raises ClusterError.
 
-    Returns None if some bad records are gone, or have objects of the script's classes as an earlier
-    run named them: the script reads them, and only workers can rename these.
+    Returns None if some bad records are gone or are refusals of a store. Also if they have objects
+    of the script's classes as an earlier run named them, which only workers can rename.
     """
     stored = stage.stored
     assert stored is not None
@@ -60,7 +61,8 @@ def restore_bad_records(
     earlier = [token.encode(errors="replace") for _, token in set(stored.tokens) - set(tokens)]
     blocks = []
     for entry in entries:
-        if (data := store.read(entry)) is None or any(token in data for token in earlier):
+        data = store.read(entry)
+        if data is None or has_refusal(data) or any(token in data for token in earlier):
             return None
         blocks.append(put(data))
     tally = replace(stored.tally, bad_blocks=tuple(blocks))

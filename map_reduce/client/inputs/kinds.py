@@ -69,8 +69,8 @@ class FileInput(msgspec.Struct, frozen=True):
     stored: Mapping[str, FileText] = MappingProxyType({})
     size_bytes: int = 0
     """The size of the files on disk when they were listed."""
-    versions: Mapping[str, bytes] = MappingProxyType({})
-    """For addresses whose stores tell reliably when a file changes: a digest that changes then."""
+    versions: Mapping[str, tuple[bytes, bytes]] = MappingProxyType({})
+    """For addresses whose stores tell reliably when a file changes: their ``version_digests``."""
     found_format: str = ""
     """The name in ``INPUT_FORMATS`` that was recognised, if the user has given only paths."""
     converters: Converters = MappingProxyType({})
@@ -78,6 +78,8 @@ class FileInput(msgspec.Struct, frozen=True):
     """The paths and patterns as the user has written them."""
     multiple: int = 1
     """If each file is a record, each split gets a multiple of this many files, if they fit."""
+    begins_small: bool = False
+    """As in ``StagePlan``: no result depends on where the files are cut."""
 
     def with_rows(self, **changes: Any) -> FileInput:
         """Return the same files with other fields of ``Rows``."""

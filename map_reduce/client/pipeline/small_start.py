@@ -12,7 +12,7 @@ import sys
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.kinds import AnyInput, ItemInput
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.task_borders import shows_borders
 from map_reduce.job import Options
@@ -38,8 +38,9 @@ def can_begin_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
 
 
 def with_few_chunks(data: AnyInput) -> AnyInput:
-    """Let a short list begin as a few tasks, unless the script uses ``per_worker``. Nothing is
-    given back during a set-up, so most workers would load their models after the first ones."""
-    if not isinstance(data, ItemInput) or PER_WORKER_MODULE in sys.modules:
+    """Let a short list or a remote table begin as a few tasks, unless the script uses
+    ``per_worker``. Nothing is given back during a set-up, so most workers would load their models
+    after the first ones."""
+    if not isinstance(data, ItemInput | FileInput) or PER_WORKER_MODULE in sys.modules:
         return data
     return replace(data, begins_small=True)

@@ -43,7 +43,7 @@ from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.maps import Fields
-from map_reduce.messages.splits import without_columns
+from map_reduce.messages.splits import is_remote_file, without_columns
 from map_reduce.messages.work import MapWork, WholeWork
 from map_reduce.readers.columns.cells import FIELDS_MAX, FigureFields, WantedCells
 from map_reduce.util.native import compiled
@@ -198,9 +198,8 @@ class MapPhase:
             checks = {"sorts": functions.sorts, "pickling": bad_records.pickling}
             head = wrappers.CheckedHead(steps, cursor, groups, self._note, **checks)
             steps = steps._replace(head=head)
-        read = partial(
-            read_batches, split, self._block, keep_bad=True, is_bad=bad_records.is_bad_file
-        )
+        is_bad = partial(bad_records.is_bad_file, was_read=is_remote_file(split))
+        read = partial(read_batches, split, self._block, keep_bad=True, is_bad=is_bad)
         sizer = self._spiller.sizer(BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
         context = good_records.SkipContext(
             bad_records,
@@ -239,7 +238,9 @@ class MapPhase:
             split = without_columns(split, unread, decodes=True)
         read = partial(read_batches, split, self._block, wanted=wanted)
         if bad_records is not None:
-            read = partial(read, keep_bad=True, is_bad=bad_records.is_bad_file)
+            was_read = isinstance(work, MapWork) and work.first > 0 and is_remote_file(split)
+            is_bad = partial(bad_records.is_bad_file, was_read=was_read)
+            read = partial(read, keep_bad=True, is_bad=is_bad)
         if self._reader is None or not isinstance(work, MapWork):
             recut = self._functions.recut
             return read() if recut is None else recut(read())

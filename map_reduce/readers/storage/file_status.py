@@ -23,6 +23,17 @@ from map_reduce.util.redaction import S3_SCHEMES
 _STRONG_FIELDS = ("ETag", "etag", "generation", "md5Hash")
 
 
+_HUGGING_FACE_FIELDS = ("blob_id", "xet_hash")
+
+
+_CREDENTIALS = (
+    *("key", "secret", "token", "password"),
+    *("aws_access_key_id", "aws_secret_access_key", "aws_session_token"),
+    *("account_key", "sas_token", "client_secret"),
+)
+"""The options that give access to a file, but do not choose it. Headers can do both."""
+
+
 _VERSION_FIELDS = (*_STRONG_FIELDS, "Last-Modified", "LastModified")
 
 
@@ -93,7 +104,7 @@ def strong_version(info: Mapping[str, Any]) -> str:
 
     Neither a weak ETag nor a time alone does. HDFS gives a file that is written again a new number.
     """
-    for name in _STRONG_FIELDS:
+    for name in (*_STRONG_FIELDS, *_HUGGING_FACE_FIELDS):
         if value := info.get(name):
             return "" if str(value).startswith("W/") else str(value).strip('"')
     if info.get("fileId") and info.get("modificationTime"):
@@ -101,13 +112,24 @@ def strong_version(info: Mapping[str, Any]) -> str:
     return ""
 
 
-def version_digest(file: StoredFile, storage: Storage) -> bytes:
-    """Return a digest that stands for the bytes of a file with a ``version``.
+def version_digests(file: StoredFile, storage: Storage) -> tuple[bytes, bytes]:
+    """Return a digest that stands for the bytes of a file with a ``version``, and the one that
+    releases up to 0.6.0 gave it. They always differ, as those releases have cached refusals.
 
     Different files can have the same ETag, so it covers all that selects the file, except for the
     query of a redirect, which is usually a signature that differs each time.
     """
-    origin = file.address, storage.options, file.redirect.partition("?")[0]
+    options = _without_credentials(decode_options(storage))
+    options["client_kwargs"] = _without_credentials(options.get("client_kwargs") or {})
+    return _digest_version(file, options), _digest_version(file, storage.options)
+
+
+def _without_credentials(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in _CREDENTIALS}
+
+
+def _digest_version(file: StoredFile, options: object) -> bytes:
+    origin = file.address, options, file.redirect.partition("?")[0]
     return digest_of(ascii((origin, file.version, file.size, file.encodings)).encode())
 
 
@@ -115,7 +137,7 @@ def version_checksum(info: Mapping[str, Any]) -> int:
     """Return the mark of a file, which changes with its contents; 0 if the store gives none."""
     from hashlib import blake2b
 
-    for name in (*_VERSION_FIELDS, *_TIME_FIELDS):
+    for name in (*_VERSION_FIELDS, *_TIME_FIELDS, *_HUGGING_FACE_FIELDS):
         if value := info.get(name):
             version = str(value).removeprefix("W/").strip('"').encode("utf-8", "surrogatepass")
             return int.from_bytes(blake2b(version, digest_size=7).digest(), "big")

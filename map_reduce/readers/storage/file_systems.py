@@ -1,4 +1,4 @@
-"""Creates the file system of fsspec for a scheme, with our corrections for S3 and HDFS."""
+"""Creates the file system of fsspec for a scheme, with our corrections."""
 
 from __future__ import annotations
 
@@ -15,6 +15,24 @@ from map_reduce.readers.storage.hdfs import (
 from map_reduce.util.redaction import S3_SCHEMES
 
 _Seconds = tuple[float, float]  # to connect, and to wait for an answer
+
+
+class _PlainCorrections:
+    """For a file system that has to open a file to read a range, such as that of Hugging Face."""
+
+    open: Any
+
+    def cat_file(self, path: str, start: int = 0, end: int | None = None) -> bytes:
+        """Read a range, without the megabytes after it."""
+        from fsspec.caching import ReadAheadCache
+
+        with self.open(path, "rb") as file:  # not all file systems accept cache_type
+            if isinstance(getattr(file, "cache", None), ReadAheadCache):
+                file.cache.blocksize = 0
+            if end is None:
+                return bytes(file.read()[start:])
+            file.seek(start)
+            return bytes(file.read(end - start))
 
 
 def open_file_system(scheme: str, options: dict[str, Any], timeouts_s: _Seconds) -> Any:
@@ -42,7 +60,9 @@ def file_system_class(scheme: str) -> Any:
     if scheme in S3_SCHEMES:
         correction: type = s3.S3Corrections
     elif scheme not in SCHEMES:
-        return base
+        if base.async_impl or base.cat_file is not fsspec.AbstractFileSystem.cat_file:
+            return base
+        correction = _PlainCorrections
     elif scheme == "webhdfs":
         correction = WebHdfsCorrections
     else:

@@ -11,11 +11,13 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import FileText
+from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.connections import PendingRequest
-from map_reduce.readers.storage.remote import open_store
+from map_reduce.readers.storage.remote import open_store_of
 from map_reduce.readers.storage.store_errors import vanished_error
 
 RANGE_BYTES_MIN, RANGE_BYTES_MAX = 256 << 10, 8 << 20
@@ -28,6 +30,10 @@ RANGE_GROWTH = 4
 
 QUICK_S, SLOW_S = 2.0, 8.0
 """If a range arrives faster than this after its request, the next is larger; if slower, smaller."""
+
+
+FOOTER_BYTES = 64 << 10
+"""The end of a table, which pyarrow reads first."""
 
 
 PREFETCH_FILES = 8
@@ -45,8 +51,9 @@ class RemoteFile:
     """
 
     def __init__(self, split: FileText) -> None:
-        self._store = open_store(split.storage.address or split.path, split.storage)
+        self._store = open_store_of(split)
         self._split = split
+        self._is_table = get_record_kind(split.format).is_table
         self._position = split.start
         self._data_start = split.start
         self._data = b""
@@ -110,7 +117,8 @@ class RemoteFile:
         except InputMissingError:
             raise vanished_error(self._split.path) from None
         except InputUnreadableError:
-            self._store.check(self._split)  # these bytes may no longer exist
+            with suppress(InputUnreadableError):  # the first error has the reason
+                self._store.check(self._split)  # these bytes may no longer exist
             raise
 
     def seek(self, position: int, /) -> int:
@@ -118,16 +126,22 @@ class RemoteFile:
         return position
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """See :class:`OpenFile`. Fetches exactly these bytes unless they are in memory."""
+        """See :class:`OpenFile`. Fetches exactly these bytes unless they are in memory. The first
+        call for a table also fetches its footer, or all of a small file."""
+        if self._is_table and not self._data and (total := self._split.file_size):
+            self._data_start = max(0, total - FOOTER_BYTES) if total > RANGE_BYTES_MIN else 0
+            self._data = self._fetch(self._data_start, total)
         end = min(offset + size, self._split.file_size)
         if self._data_start <= offset and end <= self._data_start + len(self._data):
             return self._data[offset - self._data_start : end - self._data_start]
         return self._fetch(offset, end) if end > offset else b""
 
     def check_unchanged(self, split: FileText) -> None:
-        """See :class:`OpenFile`. Reads the beginning first, so that a small file needs few
-        requests."""
-        if not self._data and split.end > split.start:
+        """See :class:`OpenFile`. Reads the beginning first, or the footer of a table, because the
+        response can save a request."""
+        if self._is_table:
+            self.read_at(0, 0)
+        elif not self._data and split.end > split.start:
             self.read(1)
             self.seek(split.start)
         if self._unchecked:

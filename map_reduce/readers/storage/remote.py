@@ -72,6 +72,13 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     raise read_error(address, failure, storage, tries=1)
 
 
+def open_store_of(split: FileText) -> RemoteStore:
+    """Connect to the store of a file that has been found. Raises as :func:`open_store`."""
+    store = open_store(split.storage.address or split.path, split.storage)
+    store.was_found = True
+    return store
+
+
 def _install_advice(scheme: str, address: str, error: Exception) -> str:
     cure = advice.install(*list_packages(scheme).values())
     more = (
@@ -87,7 +94,7 @@ def download_file(split: FileText) -> OpenFile:
         InputMissingError: there is no such file.
         InputUnreadableError: it cannot be downloaded or decoded.
     """
-    store = open_store(split.storage.address or split.path, split.storage)
+    store = open_store_of(split)
     with temporary_path() as path:
         encodings = store.download(path)
         if not needs_decoding(

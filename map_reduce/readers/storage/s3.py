@@ -8,6 +8,16 @@ from map_reduce.util.redaction import S3_SCHEMES
 
 KEY_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
+BAD_CREDENTIALS = (
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "RequestTimeTooSkewed",
+    "SignatureDoesNotMatch",
+    "TokenRefreshRequired",
+)
+"""The error codes with which S3 refuses every object."""
+
 VERSION_MARK = "?versionId="
 LITERAL_KEYS = "literal_keys"
 """The option for a key from a listing, in which :data:`VERSION_MARK` is a part of the name."""
@@ -42,6 +52,10 @@ class S3Corrections:
             head = await self._call_s3("head_object", self.kwargs, **_locate(bucket, key, version))
         except FileNotFoundError:
             return await self._info(path)  # it can be a folder
+        except OSError as error:
+            if get_error_code(error) in ("400", "403"):
+                await self._object_range(path, 0, 1)  # only the answer to a GET has the reason
+            raise
         return {**head, "type": "file", "size": head["ContentLength"]}
 
     async def _object_range(self, path: str, start: int, end: int) -> tuple[bytes, dict[str, Any]]:
@@ -68,8 +82,7 @@ def _locate(bucket: str, key: str, version: str | None) -> dict[str, str]:
     return {"Bucket": bucket, "Key": key} | ({"VersionId": version} if version else {})
 
 
-def is_archived(error: BaseException) -> bool:
-    """Whether an object cannot be read because it is in Glacier or another archive tier."""
+def get_error_code(error: BaseException) -> str | None:
+    """Return the code in the answer of S3. If that has no body, the code is its status."""
     response = getattr(error.__cause__, "response", None)
-    code = response.get("Error", {}).get("Code") if isinstance(response, dict) else None
-    return code == "InvalidObjectState" or "not valid for the object's" in str(error)
+    return response.get("Error", {}).get("Code") if isinstance(response, dict) else None

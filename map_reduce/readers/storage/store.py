@@ -47,8 +47,10 @@ class RemoteStore:
     """The client of a store for one address. :class:`WebStore` overrides the access to files.
 
     ``fails_fast``: give up early if no server answers there, since the address may be wrong.
+    ``was_found``: the store has shown this file when the job was submitted.
     """
 
+    _expiry_statuses: tuple[int, ...] = (401,)
     _info_method = "info"
 
     def __init__(self, connections: StoreConnections, address: str, storage: Storage) -> None:
@@ -57,6 +59,7 @@ class RemoteStore:
         self.storage = storage
         self.path = str(self.files._strip_protocol(address))
         self.fails_fast = False
+        self.was_found = False
         self._scheme = address.partition("://")[0]
         self.retries_itself = self._has_coroutines = getattr(self.files, "async_impl", False)
         self._connections = connections
@@ -142,7 +145,10 @@ class RemoteStore:
                 describe_store_error(last_error, self.storage, address),
             )
             time.sleep(pause_s)
-        raise read_error(address, last_error, self.storage, tries) if is_read else last_error
+        if not is_read:
+            raise last_error
+        expiry_statuses = self._expiry_statuses if self.was_found else ()
+        raise read_error(address, last_error, self.storage, tries, expiry_statuses)
 
     def listing(
         self, folder: str, prefix: str | None = None, address: str = ""
@@ -238,7 +244,7 @@ class RemoteStore:
             raise changed_error(
                 split.path, f"it had {split.file_size} bytes and now has {status.size}"
             )
-        if status.mark != split.ending:
+        if split.ending and status.mark != split.ending:  # jobs of 0.6.0 have none for hf://
             raise changed_error(split.path, "it was rewritten")
         return status
 

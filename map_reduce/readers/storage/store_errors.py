@@ -12,7 +12,13 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from map_reduce.errors import InputError, InputMissingError, InputUnreadableError, shortened
+from map_reduce.errors import (
+    CredentialsError,
+    InputError,
+    InputMissingError,
+    InputUnreadableError,
+    shortened,
+)
 from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage import s3, time_limits
 from map_reduce.readers.storage.connections import decode_options
@@ -57,9 +63,10 @@ class FolderError(InputUnreadableError):
     """The address is that of a folder."""
 
 
-def _http_status(error: BaseException) -> Any:
+def _http_status(error: BaseException | None) -> Any:
     """Return the status of a web server's answer."""
-    return getattr(error, "status", getattr(getattr(error, "response", 0), "status_code", None))
+    status = getattr(error, "status" if hasattr(error, "status") else "code", None)  # code: gcsfs
+    return status or getattr(getattr(error, "response", None), "status_code", None)
 
 
 def is_timeout(error: BaseException) -> bool:
@@ -108,14 +115,33 @@ def _advise_access(name: str) -> str:
     return f"{cure}; if the store reads them from a variable NAME, {advice.set_variable('NAME')}"
 
 
-def read_error(address: str, error: BaseException, storage: Storage, tries: int) -> InputError:
-    """Return the error for a file that cannot be read."""
+def read_error(
+    address: str,
+    error: BaseException,
+    storage: Storage,
+    tries: int,
+    expiry_statuses: tuple[int, ...] = (),
+) -> InputError:
+    """Return the error for a file that cannot be read.
+
+    Args:
+        expiry_statuses: the answers which mean that the credentials are no longer valid.
+    """
     name, status = redact_address(address), _http_status(error)
     reason = describe_store_error(error, storage, address)
+    code = s3.get_error_code(error)
+    # Hugging Face turns its 401 into a FileNotFoundError.
+    answer = error.__cause__ if isinstance(error, FileNotFoundError) else error
+    has_expired = _http_status(answer) in expiry_statuses
+    if has_expired or code in s3.BAD_CREDENTIALS or "Credential" in type(error).__name__:
+        return CredentialsError(
+            f"no access to {name!r}: {reason}. The credentials are missing, wrong or expired. "
+            f"{_advise_access(name)}"
+        )
     if isinstance(error, FileNotFoundError) or status in (404, 410):
         return InputMissingError(f"no file {name!r}")
-    if s3.is_archived(error):
-        return InputUnreadableError(
+    if code == "InvalidObjectState":
+        return _refusal(
             f"{name!r} is archived, for example in Glacier. Restore it first, for example with "
             "aws s3api restore-object, or pass a pattern that does not match it"
         )
@@ -126,11 +152,10 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
             "or add the server to no_proxy",
             reason,
         )
-    denied = isinstance(error, PermissionError) or status in (401, 403)
-    if denied or "Credential" in type(error).__name__:
-        return InputUnreadableError(f"no access to {name!r}: {reason}. {_advise_access(name)}")
+    if isinstance(error, PermissionError) or status in (401, 403):
+        return _refusal(f"no access to {name!r}: {reason}. {_advise_access(name)}")
     if is_permanent(error):
-        return InputUnreadableError(
+        return _refusal(
             f"cannot read {name!r}: {reason}. Correct the address, or its storage_options"
         )
     if wanted_s := read_retry_after_s(error):
@@ -147,6 +172,13 @@ def read_error(address: str, error: BaseException, storage: Storage, tries: int)
     )
 
 
+def _refusal(message: str) -> InputError:
+    """Return the error for one file that a store refuses. Its cause keeps it out of the cache."""
+    error = InputUnreadableError(message)
+    error.__cause__ = PermissionError("the store has not sent the file")
+    return error
+
+
 def transient_error(
     message: str, reason: str = "the store's response was incomplete"
 ) -> InputError:
@@ -157,5 +189,5 @@ def transient_error(
 
 
 def is_transient_error(error: InputError) -> bool:
-    """Whether the error is from :func:`transient_error`, so it says nothing about the file."""
-    return isinstance(error.__cause__, OSError)
+    """Whether the error is about the store or the credentials, and says nothing about the file."""
+    return isinstance(error, CredentialsError) or type(error.__cause__) is OSError

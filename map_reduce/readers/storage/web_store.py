@@ -58,6 +58,9 @@ class _RangeResponse(NamedTuple):
 class WebStore(RemoteStore):
     """A web server. Each of its answers contains the file's size and mark."""
 
+    # A file is found by reading its first byte, so these cannot mean that it is a forbidden one.
+    _expiry_statuses = (400, 401, 403)
+
     def __init__(self, files: Any, address: str, storage: Storage) -> None:
         super().__init__(files, address, storage)
         self.retries_itself = False

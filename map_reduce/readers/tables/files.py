@@ -28,6 +28,7 @@ from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.storage.unpacking import detect_packing
+from map_reduce.readers.tables.chunk_reader import ChunkReader
 from map_reduce.readers.tables.partition_columns import parse_partition_columns
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.util.column_names import find_name
@@ -37,6 +38,10 @@ BUFFER_BYTES = 1 << 20
 
 REMOTE_BUFFER_BYTES = 8 << 20
 """How much to read at a time for each column. More for stores, where each read is a request."""
+
+
+GROUP_BYTES_MAX = 128 << 20
+"""If more of a remote row group is needed, its large chunks are read one buffer at a time."""
 
 
 CODE_BYTES_MAX = 1.5
@@ -68,13 +73,13 @@ class _PyarrowSource:
     closed = False
 
     def __init__(self, file: OpenFile, size: int) -> None:
-        self._file = file
+        self.read_at = file.read_at
         self._size = size
         self._position = 0
 
     def read(self, size: int = -1, /) -> bytes:
         left = max(0, self._size - self._position)
-        data = self._file.read_at(self._position, left if size < 0 else min(size, left))
+        data = self.read_at(self._position, left if size < 0 else min(size, left))
         self._position += len(data)
         return data
 
@@ -139,6 +144,15 @@ class TableFile:
     def keep_dictionaries(self, columns: list[str]) -> None:
         """Let :meth:`read` give these columns as dictionaries, if that saves time."""
 
+    def plan_requests(self, file: OpenFile, start: int, end: int, run_bytes: int) -> None:
+        """Let :meth:`read` fetch the selected columns between two places in few requests."""
+
+    def _list_groups(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the groups between two places, each with the places at its two ends."""
+        for group, (begin, after) in enumerate(pairwise(self.places)):
+            if not (begin >= end or begin < start >= after):
+                yield group, begin, after
+
     def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
         """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
 
@@ -198,9 +212,7 @@ class TableFile:
         from map_reduce.writers.type_notes import has_note, restore_batch  # it needs pyarrow
 
         has_notes = any(map(has_note, self.schema))
-        for group, (begin, after) in enumerate(pairwise(self.places)):
-            if begin >= end or begin < start >= after:
-                continue
+        for group, begin, after in self._list_groups(start, end):
             rows = self.row_count(group)
             row = 0
             from_row = self._row(group, start) if begin < start else 0
@@ -231,6 +243,7 @@ class _ParquetTable(TableFile):
         buffer_bytes = REMOTE_BUFFER_BYTES if is_remote else BUFFER_BYTES
         opened = partial(parquet.ParquetFile, source, buffer_size=buffer_bytes, pre_buffer=False)
         self._file, self._open = opened(), opened
+        self._source = source
         self._columns = list(columns) or None
         self.names = self._file.schema_arrow.names
         metadata = self._file.metadata
@@ -267,6 +280,17 @@ class _ParquetTable(TableFile):
         if chosen := [*filter(has_few_values, columns)]:
             self._file = self._open(metadata=self._file.metadata, read_dictionary=chosen)
 
+    def plan_requests(self, file: OpenFile, start: int, end: int, run_bytes: int) -> None:
+        names = {*(self.names if self._columns is None else self._columns)}
+        leaves = [at for at, path in enumerate(self._file.reader.column_paths) if path[0] in names]
+        chunks: list[range] = []
+        for group, _, after in self._list_groups(start, end):
+            own = [_locate_chunk(self._groups[group].column(at)) for at in leaves]
+            is_whole = after <= end and sum(map(len, own)) <= GROUP_BYTES_MAX
+            bytes_max = run_bytes if is_whole else REMOTE_BUFFER_BYTES
+            chunks += (chunk for chunk in own if len(chunk) <= bytes_max)
+        self._source.read_at = ChunkReader(file, chunks, run_bytes).read_at
+
     def _list_chunks(self, column: str) -> list[Any]:
         """Return the metadata of a column in each group; [] if it is nested."""
         found = [at for at, leaf in enumerate(self._file.schema) if leaf.path == column]
@@ -291,6 +315,11 @@ class _ParquetTable(TableFile):
             rows = piece_bytes * batch.num_rows // (batch_bytes(batch) + 1)
             self._file.reader.set_batch_size(max(1, min(rows_max, rows)))
             yield batch
+
+
+def _locate_chunk(chunk: Any) -> range:
+    start = chunk.dictionary_page_offset or chunk.data_page_offset
+    return range(start, start + chunk.total_compressed_size)
 
 
 class _ArrowTable(TableFile):
@@ -327,12 +356,14 @@ class _ArrowTable(TableFile):
 def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> TableFile:
     """Open a file. Raises InputUnreadableError if it is no such file, or lacks columns."""
     path, size = split.path, split.file_size
-    first = file.read_at(0, 512)
+    is_remote = not isinstance(file, OpenFile)
+    # A Parquet file ends as it begins. Its end is needed anyway, so this saves a request.
+    ends_as_parquet = is_remote and file.read_at(max(0, size - 4), 4) == b"PAR1"
+    first = b"PAR1" if ends_as_parquet else file.read_at(0, 512)
     source = _PyarrowSource(file, size)
     import_pyarrow()
     with reporting_damage(path):
         if first.startswith(b"PAR1"):
-            is_remote = not isinstance(file, OpenFile)
             table: _ParquetTable | _ArrowTable = _ParquetTable(source, size, columns, is_remote)
         elif first.startswith(b"ARROW1"):
             table = _ArrowTable(source, size, columns)

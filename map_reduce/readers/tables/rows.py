@@ -16,6 +16,7 @@ from map_reduce.messages.splits import FileText
 from map_reduce.readers.frames import bad_row_error, rows_of
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.storage.local import OpenFile
+from map_reduce.readers.tables.chunk_reader import RUN_BYTES_MAX
 from map_reduce.readers.tables.files import batch_bytes, open_table, reporting_damage
 from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
@@ -47,10 +48,12 @@ class TableRows(RecordKind):
     follows_lines = False
     batches = False
 
-    def parts(self, file: OpenFile, whole: FileText, pieces: int) -> list[tuple[int, int]]:
+    def parts(
+        self, file: OpenFile, whole: FileText, pieces: int, whole_groups: bool = False
+    ) -> list[tuple[int, int]]:
         """About ``pieces`` even parts, each as (place, number of the first row)."""
         table = open_table(file, whole, self.rows.columns)
-        return table.parts(pieces, 1 if self.batches else GROUP_PARTS_MAX)
+        return table.parts(pieces, 1 if self.batches or whole_groups else GROUP_PARTS_MAX)
 
     def pieces(
         self,
@@ -108,6 +111,9 @@ class TableRows(RecordKind):
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
+            if not isinstance(file, OpenFile):
+                run_bytes = RUN_BYTES_MAX if may_grow else piece_bytes  # a sample needs little
+                table.plan_requests(file, split.start, split.end, run_bytes)
             for batch, place in table.batches(split.start, split.end, piece_bytes, rows_max):
                 if checked:
                     batch = unread_columns.drop_checked(batch, checked)

@@ -24,7 +24,7 @@ from map_reduce.client.inputs.files.grouping import group_small_files
 from map_reduce.client.inputs.files.growing import snapshot_file
 from map_reduce.client.inputs.items.chunking import tapered_shares
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.errors import InputError, is_missing_package
+from map_reduce.errors import InputError, blames_no_file
 from map_reduce.jobs.scheduling.partitioning import split_bytes_for, splits_max_for
 from map_reduce.messages import FileStamp, FileText, FileTexts, LineCount, TextFormat, UnreadFile
 from map_reduce.readers.kinds import detect_format, get_record_kind
@@ -237,7 +237,7 @@ class FileCuts:
     def _cut_input(
         self, whole: FileText, file: OpenFile | RemoteFile, number: int, *, is_local: bool
     ) -> list[FileText]:
-        kind = get_record_kind(self._files.format)
+        kind: Any = get_record_kind(self._files.format)
         remote_bytes = max(self._even_bytes, REMOTE_SPLIT_BYTES_MIN)
         pieces = round(whole.end / (self._local_bytes if is_local else remote_bytes))
         if pieces <= 1 or not (kind.is_cut or kind.is_scanned):
@@ -246,6 +246,12 @@ class FileCuts:
         processes = round(self._slots * whole.end / self._size_bytes)
         if not is_local:
             processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
+            if kind.is_table and self._files.begins_small and not self._files.skip_unreadable:
+                # Each part fetches the footer, and each of its row groups from the beginning.
+                # But damage costs the rest of its part, so a run that skips it keeps small parts.
+                pieces = max(1, processes, round(whole.end / self._bytes_max))
+                starts = kind.parts(file, whole, pieces, whole_groups=True)
+                return _splits_from_starts(whole, starts, whole.format)
         is_last = is_local and number == len(self._files.paths) - 1
         shares = tapered_shares(pieces, self._slots) if is_last else [1] * pieces
         return _cut_file(whole, file, shares, processes)
@@ -257,7 +263,7 @@ class FileCuts:
         try:
             yield
         except InputError as error:
-            if not files.skip_unreadable or is_missing_package(error):
+            if not files.skip_unreadable or blames_no_file(error):
                 raise
             self._unread[number] = UnreadFile(files.name_of(files.paths[number]), str(error))
 
@@ -464,11 +470,11 @@ def read_file_blocks(
                     yield from to_blocks((text,))
                 except InputError as error:
                     is_whole = text.path == files.name_of(path)
-                    if not files.skip_unreadable or is_whole or is_missing_package(error):
+                    if not files.skip_unreadable or is_whole or blames_no_file(error):
                         raise
                     yield UnreadFile(text.path, str(error))  # an archive can have more files
         except InputError as error:
-            if not files.skip_unreadable or is_missing_package(error):
+            if not files.skip_unreadable or blames_no_file(error):
                 raise
             yield UnreadFile(files.name_of(path), str(error))
 

@@ -19,7 +19,7 @@ from map_reduce.errors import (
     InputError,
     InputMissingError,
     InputUnreadableError,
-    is_missing_package,
+    blames_no_file,
 )
 from map_reduce.messages import FileText, Rows, Storage, TextFormat, UnreadFile
 from map_reduce.readers import kinds as readers_kinds
@@ -123,7 +123,7 @@ def list_files(
                 if is_pipe:
                     pipes.append(absolute)
             except InputError as error:
-                if not skip_unreadable or is_missing_package(error):
+                if not skip_unreadable or blames_no_file(error):
                     raise
                 errors.append(error)
                 name = (
@@ -249,14 +249,17 @@ class _RemoteFiles:
         self, addresses: Sequence[str], format: TextFormat, options: str, names: dict[str, str]
     ) -> None:
         self.stored: dict[str, FileText] = {}
-        self.versions: dict[str, bytes] = {}
+        self.versions: dict[str, tuple[bytes, bytes]] = {}
         self._listings: dict[str, FoundFiles] = {}
         self._format = format
         self._storage = Storage(options=options)
         self._names = names
         if addresses:
             from map_reduce.client.inputs.finding.addresses import find_all_files
+            from map_reduce.readers.storage.connections import disconnect
 
+            if any(address.lower().startswith("hf:") for address in addresses):
+                disconnect()  # its client keeps listings, whose old hashes would find old results
             is_table = readers_kinds.get_record_kind(format).is_table
             self._listings = find_all_files(
                 addresses, self._storage, format.rows if is_table else None
@@ -281,7 +284,7 @@ class _RemoteFiles:
     def take(self, file: StoredFile) -> tuple[str, bool, int]:
         """Return the file's address, whether it can be read only as a whole, and its size. Raises
         InputError."""
-        from map_reduce.readers.storage.file_status import storage_for, version_digest
+        from map_reduce.readers.storage.file_status import storage_for, version_digests
 
         if file.error is not None:
             raise file.error
@@ -292,7 +295,7 @@ class _RemoteFiles:
             name, 0, size, 0, size, file.modified_ns, self._format, file.mark, storage
         )
         if file.version:
-            self.versions[file.address] = version_digest(file, storage)
+            self.versions[file.address] = version_digests(file, storage)
         in_ranges = file.in_ranges and not file.is_encoded(self._format)
         return file.address, file.size is None or (size > 0 and not in_ranges), size
 

@@ -23,7 +23,7 @@ class SplitContent(NamedTuple):
         stamps: see :class:`~map_reduce.messages.cache.CachedSplit`.
         tokens: of the script's classes and markers among its items.
         list_other_digests: returns the digests of equal items whose results can be reused too.
-        released: its digests in the releases 0.5.0 and 0.4.0, if one of them differs from
+        released: its digests in the releases 0.6.0, 0.5.0 and 0.4.0, if one of them differs from
             ``digest``. The cache looks for entries under these too.
     """
 
@@ -37,8 +37,8 @@ class SplitContent(NamedTuple):
 
     @property
     def digests(self) -> tuple[bytes, ...]:
-        """Its digest today, in 0.5.0 and in 0.4.0."""
-        return self.digest, *(self.released or (self.digest, self.digest))
+        """Its digest today, and in 0.6.0, 0.5.0 and 0.4.0."""
+        return self.digest, *(self.released or (self.digest,) * 3)
 
     def depending_on(self, *values: object) -> SplitContent:
         """Return a content whose digests also depend on some plain values."""

@@ -20,7 +20,7 @@ from map_reduce.client.inputs.stable.contents import (
     place_of,
 )
 from map_reduce.client.inputs.stable.file_scans import FileScan, scan_files
-from map_reduce.errors import InputError, is_missing_package
+from map_reduce.errors import InputError, blames_no_file
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
 from map_reduce.messages.cache import ContentStamp
 from map_reduce.messages.splits import without_columns
@@ -49,11 +49,11 @@ UNPACKING_VERSION = 2
 
 class _FilePart(NamedTuple):
     """A file or a part of it. ``digest`` is as in SplitContent; empty if there is none.
-    ``old_digest`` is the one that release 0.4.0 gave to the same records."""
+    ``released`` has those that 0.6.0, 0.5.0 and 0.4.0 gave to the same records."""
 
     text: FileText
     digest: bytes
-    old_digest: bytes
+    released: tuple[bytes, ...]
     stamp: ContentStamp | None
 
 
@@ -70,11 +70,11 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
     scans = scan_files(files.with_rows(unread=()) if columns else files)
     for path, scan in zip(files.paths, scans, strict=True):
         if isinstance(scan, InputError):
-            if not files.skip_unreadable or is_missing_package(scan):
+            if not files.skip_unreadable or blames_no_file(scan):
                 raise scan
             unread.append(UnreadFile(files.name_of(path), str(scan)))
             continue
-        parts += _describe_parts(scan)
+        parts += _describe_parts(scan, files.versions.get(path))
         total_bytes += scan.size_bytes
         if scan.stamp is not None:
             stamps[path] = scan.stamp
@@ -104,16 +104,14 @@ def _list_folders(path: str, format: TextFormat) -> list[str | None]:
     return [find_partition_texts(path).get(name, "") for name, _ in format.rows.partitions or ()]
 
 
-def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
+def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Iterator[_FilePart]:
     if not scan.digests:
-        yield from (_FilePart(text, b"", b"", None) for text in scan.parts)
+        yield from (_FilePart(text, b"", (), None) for text in scan.parts)
         return
     for text, data in zip(scan.parts, scan.digests, strict=True):
         kind = get_record_kind(text.format)
         of_whole_file = kind.is_table or scan.stamp is None
         reading = (
-            "file",
-            data,
             format_for_keys(text.format),
             text.first_line,
             # At the start of a file, the reader completes the format from these same bytes.
@@ -130,14 +128,17 @@ def _describe_parts(scan: FileScan) -> Iterator[_FilePart]:
         )
         title = [("title", scan.title_lines)] if scan.title_lines else []
         folders = _list_folders(text.path, text.format)
-        digest = old_digest = digest_values(*reading, *title, *folders)
+        digest = digest_values("file", data, *reading, *title, *folders)
+        released = (digest,) * 3
         if title and not scan.has_preamble:
-            old_digest = digest_values(*reading, *folders)
+            released = digest, digest, digest_values("file", data, *reading, *folders)
+        elif versions:
+            released = (digest_values("file", versions[1], *reading, *folders),) * 3
         stamp = None
         if scan.stamp is not None:
             start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
             stamp = ContentStamp(text.path, start, end, data, scan.changed_ns, scan.stamp.inode)
-        yield _FilePart(text, digest, old_digest, stamp)
+        yield _FilePart(text, digest, released, stamp)
 
 
 def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
@@ -175,11 +176,11 @@ def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
     if not group[0].digest:
         return None
     digest = digest_values(*(part.digest for part in group))
-    old_digest = digest_values(*(part.old_digest for part in group))
+    released = tuple(map(digest_values, *(part.released for part in group)))
     return SplitContent(
         digest,
         place_of(*((part.text.path, part.text.start) for part in group)),
         tuple(part.text.path for part in group),
         tuple(part.stamp for part in group if part.stamp is not None),
-        released=() if old_digest == digest else (digest, old_digest),
+        released=() if {*released} == {digest} else released,
     )

@@ -100,7 +100,8 @@ _encode = msgspec.msgpack.encode
 def scan_files(files: FileInput) -> list[FileScan | InputError]:
     """Return the scan of each file, or the reason why it cannot be read."""
     reading = digest_of(_encode((_SCAN_VERSION, FIRST_PART_BYTES, files.format)))
-    keys = [digest_of(reading + _encode((path, files.versions.get(path)))) for path in files.paths]
+    versions = {path: digest for path, (digest, _) in files.versions.items()}
+    keys = [digest_of(reading + _encode((path, versions.get(path)))) for path in files.paths]
     known = file_memo.recall(keys)
     scans: list[FileScan | InputError | Future[FileScan | InputError]] = []
     new: list[int] = []
@@ -225,7 +226,7 @@ class _Scanner:
                 parts = split_file(whole, file, [*_part_sizes(whole.end)])
                 file.check_unchanged(whole)  # the cuts are remembered for this version
         version = self._files.versions.get(address)
-        digests = (version,) * len(parts) if version else ()
+        digests = version[:1] * len(parts) if version else ()
         is_archive = self._kind.unpacks and is_archive_name(whole.path.partition("?")[0])
         return FileScan(whole.end, tuple(parts), digests, is_archive=is_archive)
 

@@ -70,7 +70,7 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
     keys = fingerprint_items([key for some, _ in pieces for key in some])
     values = fingerprint_items([value for _, some in pieces for value in some])
     digest = digest_values(reading, split.first_index, keys.digest, values.digest)
-    return SplitContent(digest, tokens=values.tokens, released=(of_bytes, of_bytes))
+    return SplitContent(digest, tokens=values.tokens, released=(digest, of_bytes, of_bytes))
 
 
 def _load_plain(pickles: bytes) -> list[Any] | None:

@@ -1,0 +1,125 @@
+"""The number and the size of the requests for a remote table."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+
+import fsspec
+import pyarrow as pa
+import pytest
+from fsspec.spec import AbstractBufferedFile
+from msgspec.structs import replace
+from pyarrow import parquet
+
+from map_reduce import Parquet
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.files import cutting
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.readers.storage import connections, time_limits
+from map_reduce.readers.tables import files, rows
+
+ADDRESS = "hf://a.parquet"
+TABLE = pa.table({f"c{number}": range(number, number + 8000) for number in range(20)})
+
+
+class Hub(fsspec.AbstractFileSystem):
+    """Like that of Hugging Face, it reads ahead, and keeps what it has listed."""
+
+    protocol = "hf"
+    data = b""
+    sizes: list[int]
+    bytes_max = 1 << 30
+    listed = None
+
+    def info(self, path, **options):
+        self.listed = self.listed or {"size": len(self.data), "blob_id": hash(self.data)}
+        return {"name": path, "type": "file", **self.listed}
+
+    def _open(self, path, mode, block_size, autocommit, cache_options):
+        return HubFile(self, path)
+
+
+class HubFile(AbstractBufferedFile):
+    def _fetch_range(self, start, end):
+        if end - start > Hub.bytes_max:
+            raise TimeoutError
+        Hub.sizes.append(end - start)
+        return Hub.data[start:end]
+
+
+@pytest.fixture(autouse=True)
+def hub(monkeypatch) -> Iterator[None]:
+    monkeypatch.setattr(fsspec, "get_filesystem_class", lambda scheme: Hub)
+    yield
+    connections.disconnect()
+
+
+def store(table: pa.Table, group_rows: int) -> None:
+    file = io.BytesIO()
+    parquet.write_table(table, file, group_rows, compression="none", use_dictionary=False)
+    Hub.data = file.getvalue()
+    Hub.sizes = []
+
+
+def read(begins_small: bool = False, **options) -> list[dict]:
+    found = replace(describe_input(Parquet(ADDRESS, **options)), begins_small=begins_small)
+    splits = cutting.plan_file_splits(found, 2).splits
+    return [row for split in splits for batch in read_batches(split, None) for row in batch.values]
+
+
+def test_small_row_groups_share_a_request():
+    table = TABLE.append_column("a.b", pa.array([{"x": 1, "y": [2]}] * len(TABLE)))
+    store(table, 400)
+    assert read() == table.to_pylist()
+    assert len(Hub.sizes) == 2
+
+
+def test_only_the_needed_columns_are_fetched():
+    store(TABLE, 4000)
+    columns = ["c9", "c3", "c2"]
+    assert read(columns=columns) == TABLE.select(columns).to_pylist()
+    _footer, *sizes = Hub.sizes
+    assert len(sizes) == 4
+    assert sum(sizes) < 1.1 * TABLE.select(columns).nbytes
+
+
+def test_requests_are_bounded(monkeypatch):
+    monkeypatch.setattr(rows, "RUN_BYTES_MAX", 200_000)
+    store(TABLE, 400)
+    assert read() == TABLE.to_pylist()
+    assert max(Hub.sizes) <= 200_000
+
+
+def test_a_huge_row_group_is_not_held_whole(monkeypatch):
+    monkeypatch.setattr(files, "GROUP_BYTES_MAX", 500_000)
+    monkeypatch.setattr(files, "REMOTE_BUFFER_BYTES", 20_000)
+    store(TABLE, len(TABLE))
+    assert read() == TABLE.to_pylist()
+    assert max(Hub.sizes) < 100_000
+
+
+def test_a_row_group_is_fetched_by_one_task(monkeypatch):
+    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 100_000)
+    store(TABLE, len(TABLE))
+    assert read(begins_small=True) == TABLE.to_pylist()
+    assert sum(Hub.sizes) < 1.2 * len(Hub.data)
+
+
+def test_a_slow_link_gets_smaller_requests(monkeypatch):
+    monkeypatch.setattr(Hub, "bytes_max", 100_000)
+    monkeypatch.setattr(time_limits, "PAUSES_S", ())
+    store(TABLE, 4000)
+    assert read() == TABLE.to_pylist()
+
+
+def test_a_version_depends_on_the_hash_and_the_server_but_not_on_credentials():
+    def version(**options):
+        return describe_input(Parquet(ADDRESS, storage_options=options)).versions[ADDRESS][0]
+
+    Hub.data = b"old"
+    old = version()
+    assert version(token="new", client_kwargs={"aws_session_token": "new"}) == old
+    assert version(client_kwargs={"endpoint_url": "other"}) != old
+    Hub.data = b"new"
+    assert version() != old
