@@ -22,6 +22,7 @@ from map_reduce.messages import (
     BlockRef,
     BlockText,
     Counts,
+    FileText,
     GivenBack,
     InlineItems,
     MapOutput,
@@ -311,6 +312,16 @@ def test_heavy_lines_need_no_task_for_each_batch_that_is_read():
     cluster = Cluster([[0.008] * 3000], 4, text=True, batch=4)
     assert cluster.run() <= 1.2 * 6
     assert cluster.tasks < 3000 / 4 / 2
+
+
+def test_a_remote_archive_has_few_parts_as_each_downloads_its_beginning():
+    class WithArchive(Cluster):
+        def _lines(self, number):
+            return FileText("s3://lake/a.tar", 0, 500, 0, 500, 0, TextFormat())
+
+    cluster = WithArchive([[0.02] * 500], 4, text=True, batch=1)
+    assert cluster.run() <= 1.2 * 2.5
+    assert len([*cluster.scheduler.ledger.map_tasks()]) <= 6
 
 
 def test_a_slow_first_line_does_not_divide_the_unread_ones():

@@ -87,7 +87,7 @@ class Ledger:
         self.tally = JobTally(stage.earlier)  # of all attempts that count
         self.records = 0  # input records mapped by attempts that count
         self.keys = 0  # keys reduced by attempts that count
-        self._splits: tuple[Split, ...] = ()
+        self.splits: tuple[Split, ...] = ()
         self._cache: StageCache | None = None
         self._parts: dict[tuple[int, int], MapTask] = {}  # tasks that begin inside a split
         self._parts_in_shard: Counter[int] = Counter()
@@ -99,7 +99,7 @@ class Ledger:
         self._input_ends = spec.input_ends
         self._cache = None if spec.cache is None else StageCache(spec, self.stage)
         self.partition_bytes = [0] * self.partitions
-        self._splits = spec.splits
+        self.splits = spec.splits
         self.maps = [
             MapTask(
                 index,
@@ -249,7 +249,7 @@ class Ledger:
             work = ReduceWork.of(task.first, task.last, self.partitions, sources)
             return replace(work, is_divisible=bool(self._wide_cuts_between(task.first, task.last)))
         assert isinstance(task, MapTask)
-        split = self._splits[task.index]
+        split = self.splits[task.index]
         input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
         if self.is_single:
             return WholeWork(split, patience_s, self.partitions, input_)

@@ -18,7 +18,8 @@ from map_reduce.jobs.scheduling.ledger import Ledger
 from map_reduce.jobs.scheduling.task_queue import TaskQueue
 from map_reduce.jobs.scheduling.task_sizer import PARTS_PER_SLOT, TaskSizer
 from map_reduce.jobs.scheduling.tasks import MapTask, Task
-from map_reduce.messages import MapOutput, Rest, get_piece_span
+from map_reduce.messages import MapOutput, Rest, Split, get_piece_span
+from map_reduce.messages.splits import is_remote_file
 from map_reduce.messages.work import HEAVY_S, SHARED_S_MIN
 
 SLOTS_PER_TASK_MIN = 1.5
@@ -117,7 +118,9 @@ class TaskDivider:
         begun = rest.first - task.first
         stage = self._ledger.stage
         left = self._ledger.part(task, rest.first, rest.kept_bytes)
-        if rest.is_for_idle_slots:
+        # Each part downloads all that is before it, so an archive in a store gets few parts too.
+        is_download = _is_remote_archive(self._ledger.splits[task.index]) and not stage.streams
+        if rest.is_for_idle_slots or (is_download and rest.record_s < SHARED_S_MIN):
             # A pause of a new process must not make these records look slow.
             self._queue_long_parts(left, rest, queue, max(2, slots), SHARED_S_MIN)
             return
@@ -155,6 +158,12 @@ class TaskDivider:
         for part in tasks:
             part.patience_s = patience_s
             queue.put_back(part, in_order=ledger.stage.streams)
+
+
+def _is_remote_archive(split: Split) -> bool:
+    from map_reduce.readers.detection.names import is_archive_name  # late: few tasks are divided
+
+    return is_remote_file(split) and is_archive_name(split.path.partition("?")[0])
 
 
 def is_next_output(task: Task, output: MapOutput) -> bool:
