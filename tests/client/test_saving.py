@@ -9,6 +9,7 @@ import pickle
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,12 @@ from hypothesis import strategies as st
 
 from map_reduce.cli import output
 from map_reduce.cli.output import largest
+from map_reduce.client.results import folder
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import file_name, save
+from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import ConfigError, OutputError
+from map_reduce.system.files import lock_file
 from map_reduce.writers.compressors import import_zstd
 from map_reduce.writers.formats import FORMATS, check_format
 
@@ -186,6 +190,34 @@ def test_a_save_that_is_killed_stops_no_other(tmp_path):
         process.kill()
     assert [*out.iterdir()]
     assert saved(tmp_path, "text") == sorted(out.iterdir())
+
+
+def test_simultaneous_appends_keep_all_rows(tmp_path):
+    together = threading.Barrier(3, timeout=60)
+
+    def append(row):
+        together.wait()
+        destination = open_destination(tmp_path, None, SaveOptions("append"), "lines")
+        return save([[[(0, row)]]], destination, "lines")[0]
+
+    with ThreadPoolExecutor(3) as threads:
+        paths = [*threads.map(append, "abc")]
+    assert [path.read_text() for path in paths] == ["a\n", "b\n", "c\n"]
+    assert sorted(tmp_path.iterdir()) == sorted(paths)
+
+
+@pytest.mark.posix
+def test_a_save_that_ends_while_another_takes_the_lock_is_not_missed(tmp_path, monkeypatch):
+    def lock_later(descriptor):
+        monkeypatch.setattr(folder, "lock_file", lock_file)
+        saved(tmp_path, "text")
+        lock_file(descriptor)
+
+    monkeypatch.setattr(folder, "lock_file", lock_later)
+    with open_destination(tmp_path / "out", None, SaveOptions("append"), "text") as destination:
+        assert (tmp_path / "out" / ".saving").exists()
+        destination.new("a").write_text("row\n")
+        assert [path.name for path in destination.publish()] == ["part-00003.txt"]
 
 
 def test_files_that_had_their_names_before_a_save_was_killed_stop_no_other(tmp_path):

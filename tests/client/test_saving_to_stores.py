@@ -14,7 +14,7 @@ pytest.importorskip("moto", reason="of the extra test")
 from loopback_only import loopback_only, refusing
 from store_servers import SECRET, S3Server, nothing_kept, s3_server
 
-from map_reduce.client.results import object_store
+from map_reduce.client.results import object_store, store_manifest
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import OutputError
@@ -33,7 +33,7 @@ def server() -> Iterator[S3Server]:
 
 @pytest.fixture
 def s3(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(object_store, "ABANDONED_AFTER_S", 0)
+    monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", 0)
     yield server
     for name in server.files.find("books"):
         server.files.rm_file(name)
@@ -126,7 +126,8 @@ def test_concurrent_saves_to_one_place_are_refused(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.put("out/.saving", json.dumps(["a.txt"]).encode())
-    monkeypatch.setattr(object_store.time, "sleep", lambda seconds: s3.put("out/a.txt", b"x"))
+    monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", 60)
+    monkeypatch.setattr(store_manifest.time, "sleep", lambda seconds: s3.put("out/a.txt", b"x"))
     with pytest.raises(OutputError, match="results are already being saved in s3://books/out"):
         saved(s3)
     assert len(stored_objects(s3)) == 2

@@ -157,7 +157,7 @@ def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypa
     with monkeypatch.context() as patch:
         patch.setattr(os, "replace", interrupt)
         if is_killed:
-            patch.setattr(FolderDestination, "_clean_up", lambda *_: None)
+            patch.setattr(FolderDestination, "_unlock", lambda place: place._manifest.close())
         with pytest.raises(KeyboardInterrupt):
             in_two_tasks(server, [3, 4]).save(out, mode="overwrite")
     if is_killed:

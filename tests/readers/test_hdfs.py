@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gzip
 import os
 import sys
@@ -38,9 +39,10 @@ from map_reduce.errors import (
 from map_reduce.execution.pipeline.staging import UPLOAD_BYTES_MIN, StagingWriter
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.files import Csv
-from map_reduce.messages import Split
+from map_reduce.messages import Split, Storage
 from map_reduce.readers.storage import connections, range_reader, time_limits, uploads
 from map_reduce.readers.storage import hdfs as storage_hdfs
+from map_reduce.readers.storage.store import RemoteStore
 
 LINES = [f"line {number} of a book" for number in range(2000)]
 TEXT = "\n".join(LINES).encode()
@@ -160,12 +162,13 @@ def test_an_upload_starts_again_if_a_block_is_refused(
     monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
     files, source, target = FailingFiles(), tmp_path / "source", tmp_path / "target"
     source.write_bytes(TEXT)
-    for failures in (["NotReplicatedYetException"] * 3, ["SafeModeException"]):
-        files.failures = [*failures]
-        with pytest.raises(RuntimeError, match=failures[0]):
-            uploads.upload(files, source, target.as_posix(), bool)
+    store = RemoteStore(Mock(first=files), "hdfs://node/target", Storage())
+    upload = functools.partial(uploads.upload, files, source, target.as_posix(), bool)
+    files.failures = ["NotReplicatedYetException"] * 3
+    with pytest.raises(RuntimeError, match="NotReplicatedYetException"):
+        store.repeat(upload)
     files.failures = ["NotReplicatedYetException"] * 2
-    uploads.upload(files, source, target.as_posix(), bool).commit()
+    store.repeat(upload).commit()
     assert (sorted(tmp_path.iterdir()), target.read_bytes()) == ([source, target], TEXT)
 
 

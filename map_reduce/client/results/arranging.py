@@ -92,6 +92,9 @@ class ArrangingDestination:
             self._outlines[self._paths[name]] = staged
 
     def publish(self) -> list[Any]:
+        if self._options.mode != "error" and not self._options.single_file:
+            self._place.lock()  # the numbers and the columns depend on the earlier files
+            self._check_endings()
         try:
             files, replaced = self._arrange()
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
@@ -211,7 +214,7 @@ class ArrangingDestination:
     def _name(self, files: WaitingFiles, replaced: Sequence[str]) -> list[str]:
         """Number the files of each folder after the earlier ones, or else before replaced ones."""
         taken: defaultdict[str, list[int]] = defaultdict(list)
-        for match in filter(None, map(PART.fullmatch, self._place.earlier)):
+        for match in filter(None, map(PART.fullmatch, self._place.list_taken())):
             taken[match["folder"]].append(int(match["number"]))
         numbers = {}
         for folder, count in Counter(folder for folder, _ in files).items():

@@ -9,7 +9,6 @@ from typing import Any
 
 from map_reduce.client.inputs.finding.listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
-from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import Destination, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputError, OutputError
@@ -56,6 +55,7 @@ def open_place(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return _open_local(Path(path), options)
+    from map_reduce.client.results import object_store  # late: few runs need it
     from map_reduce.readers.storage import hdfs as storage_hdfs
     from map_reduce.readers.storage import store
 
@@ -66,10 +66,8 @@ def open_place(
         )
     address, encoded = path.rstrip("/"), encode_storage_options(storage_options)
     if not options.single_file:
-        return StoreDestination(address, encoded, options.mode)
-    from map_reduce.client.results.single_file import StoreFile  # late: few runs need it
-
-    return StoreFile(address, encoded, overwrites=options.mode == "overwrite")
+        return object_store.StoreDestination(address, encoded, options.mode)
+    return object_store.StoreFile(address, encoded, overwrites=options.mode == "overwrite")
 
 
 def locate_folder(folder: str | os.PathLike[str]) -> str:

@@ -8,22 +8,20 @@ import logging
 import os
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING
 
-from map_reduce.client.inputs.finding.local_search import is_unfinished, list_partitioned
-from map_reduce.client.results import marks
-from map_reduce.client.results.publishing import (
+from map_reduce.client.inputs.finding.saved_folders import (
     MANIFEST,
-    PART,
-    already_saving_error,
-    find_earlier,
-    is_file_error,
+    STAGING,
+    is_unfinished,
     parse_manifest,
-    unmarked_error,
 )
+from map_reduce.client.results import marks
+from map_reduce.client.results.publishing import PART, SavePlace, is_file_error
 from map_reduce.errors import OutputError
+from map_reduce.readers.detection.names import is_system_file
 from map_reduce.system.files import (
     DELETABLE,
     delete_file,
@@ -41,17 +39,50 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class FolderDestination:
+class DiskManifest:
+    """A :class:`Manifest` with a file lock, which ends with its process. Each list is a line."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def acquire(self) -> bool:
+        self._file = open(self._path, "a+b", opener=DELETABLE)  # noqa: SIM115
+        try:
+            lock_file(self._file.fileno())
+            # The save before this one can have deleted the file since it was opened.
+            is_held = os.path.samestat(os.fstat(self._file.fileno()), self._path.stat())
+        except (BlockingIOError, FileNotFoundError):
+            is_held = False
+        except OSError as error:
+            log.info("%s has no lock, as on some network file systems: %s", self._path, error)
+            is_held = True
+        if not is_held:
+            self.close()
+        return is_held
+
+    def read(self) -> Collection[str]:
+        self._file.seek(0)
+        return parse_manifest(self._file.read())
+
+    def write(self, names: Collection[str]) -> None:
+        self._file.write(f"\n{json.dumps([*names])}".encode())  # the last line can be incomplete
+        self._file.flush()
+
+    def delete(self) -> None:
+        delete_file(self._path)
+
+    def close(self) -> None:
+        self._file.close()
+
+
+class FolderDestination(SavePlace):
     """A folder of this machine; it is made if missing."""
 
     def __init__(self, path: Path, mode: str = "error") -> None:
-        self.earlier: list[str] = []
-        self._shown, self._path = path, Path(long_folder(path))
-        self._mode = mode
-        self._scratch_files = 0
-        self._names: list[str] = []
+        self._shown = path
+        self._path = Path(long_folder(path))
+        super().__init__(DiskManifest(self._path / MANIFEST), mode)
         self._access: dict[str, object] = {}  # what a new file gets in the place of each name
-        self._cleanup = contextlib.ExitStack()
 
     def __str__(self) -> str:
         return str(self._shown)
@@ -68,35 +99,12 @@ class FolderDestination:
                 trial = missing[-1].parent / f".trial-{os.urandom(8).hex()}"
                 trial.mkdir()
                 trial.rmdir()
-                self.earlier = []
                 return
             names = os.listdir(self._path)
-            if MANIFEST in names:
-                with self._locked_manifest() as manifest:
-                    self._clean_up(manifest)
-            elif self._mode == "error" and (hidden := [*filter(_is_unfinished_part, names)]):
-                self._delete([*filter(PART.fullmatch, names), *hidden])  # of an early release
-            self.earlier = find_earlier(self, list_partitioned(self._path), self._mode)
-            if self._mode == "overwrite":
-                self._check_marks(self.earlier)
-
-    def __enter__(self) -> FolderDestination:
-        self.check()
-        with self._translating_errors():
-            self._path.mkdir(parents=True, exist_ok=True)
-            self._manifest = self._cleanup.enter_context(self._locked_manifest())
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        with self._translating_errors(), self._cleanup:
-            self._clean_up(self._manifest)
-
-    def scratch(self) -> Path:
-        """Create a hidden file, and return its path."""
-        self._scratch_files += 1
-        path = self._unfinished(f"scratch-{self._scratch_files}")
-        path.touch()
-        return path
+            hidden = [*filter(_is_unfinished_part, names)]
+            if hidden and self._mode == "error" and MANIFEST not in names:  # of an early release
+                self._delete([*filter(PART.fullmatch, names), *hidden])
+        super().check()
 
     def fetch(self, name: str) -> Path:
         """Return a hidden link to an earlier file, or else a copy."""
@@ -123,7 +131,7 @@ class FolderDestination:
                     "letters as equal, such as a and A; choose other names for by= or partition_by="
                 ) from None
             self._access[name] = _describe_access(path)
-        self._names.append(name)
+        self._written[name] = path
         return path
 
     def complete(
@@ -137,51 +145,41 @@ class FolderDestination:
         if _describe_access(path) != self._access.pop(name):
             replace_with_copy(path)
 
-    def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
-        """Give all files their names, delete the replaced ones, and return the paths."""
-        with self._translating_errors():
-            self._check_marks(replaced)
-            earlier = (self._path / name for name in self.earlier)
-            marks.mark(self._path, map(self._unfinished, self._names), earlier)
-            self._note_leftovers(self._names)
-            for name in self._names:
-                if replaced:  # after a power cut, these may be the only copies
-                    sync_path(self._unfinished(name))
-                replace_file(self._unfinished(name), self._path / name)
-            self._note_leftovers(replaced)
-            if not replaced:
-                return [self._shown / name for name in self._names]
-            self._delete(replaced)
-            self._note_leftovers(())
-            return self._number_from_zero()
+    def _open(self) -> Path:
+        self._path.mkdir(parents=True, exist_ok=True)
+        self.lock()  # all saves give their hidden files the same names
+        return self._path
 
-    def _check_marks(self, names: Sequence[str]) -> None:
-        if names and (path := marks.find_unmarked(self._path, map(self._path.joinpath, names))):
-            raise unmarked_error(self, path.relative_to(self._path).as_posix())
+    def _list(self) -> Collection[str]:
+        return _list_partitioned(self._path)
 
-    def _number_from_zero(self) -> list[Path]:
+    def _find_unmarked(self, names: Sequence[str]) -> str | None:
+        path = marks.find_unmarked(self._path, map(self._path.joinpath, names))
+        return path.relative_to(self._path).as_posix() if path else None
+
+    def _prepare(self, replaced: Sequence[str]) -> None:
+        marks.mark(self._path, self._written.values(), map(self._path.joinpath, self.earlier))
+        if replaced:  # after a power cut, these may be the only copies
+            for path in self._written.values():
+                sync_path(path)
+
+    def _commit_all(self) -> None:
+        for name, path in self._written.items():
+            replace_file(path, self._path / name)
+
+    def _finish(self, replaced: Sequence[str]) -> list[Path]:
         """Rename the parts to the numbers that are free again. Each step keeps their order."""
+        if not replaced:
+            return [self._shown / name for name in self._written]
         counts: Counter[str] = Counter()
         paths = []
-        for match in filter(None, map(PART.fullmatch, self._names)):
+        for match in filter(None, map(PART.fullmatch, self._written)):
             folder = match["folder"]
             name = f"{folder}part-{counts[folder]:05}{match['ending']}"
             replace_file(self._path / match[0], self._path / name)
             paths.append(self._shown / name)
             counts[folder] += 1
         return paths
-
-    def _note_leftovers(self, names: Sequence[str]) -> None:
-        """Write into the manifest which files must go if the save ends now."""
-        self._manifest.write(json.dumps(names).encode() + b"\n")
-        self._manifest.flush()
-
-    def _clean_up(self, manifest: BinaryIO) -> None:
-        """Delete the files that the manifest lists, the unfinished ones, and then the manifest."""
-        manifest.seek(0)
-        listed, names = parse_manifest(manifest.read()), list_partitioned(self._path)
-        self._delete(name for name in names if name in listed or is_unfinished(name))
-        self._delete([MANIFEST])
 
     def _unfinished(self, name: str) -> Path:
         path = self._path / name
@@ -195,25 +193,8 @@ class FolderDestination:
                 with contextlib.suppress(OSError):  # it has other files
                     (self._path / folder).rmdir()
 
-    @contextlib.contextmanager
-    def _locked_manifest(self) -> Iterator[BinaryIO]:
-        """Lock the manifest and yield it. Raises OutputError if another program saves there."""
-        with open(self._path / MANIFEST, "a+b", opener=DELETABLE) as manifest:
-            try:
-                lock_file(manifest.fileno())
-            except BlockingIOError:
-                raise already_saving_error(self) from None
-            except OSError as error:
-                log.info("%s has no file locks, like some network file systems: %s", self, error)
-            manifest.seek(0)
-            yield manifest
-
-    @contextlib.contextmanager
-    def _translating_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise OutputError(f"cannot save results in {self}: {error.strerror}") from error
+    def _describe(self, error: Exception) -> str:
+        return getattr(error, "strerror", None) or str(error)
 
 
 def replace_with_copy(path: Path) -> None:
@@ -224,6 +205,24 @@ def replace_with_copy(path: Path) -> None:
         replace_file(copy, path)
     finally:
         delete_file(copy)
+
+
+def _list_partitioned(folder: str | Path) -> list[str]:
+    """Return the names in a folder. A folder such as ``year=2026`` stands for its contents, and the
+    name of any other folder ends with a slash. Staging folders and system files are skipped.
+    Raises OSError."""
+    names = []
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if "=" in entry.name and entry.is_dir(follow_symlinks=False):
+                names += [f"{entry.name}/{name}" for name in _list_partitioned(entry.path)]
+            elif entry.is_dir():
+                if not STAGING.fullmatch(entry.name):
+                    names.append(f"{entry.name}/")
+            # While a save writes "_a.csv", its name begins with "._" too.
+            elif is_unfinished(entry.name) or not is_system_file(entry.name):
+                names.append(entry.name)
+    return names
 
 
 def _describe_access(path: Path) -> object:

@@ -5,11 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from map_reduce.client.results import marks
 from map_reduce.client.results.folder import FolderDestination
-from map_reduce.client.results.object_store import StoreDestination
 from map_reduce.client.results.publishing import UNMARKED, Destination
 from map_reduce.errors import OutputError
 from map_reduce.system.files import replace_file
@@ -39,7 +37,7 @@ class LocalFile(FolderDestination):
         """Mark the file, and give it its name."""
         self._check_target()
         with self._translating_errors():
-            written = self._unfinished(self._names[0])
+            [written] = self._written.values()
             if self._target.exists():
                 written.chmod(self._target.stat().st_mode)
             marks.mark(self._target, [written], [self._target])  # the rename can still fail
@@ -49,63 +47,24 @@ class LocalFile(FolderDestination):
     def _check_target(self) -> None:
         with self._translating_errors():
             if self._target.is_dir():
-                raise _is_folder_error(self)
+                raise is_folder_error(self)
             if self._target.exists():
                 is_ours = not marks.find_unmarked(self._target, [self._target])
-                _check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
+                check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
 
     def _remove_folder(self) -> None:
         with contextlib.suppress(OSError):  # another save has begun in it
             self._path.rmdir()
 
 
-class StoreFile(StoreDestination):
-    """An object in a store. It appears, or replaces the earlier one, with a single request."""
-
-    def __init__(self, address: str, options: str, *, overwrites: bool) -> None:
-        super().__init__(address, options)
-        self._overwrites = overwrites
-        if overwrites and not self._is_s3:
-            raise OutputError(
-                f"{self} cannot be overwritten as a single file, because only local disks and S3 "
-                "keep the mark of an earlier save; omit either single_file=True or mode='overwrite'"
-            )
-
-    def check(self) -> None:
-        """Check that the object is missing, or can be replaced."""
-        with self._translating_errors():
-            try:
-                info = self._store.ask("info", self._path).wait()
-            except FileNotFoundError:
-                self._list_all()  # it fails if the bucket is missing
-                return
-            if info["type"] != "file":
-                raise _is_folder_error(self)
-            is_ours = self._is_s3 and self._has_metadata("")
-            _check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
-
-    def publish(self, replaced: Sequence[str] = ()) -> list[Any]:
-        """Commit the upload."""
-        with self._translating_errors():
-            [(name, upload)] = self._uploads.items()
-            upload.result()
-            self.check()
-            self._commit(name)
-            self._is_published = True
-        return [self._address]
-
-    def _key(self, name: str) -> str:
-        return self._path
-
-
-def _is_folder_error(place: Destination) -> OutputError:
+def is_folder_error(place: Destination) -> OutputError:
     return OutputError(
         f"{place} is a folder, but single_file=True needs the name of a file; delete the folder, "
         "or choose another name"
     )
 
 
-def _check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -> None:
+def check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -> None:
     if not overwrites:
         advice = "pass mode='overwrite'" if is_ours else "delete it"
         raise OutputError(f"{place} already exists; {advice}, or choose another name")

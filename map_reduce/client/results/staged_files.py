@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
-from map_reduce.client.inputs.finding.local_search import STAGING
+from map_reduce.client.inputs.finding.saved_folders import STAGING
 from map_reduce.errors import InputError, OutputError
 from map_reduce.execution.pipeline.staging import TOKEN, StagedFile
 from map_reduce.messages import Storage
@@ -163,9 +163,9 @@ def _is_obsolete(name: str, mode: str) -> bool:
 
 def _make_in_store(folder: str, storage: Storage, mode: str) -> None:
     store, destination = _open_store(folder, storage), folder.rpartition("/")[0]
-    store.ask("pipe_file", f"{store.path}/{TOKEN}", b"map-reduce").wait()
-    store.ask("cat_file", f"{store.path}/{TOKEN}", start=0, end=1).wait()  # a copy needs this right
-    for entry in store.ask("ls", store.path.rpartition("/")[0] or "/", detail=True).wait():
+    store.call("pipe_file", f"{store.path}/{TOKEN}", b"map-reduce")
+    store.call("cat_file", f"{store.path}/{TOKEN}", start=0, end=1)  # a copy needs this right
+    for entry in store.call("ls", store.path.rpartition("/")[0] or "/", detail=True):
         name = entry["name"].rstrip("/").rpartition("/")[2]
         if STAGING.fullmatch(name) and not folder.endswith(name) and _is_obsolete(name, mode):
             remove_staging(f"{destination}/{name}", storage)
@@ -189,22 +189,14 @@ def remove_staging(folder: str, storage: Storage) -> None:
 
 
 def _remove_from_store(store: RemoteStore) -> None:
-    from map_reduce.readers.storage import uploads
+    from map_reduce.readers.storage import changes, uploads
     from map_reduce.readers.storage.store import OBJECT_STORES
 
-    try:
-        keys = [entry["name"] for entry in store.ask("ls", store.path, detail=True).wait()]
-    except FileNotFoundError:
-        return
-    if (token := f"{store.path}/{TOKEN}") in keys:
-        store.files.rm_file(token)
-    if store.address.partition("://")[0] not in OBJECT_STORES:
-        store.files.rm(store.path, recursive=True)
-        return
-    with contextlib.suppress(PermissionError):  # this needs a right of its own
-        uploads.abort_uploads(store.files, store.path)
-    with contextlib.suppress(FileNotFoundError):  # there was only the token
-        entries = store.ask("ls", store.path, detail=True).wait()
-        deletions = [store.ask("rm_file", entry["name"], seconds=600) for entry in entries]
-        for deletion in deletions:
-            deletion.wait()
+    with contextlib.suppress(FileNotFoundError):  # it is missing, or there was only the token
+        if (token := f"{store.path}/{TOKEN}") in store.call("ls", store.path, detail=False):
+            store.call("rm_file", token)
+        uploads.abort_uploads(store, store.path)
+        if store.address.partition("://")[0] in OBJECT_STORES:
+            changes.delete(store, store.call("ls", store.path, detail=False))
+        else:
+            store.call("rm", store.path, recursive=True)

@@ -289,7 +289,9 @@ class _StorePlace:
         from map_reduce.readers.storage import uploads
 
         files, key = self._store.files, f"{self._store.path}/{name}"
-        uploads.upload(files, path, key, running_task().keep_alive).commit()
+        self._store.repeat(
+            lambda: uploads.upload(files, path, key, running_task().keep_alive).commit()
+        )
         try:
             owner = self._ask_owner(TOKEN)  # the save can have ended meanwhile
             if owner is not None and self._ask_owner(name) != owner:

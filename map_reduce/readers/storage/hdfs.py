@@ -172,12 +172,6 @@ def as_builtin_error(error: BaseException) -> BaseException:
     return error
 
 
-def is_block_refused(error: BaseException) -> bool:
-    """Whether the NameNode has refused a new block, because no DataNode has reported an earlier one
-    yet. Hadoop's own client then asks again, but hdfs-native cannot continue the file."""
-    return "NotReplicatedYetException" in str(error)
-
-
 def plain_message(error: BaseException) -> str:
     """Return the message of an error without Java's stack trace or the addresses of all nodes."""
     text = str(error).partition("\n\tat ")[0]
@@ -189,5 +183,5 @@ def plain_message(error: BaseException) -> str:
 
 
 def is_unfinished(name: str) -> bool:
-    """Whether a program that was killed has left this file."""
-    return re.fullmatch(r"\..+\.[0-9a-f]{8}\.unfinished", name, re.DOTALL) is not None
+    """Whether this is the hidden name of a file that is not committed."""
+    return re.fullmatch(r"(.*/)?\.[^/]+\.[0-9a-f]{8}\.unfinished", name, re.DOTALL) is not None

@@ -1,16 +1,18 @@
 """Prepares files in a store, which nobody sees until they are committed.
 
-All functions raise what the library of the store raises.
+All functions raise what the library of the store raises. After an error, a file can be prepared
+again (``RemoteStore.repeat``).
 """
 
 from __future__ import annotations
 
-import time
+import contextlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from map_reduce.readers.storage import hdfs, time_limits
+from map_reduce.readers.storage import changes, hdfs
 from map_reduce.readers.storage.s3 import S3Corrections
 from map_reduce.readers.storage.store import RemoteStore
 
@@ -34,23 +36,7 @@ class PendingFile(Protocol):
 def upload(
     files: Any, path: Path, key: str, on_piece: Callable[[], object], **options: Any
 ) -> PendingFile:
-    """Upload an entire file, and start again if HDFS refuses one of its blocks.
-
-    ``on_piece`` is called before each piece, and can raise an error.
-    """
-    for pause_s in time_limits.PAUSES_S:
-        try:
-            return _upload_once(files, path, key, on_piece, **options)
-        except Exception as error:
-            if not hdfs.is_block_refused(error):
-                raise
-        time.sleep(pause_s)
-    return _upload_once(files, path, key, on_piece, **options)
-
-
-def _upload_once(
-    files: Any, path: Path, key: str, on_piece: Callable[[], object], **options: Any
-) -> PendingFile:
+    """Upload an entire file. ``on_piece`` is called before each piece, and can raise an error."""
     size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
     file = files.open(key, "wb", block_size=size, autocommit=False, **options)
     files.transaction.files.remove(file)  # the caller commits it
@@ -85,18 +71,21 @@ def move(
     return _QuickMove(store, source, key)
 
 
-def abort_uploads(files: Any, folder: str) -> None:
-    """Delete the pieces that killed programs have uploaded to a folder of S3."""
-    if isinstance(files, S3Corrections):
-        s3: Any = files
-        bucket, prefix, _ = s3.split_path(folder)
-        found = s3.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=f"{prefix}/")
-        for one in found.get("Uploads", ()):
-            _abort(s3, {"Bucket": bucket, "Key": one["Key"], "UploadId": one["UploadId"]})
-
-
-def _abort(files: Any, where: dict[str, str]) -> None:
-    files.call_s3("abort_multipart_upload", **where)
+def abort_uploads(store: RemoteStore, folder: str, is_meant: Callable[[str], bool] = bool) -> None:
+    """End the uploads to a folder of S3, so that nobody can commit them. ``is_meant`` gets their
+    names."""
+    if not isinstance(store.files, S3Corrections):
+        return
+    bucket, prefix, _ = store.files.split_path(f"{folder}/")
+    send = partial(store.call, "call_s3", Bucket=bucket)
+    page: Any = {"IsTruncated": True, "NextKeyMarker": ""}
+    with changes.if_accepted():  # this needs rights of its own
+        while page.get("IsTruncated"):
+            page = send("list_multipart_uploads", Prefix=prefix, KeyMarker=page["NextKeyMarker"])
+            for one in page.get("Uploads", ()):
+                if is_meant(one["Key"].removeprefix(prefix)):
+                    with contextlib.suppress(FileNotFoundError):  # it has just ended
+                        send("abort_multipart_upload", Key=one["Key"], UploadId=one["UploadId"])
 
 
 class _QuickMove:
@@ -153,4 +142,4 @@ class _S3Copy:
         self._files.call_s3("complete_multipart_upload", **self._where, MultipartUpload=pieces)
 
     def discard(self) -> None:
-        _abort(self._files, self._where)
+        self._files.call_s3("abort_multipart_upload", **self._where)

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from map_reduce.client.inputs.finding.patterns import Names, PathPattern
-from map_reduce.client.inputs.finding.saved_folders import MANIFEST, STAGING, is_unfinished
+from map_reduce.client.inputs.finding.saved_folders import MANIFEST
 from map_reduce.client.inputs.finding.search import MAGIC_BYTES, Entry, FileSearch
 from map_reduce.errors import InputError, InputMissingError, shortened
 from map_reduce.messages import Rows
-from map_reduce.readers.detection.names import is_hidden_name, is_system_file
+from map_reduce.readers.detection.names import is_hidden_name
 from map_reduce.readers.storage import local
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.system.paths import (
@@ -165,24 +165,6 @@ class LocalSearch(FileSearch[str]):
                 return opened.read_at(0, MAGIC_BYTES)
         except (InputError, OSError):
             return None
-
-
-def list_partitioned(folder: str | Path) -> list[str]:
-    """Return the names in a folder. A folder such as ``year=2026`` stands for its contents, and the
-    name of any other folder ends with a slash. Staging folders and system files are skipped.
-    Raises OSError."""
-    names = []
-    with os.scandir(folder) as entries:
-        for entry in entries:
-            if "=" in entry.name and entry.is_dir(follow_symlinks=False):
-                names += [f"{entry.name}/{name}" for name in list_partitioned(entry.path)]
-            elif entry.is_dir():
-                if not STAGING.fullmatch(entry.name):
-                    names.append(f"{entry.name}/")
-            # While a save writes "_a.csv", its name begins with "._" too.
-            elif is_unfinished(entry.name) or not is_system_file(entry.name):
-                names.append(entry.name)
-    return names
 
 
 def _exists(path: str) -> bool:

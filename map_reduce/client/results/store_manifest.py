@@ -1,0 +1,141 @@
+"""The manifest of a save in a store, which has no locks.
+
+A save holds the manifest while that has the text that it wrote last. Each text is unique, and each
+write has the condition that nobody else has written in between. So if a slow save is taken for
+dead, it cannot make its files count any more.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+
+from map_reduce.client.inputs.finding.saved_folders import MANIFEST, parse_manifest
+from map_reduce.readers.storage import changes, hdfs, uploads
+from map_reduce.readers.storage.file_status import strong_version
+from map_reduce.readers.storage.store import RemoteStore
+
+log = logging.getLogger(__name__)
+
+ABANDONED_AFTER_S = 5.0
+"""If nothing changes in a folder for this long, the save that holds its manifest counts as dead."""
+
+HEARTBEAT_S = 1.0
+
+HEARTBEAT = f"{MANIFEST}.00000000.unfinished"
+"""The file that a long save writes again and again. All releases skip a name of this form."""
+
+_LOST = (
+    "another save has taken the folder over, because this one was silent for too long or the store "
+    "has no conditional writes"
+)
+
+contested: dict[str, Collection[str]] = {}
+"""By address, the names in the last manifest that this process has taken over."""
+
+
+class StoreManifest:
+    """A :class:`Manifest` in the folder of a store.
+
+    Args:
+        list_files: returns all files of the folder, each with a text that changes if it is written.
+    """
+
+    def __init__(self, store: RemoteStore, list_files: Callable[[], Mapping[str, str]]) -> None:
+        self._store = store
+        self._list_files = list_files
+        self._folder = store.path.rstrip("/")
+        self._key = f"{self._folder}/{MANIFEST}"
+        self._text = b""
+        self._version: str | None = None
+        self._closed = threading.Event()
+
+    def acquire(self) -> bool:
+        try:
+            if MANIFEST not in (files := self._list_files()):
+                self._put((), None)
+            elif not self._take_over(files):
+                return False
+        except (FileExistsError, FileNotFoundError):  # another save has just begun or ended
+            return False
+        self._closed.clear()
+        self._heart = threading.Thread(target=self._beat, name="map-reduce-save", daemon=True)
+        self._heart.start()
+        return True
+
+    def read(self) -> Collection[str]:
+        if names := parse_manifest(self._text):
+            self.write(names)  # a write that got no answer must not replace the list later
+        return names
+
+    def write(self, names: Collection[str]) -> None:
+        self.check_held()
+        try:
+            self._put(names, self._version)
+        except (FileExistsError, FileNotFoundError):
+            raise OSError(_LOST) from None
+
+    def delete(self) -> None:
+        self.close()
+        unfinished = filter(hdfs.is_unfinished, self._list_files())
+        keys = [f"{self._folder}/{name}" for name in unfinished]
+        changes.delete(self._store, keys, self.check_held)
+        self.check_held()
+        changes.delete_if(self._store, self._key, self._version)
+
+    def close(self) -> None:
+        self._closed.set()
+        self._heart.join()
+
+    def check_held(self) -> None:
+        """Raise OSError if another save has taken the manifest over."""
+        if self._fetch() != self._text:
+            raise OSError(_LOST)
+
+    def _take_over(self, files: Mapping[str, str]) -> bool:
+        version = self._ask_version()
+        names = parse_manifest(self._store.call("cat_file", self._key))
+        until_s = time.monotonic() + ABANDONED_AFTER_S
+        while time.monotonic() < until_s:
+            time.sleep(0.5)
+            if self._list_files() != files:
+                return False
+        self._put(names, version)
+        # The other save can be alive, with requests on their way that write or delete these files.
+        contested[self._store.address] = names
+        uploads.abort_uploads(self._store, self._folder, names.__contains__)
+        return True
+
+    def _put(self, names: Collection[str], version: str | None) -> None:
+        text = f"save {os.urandom(16).hex()}\n{json.dumps([*names])}\n".encode()
+        try:
+            self._version = changes.write_if(self._store, self._key, text, version)
+        except FileExistsError:
+            version = self._ask_version()
+            if self._fetch() != text:
+                raise
+            self._version = version  # the first try has arrived, but not its answer
+        self._text = text
+
+    def _fetch(self) -> bytes:
+        try:
+            return bytes(self._store.call("cat_file", self._key))
+        except FileNotFoundError:
+            return b""
+        except PermissionError:  # a user who may only write can still save
+            return self._text
+
+    def _ask_version(self) -> str:
+        return strong_version(self._store.call("info", self._key))
+
+    def _beat(self) -> None:
+        while not self._closed.wait(HEARTBEAT_S):
+            try:
+                self.check_held()
+                self._store.ask("pipe_file", f"{self._folder}/{HEARTBEAT}", os.urandom(8)).wait()
+            except Exception as error:  # noqa: BLE001  the next one can arrive
+                log.info("a heartbeat of a save has failed: %s", type(error).__name__)

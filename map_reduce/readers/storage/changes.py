@@ -1,0 +1,109 @@
+"""Writes files of a store on a condition, and deletes files in bulk.
+
+A store that does not accept a condition gets the request again without it. All functions repeat
+their requests, and raise what the library of the store raises.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+from map_reduce.readers.storage.file_status import strong_version
+from map_reduce.readers.storage.store import RemoteStore, S3Store
+
+THREADS = 8
+
+KEYS_MAX = 1000
+"""The most files that S3 deletes with one request."""
+
+_NOT_ACCEPTED = (400, 403, 405, 501)
+"""The answers to a feature that a store lacks. S3 answers ``If-Match`` with 403 if the user may not
+read."""
+
+
+def write_if(store: RemoteStore, key: str, data: bytes, version: str | None) -> str:
+    """Write a file if it has this version, or for None if it is missing. Return its new version.
+
+    Raises:
+        FileExistsError: the condition does not hold.
+    """
+    write = partial(store.call, "pipe_file", key, data)
+    if isinstance(store, S3Store):
+        return strong_version(_send_if_version(write, version))
+    if version is None and "mode" in inspect.signature(store.files.pipe_file).parameters:
+        write(mode="create")  # older versions of fsspec lack it
+    else:
+        write()
+    return ""
+
+
+def delete_if(store: RemoteStore, key: str, version: str | None) -> None:
+    """Delete a file if it has this version. Raises as :func:`write_if`."""
+    if isinstance(store, S3Store):
+        bucket, name, _ = store.files.split_path(key)
+        send = partial(store.call, "call_s3", "delete_object", Bucket=bucket, Key=name)
+        with contextlib.suppress(FileNotFoundError):  # the first answer was lost
+            _send_if_version(send, version)
+    else:
+        _delete_one(store, key)
+
+
+def _send_if_version(send: Callable[..., Any], version: str | None) -> Any:
+    if version is None:
+        return send_if(send, IfNoneMatch="*")
+    try:
+        return send_if(send, IfMatch=f'"{version}"')
+    except FileExistsError:  # some stores compare an ETag without its quotes
+        return send_if(send, IfMatch=version)
+
+
+def send_if(send: Callable[..., Any], **condition: Any) -> Any:
+    """Return the answer to a request with a condition. Raises as :func:`write_if`."""
+    with if_accepted():
+        return send(**condition)
+    return send()
+
+
+@contextlib.contextmanager
+def if_accepted() -> Iterator[None]:
+    """Leave the block if S3 lacks or forbids its request. Raises as :func:`write_if`."""
+    try:
+        yield
+    except OSError as error:
+        response = getattr(error.__cause__, "response", {})
+        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+        if status in (409, 412):
+            raise FileExistsError("another program has just written there") from None
+        if status not in _NOT_ACCEPTED:
+            raise
+
+
+def delete(store: RemoteStore, keys: Sequence[str], check: Callable[[], object] = bool) -> None:
+    """Delete files, if they exist. ``check`` is called before each batch, and can raise an
+    error."""
+    for start in range(0, len(keys), KEYS_MAX):
+        check()
+        batch = keys[start : start + KEYS_MAX]
+        if not (isinstance(store, S3Store) and _delete_together(store, batch)):
+            with ThreadPoolExecutor(THREADS, "map-reduce-save") as threads:
+                list(threads.map(partial(_delete_one, store), batch))
+
+
+def _delete_together(store: RemoteStore, keys: Sequence[str]) -> bool:
+    """Return whether one request has deleted all files. The ``rm`` of s3fs ignores failures."""
+    split = store.files.split_path
+    objects = {"Objects": [{"Key": split(key)[1]} for key in keys]}
+    with if_accepted():
+        answer = store.call("call_s3", "delete_objects", Bucket=split(keys[0])[0], Delete=objects)
+        return not answer.get("Errors")
+    return False
+
+
+def _delete_one(store: RemoteStore, key: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        store.call("rm_file", key)
