@@ -143,7 +143,14 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
         force_setattr(self, "take_over", tuple(codes))
 
 
-class Options(msgspec.Struct, frozen=True):
+class _KeywordOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options that have no position. Stored pickles of a user's subclass of :class:`Options`
+    have its own fields right after ``calls_max``."""
+
+    divide_by_time: bool = False
+
+
+class Options(_KeywordOptions, frozen=True):
     """The settings of a job, a pipeline or :meth:`ServerInterface.map`.
 
     ``docs/reference/options.md`` lists them in a table.
@@ -213,7 +220,6 @@ class Options(msgspec.Struct, frozen=True):
     on_package_mismatch: str = "warn"
     seed: int | None = None
     calls_max: int | None = None
-    divide_by_time: bool = False
 
     def __post_init__(self) -> None:
         if self.seed is not None:

@@ -318,8 +318,11 @@ class ValueDigester:
                 kind,
                 {name: one for name, one in arguments[1].items() if name != "take_over"},
             )
-        if kind is Options:  # the same holds for ``divide_by_time``, and functions can hold options
-            arguments = arguments[: Options.__struct_fields__.index("divide_by_time")]
+        if issubclass(kind, Options) and kind.__reduce__ is Options.__reduce__:
+            del arguments[1]["divide_by_time"]  # for the same reason; functions can hold options
+            if len(arguments[1]) == len(kind.__match_args__):  # msgspec pickles these by position
+                make = kind
+                arguments = tuple(arguments[1].values())
         if (kind.__module__, kind.__name__) == ("pydantic._internal._decorators", "Decorator"):
             return kind, value.cls_var_name, value.func, value.info  # without the class's address
         return kind, make, arguments, state, [*(items or ())], [*(pairs or ())], fill

@@ -102,6 +102,14 @@ def test_options_of_a_release_load_and_keep_their_digest():
         assert ValueDigester().digest(Options(seed=1, divide_by_time=by_time)).hex() == digest
 
 
+def test_the_fields_of_a_subclass_keep_their_positions_in_stored_pickles():
+    class Settings(Options):
+        verbose: bool = False
+
+    stored = "fail", None, None, None, 1.0, None, False, False, *[None] * 4, 0, "warn", None, None
+    assert Settings(*stored, True) == Settings(verbose=True)
+
+
 def test_the_option_is_true_or_false():
     with pytest.raises(ConfigError, match="divide_by_time must be True or False, got 'no'"):
         Options(divide_by_time="no")

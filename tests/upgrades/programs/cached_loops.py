@@ -11,6 +11,14 @@ from map_reduce import Cache, Options, ServerInterface
 CACHED = Options(cache=True)
 
 
+class Settings(Options):
+    model: str = "small"
+
+
+class NamedSettings(Options, kw_only=True):
+    model: str = "small"
+
+
 def ask(question, suffix=""):
     with open("calls.log", "a") as calls:
         calls.write("x")
@@ -54,3 +62,5 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     show_loop("refusals", ask_or_refuse, list_questions("skip"), options=skipping, concurrency=2)
     seeded = Options(cache=True, seed=3)
     show_loop("seed", lambda number: ask(number, random.random()), range(5), options=seeded)
+    held = CACHED, Settings(model="large"), NamedSettings(model="large")
+    show_loop("held options", lambda number: ask(held[number].seed), range(3))
