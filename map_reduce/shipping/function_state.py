@@ -21,7 +21,7 @@ from map_reduce.shipping.used_names import iter_scopes
 from map_reduce.util.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
 
 PER_WORKER_MODULE = "map_reduce.workers.per_worker"
-"""It is not imported here, so that ``sys.modules`` shows whether the script uses it."""
+"""It is not imported here, since most scripts do not need it."""
 
 
 def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:

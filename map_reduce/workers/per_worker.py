@@ -21,6 +21,9 @@ class PerWorker:
 
     __wrapped__: Callable[[], Any]
 
+    is_used = False
+    """Whether this process has decorated a function. ``import *`` alone loads this module too."""
+
     def __init__(self, function: Callable[[], Any], timeout_s: float) -> None:
         self.__qualname__ = type(function).__name__  # for a callable without a name
         functools.update_wrapper(self, function, updated=())
@@ -104,4 +107,5 @@ def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
                 f"{decorated.__qualname__} cannot be a per_worker function, which is called "
                 f"without arguments ({error}). Write one function for each value"
             ) from None
+    PerWorker.is_used = True
     return decorated

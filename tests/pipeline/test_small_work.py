@@ -1,8 +1,5 @@
 """Which pipelines begin with few tasks, and that their slow keys still run at the same time."""
 
-import importlib
-import sys
-
 import pytest
 from planning import ACTION, read
 from waiting import eventually
@@ -13,8 +10,7 @@ from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.pipeline.planner import plan_pipeline
 from map_reduce.client.pipeline.small_start import can_begin_small, with_few_chunks
 from map_reduce.execution.pipeline.plan import StoreItems
-
-PER_WORKER = "map_reduce.workers.per_worker"
+from map_reduce.workers.per_worker import PerWorker, per_worker
 
 
 def add(key, values):
@@ -43,10 +39,10 @@ def count_chunks(slots):
 
 
 def test_a_short_list_has_few_chunks_unless_workers_can_have_a_set_up(monkeypatch):
-    importlib.import_module(PER_WORKER)
-    assert count_chunks(64) == 64
-    monkeypatch.delitem(sys.modules, PER_WORKER)
+    monkeypatch.setattr(PerWorker, "is_used", False)
     assert count_chunks(4) == count_chunks(640) == 3
+    per_worker(list)
+    assert count_chunks(64) == 64
 
 
 @pytest.mark.long

@@ -41,6 +41,7 @@ def with_few_chunks(data: AnyInput) -> AnyInput:
     """Let a short list or a remote table begin as a few tasks, unless the script uses
     ``per_worker``. Nothing is given back during a set-up, so most workers would load their models
     after the first ones."""
-    if not isinstance(data, ItemInput | FileInput) or PER_WORKER_MODULE in sys.modules:
+    module = sys.modules.get(PER_WORKER_MODULE)
+    if not isinstance(data, ItemInput | FileInput) or (module and module.PerWorker.is_used):
         return data
     return replace(data, begins_small=True)
