@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, datetime, timedelta
+from decimal import Decimal
 from itertools import chain, groupby, zip_longest
 from typing import Any
 
@@ -27,6 +28,10 @@ from map_reduce.writers.unwritable import ENCODING_ERRORS, OBJECT_ADVICE, unwrit
 from map_reduce.writers.values import frame_rows, is_number_or_vector, json_encoder
 
 _TABLE_SCALARS = frozenset((str, float, bool, bytes, date, datetime, timedelta, type(None)))
+_IMMUTABLE = _TABLE_SCALARS | {int, Decimal}
+
+_DIGITS_MAX = 76
+"""The precision of Arrow's widest decimals."""
 
 
 def item_to_table_row(item: Any) -> ResultRow:
@@ -49,6 +54,8 @@ def item_to_table_row(item: Any) -> ResultRow:
 
 def _always_fits(cell: Any) -> bool:
     """Whether a copied cell needs no trial with pyarrow, which is slow."""
+    if type(cell) is Decimal:  # it needs at most its written digits, and the zeros of its exponent
+        return cell.is_finite() and len(str(cell)) + abs(cell.adjusted()) <= _DIGITS_MAX
     return type(cell) in _TABLE_SCALARS or _fits_nested(cell) or is_number_or_vector(cell)
 
 
@@ -86,7 +93,7 @@ def _copy_row(item: Any) -> ResultRow:
 
 def _copy_cell(cell: Any) -> Any:
     """Copy what can change, and make dicts of all values with fields."""
-    if type(cell) in _TABLE_SCALARS or type(cell) is int:
+    if type(cell) in _IMMUTABLE:
         return cell
     if isinstance(cell, enum.Enum):
         return _copy_cell(cell.value)

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from decimal import Decimal
 
 import numpy as np
 import pytest
@@ -67,6 +68,20 @@ def test_numbers_and_vectors_of_numpy_need_no_trial(code, monkeypatch):
     assert items_to_table([row])["vector"].to_pylist() == [vector[::2].tolist()]
     monkeypatch.delattr("map_reduce.writers.items.table_of_columns")
     assert len(item_to_table_row(row)[1]) == 3
+
+
+@pytest.mark.parametrize("text", ["-19.99", "0E-10", "1E+71", "1E-71", "9" * 38])
+def test_usual_decimals_need_no_trial(text, monkeypatch):
+    row = {"price": Decimal(text)}
+    assert items_to_table([row]).to_pylist() == [row]
+    monkeypatch.delattr("map_reduce.writers.items.table_of_columns")
+    assert item_to_table_row(row)[1] == [Decimal(text)]
+
+
+@pytest.mark.parametrize("text", ["Infinity", "1E+90", "1E-90", "0." + "1" * 90])
+def test_other_decimals_fail_at_their_row(text):
+    with pytest.raises(OutputError, match="column 'price'"):
+        item_to_table_row({"price": Decimal(text)})
 
 
 @pytest.mark.parametrize("code", ["complex64", ">f4"])
