@@ -292,6 +292,14 @@ def test_a_save_of_simple_cells_needs_no_whole_rows(
     assert len((tmp_path / "out.jsonl").read_text().splitlines()) == (2 if is_safe else 1)
 
 
+def test_the_integers_of_a_text_file_can_fail_in_parquet(
+    read, sales, ending, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(pruning, "prune_columns", prune := Mock(wraps=pruning.prune_columns))
+    read(sales, options=SKIP).sort("id").select("id").save(tmp_path / "out", format="parquet")
+    assert bool(prune.call_args.kwargs["whole_for"]) is (ending == "csv")
+
+
 def test_rows_that_can_lack_a_column_are_stored_whole(read, sales, shops, tmp_path, ending):
     sales = read(sales, options=SKIP)
     write(tmp_path / f"mixed/a.{ending}", SHOPS)

@@ -66,12 +66,13 @@ def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
             stored.add(step)
     if not uses or len(ordered) > STEPS_MAX:
         return False
-    saves = last in stored and not isinstance(output, plan.StoreItems | plan.CountItems)
-    if saves:
+    format = ""
+    if last in stored and not isinstance(output, plan.StoreItems | plan.CountItems):
         if type(output) is not plan.WriteFiles or not output.format.startswith(_TABLE_FORMATS):
             return False
+        format = output.format
         uses += (_Use(last, name, True) for name in find_columns(last) or [None])
-    return all(type(use.source) is str for use in uses) and _all_rows_have(uses, ordered, saves)
+    return all(type(use.source) is str for use in uses) and _all_rows_have(uses, ordered, format)
 
 
 def _adds_empty_group(step: Step) -> bool:
@@ -106,8 +107,9 @@ def _list_uses(step: Step) -> Iterator[_Use]:
     yield from (_Use(earlier, value, False) for value in values)
 
 
-def _all_rows_have(uses: list[_Use], ordered: list[Step], saves: bool) -> bool:
-    """Whether all rows have the named columns, with simple values if these are needed."""
+def _all_rows_have(uses: list[_Use], ordered: list[Step], format: str) -> bool:
+    """Whether all rows have the named columns, with simple values if these are needed.
+    ``format`` is the one in which they are saved, or empty."""
     before = {step for use in uses for step in steps.in_running_order(use.step)}
     sent = (part for step in ordered for part in (step.item_operation, *step.keys_and_reducers))
     functions = FunctionNeeds(sent)
@@ -118,8 +120,9 @@ def _all_rows_have(uses: list[_Use], ordered: list[Step], saves: bool) -> bool:
         column = find_schema(step, known).by_name.get(name)
         if column is None or (must_be_simple and column.type not in _SIMPLE_TYPES):
             return False
-        # A text file cannot hold all bytes, and Parquet cannot hold all decimals of a text file.
-        if saves and (column.type == "bytes" or (column.type == "Decimal" and not column.arrow)):
+        # A text file cannot hold all bytes, and Parquet cannot hold all numbers of a text file.
+        is_unbounded = column.type in ("Decimal", "int") and not column.arrow
+        if format and (is_unbounded if format == "parquet" else column.type == "bytes"):
             return False
     sources = cast("list[PipelineSource]", steps.list_sources([*before]))
     return all(has_same_columns(source.data) for source in sources)
