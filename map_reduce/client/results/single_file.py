@@ -65,6 +65,7 @@ def is_folder_error(place: Destination) -> OutputError:
 
 
 def check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -> None:
+    """Raise OutputError unless the existing file may be replaced."""
     if not overwrites:
         advice = "pass mode='overwrite'" if is_ours else "delete it"
         raise OutputError(f"{place} already exists; {advice}, or choose another name")

@@ -66,7 +66,7 @@ def send_if(send: Callable[..., Any], **condition: Any) -> Any:
     """Return the answer to a request with a condition. Raises as :func:`write_if`."""
     with if_accepted():
         return send(**condition)
-    return send()
+    return send()  # type: ignore[unreachable]
 
 
 @contextlib.contextmanager
@@ -101,7 +101,7 @@ def _delete_together(store: RemoteStore, keys: Sequence[str]) -> bool:
     with if_accepted():
         answer = store.call("call_s3", "delete_objects", Bucket=split(keys[0])[0], Delete=objects)
         return not answer.get("Errors")
-    return False
+    return False  # type: ignore[unreachable]
 
 
 def _delete_one(store: RemoteStore, key: str) -> None:
