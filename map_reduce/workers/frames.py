@@ -54,6 +54,7 @@ class Run(_Frame, frozen=True):
     folder: Path  # the process's own
     threads: int = 0  # the process's share of the processors; 0: all
     gpus: tuple[str, ...] = ()  # that it has for itself
+    worker_number: int = 1  # the process's own among the living workers of its node
 
 
 class CleanUp(_Frame, frozen=True):

@@ -19,6 +19,7 @@ import _thread
 import contextlib
 import gc
 import os
+import re
 import signal
 import socket
 import sys
@@ -28,7 +29,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import NamedTuple, NoReturn
+from types import ModuleType
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
@@ -59,9 +61,11 @@ from map_reduce.messages.work import (
     Sampled,
 )
 from map_reduce.pickling import PROCESS, arrival
+from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.system import processes, signals
 from map_reduce.system.machine import processor_share, raise_oom_score
 from map_reduce.system.memory_limits import MemoryBound, lower_limit
+from map_reduce.util.advice import own_origin
 from map_reduce.util.environment import set_worker_share
 from map_reduce.util.gc_pause import get_thread_frame
 from map_reduce.util.native import compiled
@@ -259,6 +263,8 @@ class WorkerProcess:
                     finally:
                         self._output.mark(LOADED)
                         self._stdout_bytes_at_load = self._output.stdout_bytes
+                    # Only here, so that the user's modules are imported as in the script.
+                    _name_process(self._node, run.worker_number)
                     if time.process_time() - cpu_s > LONG_IMPORT_S:
                         self._connection.send(Imported(*arrival.imported_packages(known)))
                 gauge = MemoryGauge(bound, self._measure_own_memory)
@@ -424,6 +430,31 @@ class WorkerProcess:
         else:
             self._waiting[message.number] = waiting = [message]
             self._inbox.put(waiting)
+
+
+class _OwnIdentity(tuple[int]):
+    """The processes that a function starts do not inherit it. They count from 1, as those of a
+    script do, so their first number tells them apart."""
+
+    def __add__(self, child: Any) -> Any:
+        return child
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, (tuple(self),)
+
+
+def _name_process(node: str, number: int) -> None:
+    """Set what ``multiprocessing.current_process()`` shows, without importing that. Programs
+    choose a scratch file by the name, and a GPU or a core by the number."""
+
+    def set_name(multiprocessing: ModuleType) -> None:
+        process = multiprocessing.current_process()
+        # Nodes can share a folder. Programs look for the number after the only hyphen.
+        place = "" if own_origin() == "embedded" else re.sub(r"\W", "_", f"_{node}")
+        process.name = f"Worker{place}-{number}"
+        process._identity = _OwnIdentity([number])
+
+    when_imported({"multiprocessing": set_name})
 
 
 def _claim(waiting: list[Run]) -> Run | None:

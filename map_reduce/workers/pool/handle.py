@@ -62,6 +62,8 @@ class WorkerHandle:
         """The job whose functions it runs: that of its first attempt."""
         self.job_is_over = False
         """Whether that job is over. Guarded by the pool's lock."""
+        self.number = 0
+        """Once it has a job, the lowest number from 1 that no other living worker had then."""
         self.threads = 0
         self.gpus: tuple[str, ...] = ()
         self.holds_values = False

@@ -22,6 +22,7 @@ its job, is ended only if another job needs its memory or its GPUs, and can clea
 from __future__ import annotations
 
 import functools
+import itertools
 import logging
 import math
 import threading
@@ -122,6 +123,7 @@ class IdleWorkers:
         self._cleaning: dict[WorkerHandle, float] = {}  # with their deadlines
         self._shares = WorkerShares(slots, gpus)
         self._share_of: dict[WorkerHandle, WorkerShare] = {}
+        self._numbers: set[int] = set()  # of the living processes that have a job
         self._holding_idle_s_max = holding_idle_s_max
         self._in_use: set[WorkerHandle] = set()
         self._spares_wanted = spares
@@ -209,7 +211,8 @@ class IdleWorkers:
         self._changed.notify()
 
     def free_share(self, worker: WorkerHandle) -> None:
-        """Note that a process is reaped, so that another can take its place and its GPUs."""
+        """Note that a process is reaped, so that another can take its place, number and GPUs."""
+        self._numbers.discard(worker.number)
         if (share := self._share_of.pop(worker, None)) is not None:
             self._shares.give_back(share)
             self._arrived.notify_all()
@@ -309,6 +312,8 @@ class IdleWorkers:
         self._want_spares(len(self._in_use))
         if worker.job is None:
             worker.job, worker.threads = job, self._shares.threads(job)
+            worker.number = next(n for n in itertools.count(1) if n not in self._numbers)
+            self._numbers.add(worker.number)
             now_s = time.monotonic()
             rest_s = REFILL_DELAY_S if now_s - self._taken_s > BURST_S else 0.0
             self._taken_s, self._refill_s = now_s, now_s + rest_s

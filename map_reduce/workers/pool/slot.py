@@ -230,7 +230,7 @@ class Slot:
         if task.calls is not None:
             task.calls.connect(self._wake_unless_closing)
             self._send_allowance(task)
-        share = self._worker.threads, self._worker.gpus
+        share = self._worker.threads, self._worker.gpus, self._worker.number
         self._worker.send(Run(task.number, task.order, task.local, folder, *share))
 
     def _send_allowance(self, task: Assignment) -> None:
