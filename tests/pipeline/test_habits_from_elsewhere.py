@@ -2,6 +2,7 @@
 
 import functools
 import operator
+import random
 import warnings
 
 import pytest
@@ -84,6 +85,35 @@ def test_the_advice_gives_the_answer_of_spark(read, name, result):
     code = advice if "pipeline" in advice else f"pipeline.{advice}"
     names = {"functools": functools, "function": operator.mul, "initial": 10}
     assert list(eval(code, {**names, "pipeline": read(PAIRS)})) == result
+
+
+@pytest.mark.parametrize(
+    ("name", "result"),
+    [
+        ("subtract", [(2, 3), (2, 3)]),
+        ("intersection", [(2, 4)]),
+        ("cartesian", [(pair, (2, 4)) for pair in sorted(2 * PAIRS)]),
+        ("cogroup", [((2, [3, 4, 3, 4]), (2, [4]))]),
+        ("flatMapValues", [(2, "3"), (2, "3"), (2, "4"), (2, "4")]),
+        ("takeSample", sorted(2 * PAIRS)),
+    ],
+)
+def test_the_advice_works_for_repeated_items(read, name, result):
+    names = {"random": random, "reducers": reducers, "function": str, "other": read(PAIRS[1:])}
+    assert sorted(eval(f"items.{ADVICE[name]}", {**names, "items": read(2 * PAIRS)})) == result
+
+
+@pytest.mark.parametrize(("name", "result"), [("sum", 4), ("mean", 2), ("max", 3)])
+def test_the_advice_for_a_total_gives_a_number(read, name, result):
+    inputs = [{"amount": 1}, {"amount": 3}], [1, 3]
+    for advice, items in zip(ADVICE[name].split(" or "), inputs, strict=True):
+        assert eval(f"items.{advice}", {"reducers": reducers, "items": read(items)}) == result
+
+
+@pytest.mark.parametrize("name", ["map_async", "apply_async", "join"])
+def test_a_method_that_only_a_pool_has_leads_to_one(server, name):
+    with pytest.raises(AttributeError, match=r"pool = server\.pool\(\) once"):
+        getattr(server, name)
 
 
 def test_a_pipeline_does_not_pass_for_a_mapping_or_a_sequence(read):

@@ -65,7 +65,7 @@ def test_the_advice_fits_the_methods(read):
         for call in ast.walk(ast.parse(advice)):
             if isinstance(call, ast.Call) and isinstance(call.func, ast.Name | ast.Attribute):
                 name = getattr(call.func, "id", None) or call.func.attr
-                if ast.unparse(call.func) == "functools.reduce":
+                if ast.unparse(call.func) in ("functools.reduce", "random.random"):
                     continue
                 if name in (
                     "function",

@@ -33,6 +33,7 @@ _NAMES = {
     "apply": "map(function)",
     "starmap": "map(lambda item: function(*item))",
     "mapValues": "map(lambda pair: (pair[0], function(pair[1])))",
+    "flatMapValues": "flat_map(lambda pair: [(pair[0], value) for value in function(pair[1])])",
     "keys": "map(lambda pair: pair[0])",
     "values": "map(lambda pair: pair[1])",
     "collectAsMap": "dict(pipeline.collect())",
@@ -62,6 +63,11 @@ _NAMES = {
     "rightOuterJoin": 'join(other, on=0, how="right")',
     "fullOuterJoin": 'join(other, on=0, how="outer")',
     "subtractByKey": 'join(other, on=0, how="anti")',
+    "subtract": 'join(other, on=lambda item: item, how="anti")',
+    "intersection": 'join(other, on=lambda item: item, how="semi").distinct()',
+    "cartesian crossJoin product": "join(other, on=lambda item: 0)",
+    "cogroup groupWith": "reduce_by_key(reducers.collect)"
+    '.join(other.reduce_by_key(reducers.collect), on=0, how="outer")',
     "dropDuplicates drop_duplicates unique": 'distinct() or distinct("city")',
     "orderBy sortBy sort_values": 'sort("amount", reverse=True)',
     "sortByKey": "sort(0)",
@@ -72,6 +78,8 @@ _NAMES = {
     "shape size num_rows count_rows": "count()",
     "isEmpty empty": "take(1) == []",
     "first": "take(1)[0]",
+    "takeSample": "map(lambda item: (random.random(), item)).sort(0)"
+    ".map(lambda pair: pair[1]).take(5)",
     "random_sample": "sample(0.1)",
     "repartition coalesce into_partitions": "rebalance()",
     "cache checkpoint materialize": "persist()",
@@ -87,7 +95,8 @@ _NAMES = {
     "saveAsTextFile to_textfiles": 'map(str).save("out", format="lines")',
     "visualize toDebugString": "explain()",
     **{
-        names: f'aggregate({reducer.partition("(")[0]}=("amount", reducers.{reducer}))'
+        names: f'aggregate(x=("amount", reducers.{reducer})).collect()[0]["x"] or '
+        f'aggregate(x=(lambda number: number, reducers.{reducer})).collect()[0]["x"]'
         for names, reducer in _AGGREGATES.items()
     },
 }
@@ -112,8 +121,9 @@ _SERVER_NAMES = {
     "starmap": "list(server.map(lambda item: function(*item), items))",
     "imap": "server.map(function, items)",
     "imap_unordered": "server.map(function, items, ordered=False)",
-    "map_async": "server.read(items).map(function).start()",
-    "submit apply_async": "server.executor().submit(function, item)",
+    "map_async starmap_async apply apply_async join terminate": "pool = server.pool() once, and "
+    "use that pool as a multiprocessing.Pool",
+    "submit shutdown": "executor = server.executor() once, and use that executor for all calls",
     "parallelize from_sequence from_items from_list from_pylist": "server.read(items)",
     "load_dataset read_json": 'server.read(JsonLines("data/*.jsonl.gz"))',
     "read_parquet": 'server.read(Parquet("data"))',
