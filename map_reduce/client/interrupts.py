@@ -135,5 +135,5 @@ def warn_of_unfinished(jobs: Iterable[StartedJob]) -> None:
     for job in find_unfinished(jobs):
         print_notice(
             f"job {short_id(job.id)} ({printable(job.name)}) has not finished and will stop "
-            "because this script is exiting: wait for it with result(), save() or wait()"
+            "because its server is closing: wait for it with result(), save() or wait()"
         )

@@ -25,6 +25,7 @@ from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.results.fetch import fetch_result
 from map_reduce.client.results.reader import ResultReader
 from map_reduce.client.submission import SubmittedJob
+from map_reduce.client.task_output import tell_of_kept_lines
 from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
@@ -404,6 +405,8 @@ class JobControl(StoredInput):
         If the job has failed, delete its data and raise its error.
         """
         status = self._monitor.wait(start_s, timeout_s)
+        if status.tally.has_printed:
+            tell_of_kept_lines(self._session, self.id)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
             from map_reduce.client.history import replay
 

@@ -20,7 +20,7 @@ from map_reduce.client.bootstrap import can_open_later, is_import_in_worker, ope
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.iteration import while_open
 from map_reduce.errors import ClusterError, ConfigError, JobError
-from map_reduce.util.user_warnings import one_run
+from map_reduce.util.user_warnings import one_run, warn
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
@@ -168,11 +168,10 @@ class ServerInterface:
 
     def _adopt(self, session: Session, where: str) -> None:
         """Use this session, and see to it that it is closed in the end."""
-        session.is_quiet = self._quiet
-        if session.is_embedded:
-            from map_reduce.client import task_output
+        from map_reduce.client import task_output
 
-            session.listen(task_output.LiveOutput(self._prints).show)
+        session.is_quiet = self._quiet
+        session.listen(task_output.LiveOutput(self._prints, session.plain_loops).show)
         self._at_exit = partial(_at_exit, session, self._started, self._pipeline_inputs)
         atexit.register(self._at_exit)
         # Any thread can run the garbage collector, even one of the node's own, so the session is
@@ -742,7 +741,8 @@ class ServerInterface:
     def close(self) -> None:
         """Stop an embedded node, or close the connections to a cluster.
 
-        It is safe to call this more than once. A ``with`` block calls it for you.
+        Unlike ``Pool.close``, it cancels unfinished calls, and warns of that. A ``with`` block
+        waits for the calls of executors, and then calls it. It is safe to call it more than once.
 
         For example::
 
@@ -755,10 +755,18 @@ class ServerInterface:
         if self._open_later is not None:
             self._open_later = _refuse_closed
             return
-        self._finish_executors(aborts=True)
+        is_failing = sys.exc_info()[1] is not None  # then it is no surprise that work stops
+        if not is_failing:
+            _warn_of_unfinished(self._session, self._started)
+        had_calls = self._finish_executors(aborts=True)
         _release_and_close(self._session, self._pipeline_inputs)
         self._finalizer.detach()
         atexit.unregister(self._at_exit)
+        if had_calls and not is_failing:  # last, because a filter can make it an error
+            warn(
+                "server.close() has cancelled calls that had not finished. Wait for them first, "
+                "with executor.shutdown(), or with pool.close() and pool.join()"
+            )
 
     def __enter__(self) -> ServerInterface:
         return self
@@ -771,15 +779,15 @@ class ServerInterface:
                 _on_interrupt(self._session, error, self._started)
             elif error is None:
                 self._finish_executors(aborts=False)
-                _warn_of_unfinished(self._session, self._started)
         finally:
             self.close()
 
-    def _finish_executors(self, *, aborts: bool) -> None:
+    def _finish_executors(self, *, aborts: bool) -> bool:
         if self._has_executors:
             from map_reduce.client.items import dispatch
 
-            dispatch.finish_executors(self._session, aborts=aborts)
+            return dispatch.finish_executors(self._session, aborts=aborts)
+        return False
 
     def _loops(self) -> LoopContext:
         from map_reduce.client.items.context import LoopContext

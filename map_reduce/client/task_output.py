@@ -3,8 +3,8 @@
 Lines have labels for people, and are unchanged in pipes and files. A task can run more than
 once, and then writes the same lines again. So a line is left out if an earlier attempt has
 written the same one at the same position. In a labelled line, numbers can differ, such as times
-and process ids. Lines from a cluster are fetched on request (``client/history/logs.py``).
-Log records go to the script's handlers (``worker_logs.py``).
+and process ids. Lines from a cluster are fetched on request (``client/history/logs.py``), except
+those of a ``Pool``. Log records go to the script's handlers (``worker_logs.py``).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import sys
 import threading
 from array import array
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import nullcontext, suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, TextIO
@@ -27,6 +27,7 @@ from map_reduce.messages import WrittenLine
 
 if TYPE_CHECKING:
     from map_reduce.client.worker_logs import RecordEmitter
+    from map_reduce.session.cluster import Session
 
 log = logging.getLogger(__name__)
 
@@ -102,16 +103,31 @@ def task_label(line: WrittenLine) -> str:
     return f"{stage}{phase} {line.task}{part}"
 
 
+def tell_of_kept_lines(session: Session, job_id: str) -> None:
+    """Say once where printed lines are. A quiet server does so too, as they can be results."""
+    if "kept lines" not in session.notices:
+        from map_reduce.client.formatting import short_id  # late: only clusters keep lines
+
+        session.notices.add("kept lines")
+        with suppress(AttributeError, OSError, ValueError):  # no stream, or a closed one
+            sys.stderr.write(
+                "map-reduce: your functions have printed lines, which stay on the nodes. To see "
+                f"them: map-reduce logs {short_id(job_id)}{session.flags}\n"
+            )
+
+
 class LiveOutput:
-    """Shows the lines of the tasks of a node in this process.
+    """Shows the lines of tasks in this process.
 
     Args:
         to: the stream for labelled lines. None: the stream that the task wrote to, with labels only
             on a terminal and in a notebook.
+        plain_loops: the ids of the loops whose lines get no labels there either.
     """
 
-    def __init__(self, to: TextIO | None) -> None:
+    def __init__(self, to: TextIO | None, plain_loops: Container[str] = ()) -> None:
         self._to = to
+        self._plain_loops = plain_loops
         self._lock = threading.Lock()
         self._labelled = DuplicateLineFilter()
         self._unchanged = DuplicateLineFilter(exact=True)
@@ -120,6 +136,8 @@ class LiveOutput:
 
     def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
         """Show some lines of one attempt, in order."""
+        if job_id in self._plain_loops:  # forks of the script would not import its modules again
+            lines = [line for line in lines if line.phase != "load"]
         for are_records, group in groupby(lines, lambda line: line.record is not None):
             if are_records:
                 self._emit(job_id, [*group])
@@ -150,7 +168,8 @@ class LiveOutput:
 
     def _write(self, stream: TextIO, job_id: str, lines: Sequence[WrittenLine]) -> None:
         is_terminal = hasattr(stream, "isatty") and stream.isatty()
-        if self._to is None and not is_terminal and get_notebook_display() is None:
+        is_for_people = is_terminal or get_notebook_display() is not None
+        if self._to is None and (job_id in self._plain_loops or not is_for_people):
             new = self._unchanged.of(job_id, lines)
             write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
             return

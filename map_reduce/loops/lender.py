@@ -46,6 +46,7 @@ from map_reduce.messages.loops import (
     GetLoopData,
     GetLoopEvents,
     LaneStatus,
+    LinesPrinted,
     LinkCleared,
     LoopCapacity,
     LoopData,
@@ -68,6 +69,7 @@ from map_reduce.messages.work import (
     MapOutput,
     MapWork,
     Outcome,
+    OutputPart,
     StartAttempt,
     WrittenLine,
 )
@@ -93,6 +95,9 @@ CLEARED_LOOPS_MAX, CLEARED_BYTES_MAX = 256, 64 << 20
 EVENTS_BYTES_MAX = 1 << 20
 """A reply ends with the event that exceeds this size."""
 
+INLINE_LINES_BYTES_MAX = 16 << 10
+"""More printed lines wait for the script in a file."""
+
 STORE_HOLD_S, STORE_S_MAX = 1.0, 10.0
 """How long a request of a script, and a node that closes, wait until answers are stored."""
 
@@ -112,6 +117,7 @@ class LenderHooks(NamedTuple):
         open_writer: returns what stores the answers of the loop with this id and these calls.
         open_reader: returns what finds the answers under a key of the cache.
         take_kept: moves a script's upload to a path, and returns whether it was still there.
+        has_unseen: whether the loop with this id has printed lines that the node only keeps.
     """
 
     on_events: Callable[[str], None]
@@ -122,6 +128,7 @@ class LenderHooks(NamedTuple):
     open_writer: Callable[[str, CallWork], AnswerWriter]
     open_reader: Callable[[str], AnswerReader]
     take_kept: Callable[[str, Path], bool] | None = None
+    has_unseen: Callable[[str], bool] = lambda job_id: False
 
 
 class Lender:
@@ -411,6 +418,8 @@ class Lender:
         )
         task = Assignment(order, local, partial(self._on_end, loop, id_), calls=link)
         task.wrote = partial(self._hooks.wrote, loop.job_id)
+        if order.rules.sends_lines:
+            task.wrote = partial(self._send_lines, loop)
         task.made_entry = partial(self._on_entry, loop, id_, journal)
         if journal is not None:
             answer = partial(self._on_answers, loop, journal)
@@ -472,6 +481,21 @@ class Lender:
                 loop.files[name] = path
                 return
         discard_file(path)
+
+    def _send_lines(self, loop: LentLoop, lines: Sequence[WrittenLine]) -> None:
+        """Events keep their order, so the script gets the lines before the attempt's outcome."""
+        data = msgspec.msgpack.encode(lines)
+        if len(data) <= INLINE_LINES_BYTES_MAX:
+            self._add_event(loop, LinesPrinted(OutputPart(len(lines), data, None)))
+            return
+        path = self._name_file()
+        try:
+            path.write_bytes(data)
+        except OSError as error:  # the calls must not count without their lines
+            loop.refusal = No(f"the node could not keep printed lines: {error}")
+        self._keep(loop, path.stem, path)
+        part = OutputPart(len(lines), b"", BlockRef(path.stem, len(data), b""))
+        self._add_event(loop, LinesPrinted(part), [path.stem])
 
     def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, event: LaneAnswers) -> None:
         answers, kept = [*event.answers], []
@@ -539,8 +563,9 @@ class Lender:
         for count, event in enumerate(waiting[:-1], 1):
             size_bytes += len(msgspec.msgpack.encode(event))
             if size_bytes > EVENTS_BYTES_MAX:
-                return LoopEvents(tuple(waiting[:count]))
-        return LoopEvents(tuple(waiting))
+                del waiting[count:]
+                break
+        return LoopEvents(tuple(waiting), self._hooks.has_unseen(loop.job_id))
 
     def _get_data(self, message: GetLoopData) -> Message:
         with self._lock:

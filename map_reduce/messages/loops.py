@@ -15,7 +15,7 @@ from map_reduce.messages.history import PastJob
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.timeline import JobTasks
-from map_reduce.messages.work import AttemptId, Outcome, Rest, StartAttempt
+from map_reduce.messages.work import AttemptId, Outcome, OutputPart, Rest, StartAttempt
 
 DataName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z-]{1,64}\Z")]
 """Names functions, items, an array or results within their loop. Attempts refer to such data as
@@ -112,7 +112,14 @@ class LaneStatus(msgspec.Struct, frozen=True, tag=True, array_like=True):
     status: CallStatus
 
 
-LoopEvent = BatchEnded | BatchShortened | BatchWithdrawn | LaneAnswers | LaneStatus
+class LinesPrinted(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """Lines of an attempt whose rules have ``sends_lines``: a list of ``WrittenLine`` in
+    MessagePack. If they are not inline, their block names data."""
+
+    part: OutputPart
+
+
+LoopEvent = BatchEnded | BatchShortened | BatchWithdrawn | LaneAnswers | LaneStatus | LinesPrinted
 
 
 class LinkCleared(Response, frozen=True):
@@ -158,9 +165,11 @@ class GetLoopEvents(ClientRequest, frozen=True):
 
 
 class LoopEvents(Response, frozen=True):
-    """As many events as fit into a reply, in order."""
+    """As many events as fit into a reply, in order. ``has_printed``: the node keeps lines of the
+    loop that it has neither shown nor sent."""
 
     events: tuple[LoopEvent, ...]
+    has_printed: bool = False
 
 
 class GetLoopData(ClientRequest, frozen=True):

@@ -131,6 +131,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     the numbers of all items that an attempt of a loop has skipped. ``items_lost``: how many other
     items, at least, were discarded with bad records. ``further_items``: how many of the skipped
     records are bad items after the first one of their record or key, which no limit counts.
+    ``has_printed``: a node keeps printed lines that nobody sees without asking.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -149,6 +150,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     left_out: tuple[int, ...] = ()
     items_lost: int = 0
     further_items: int = 0
+    has_printed: bool = False
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

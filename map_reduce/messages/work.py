@@ -363,6 +363,7 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     gpus_per_worker: Count = 0
     avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
     divide_by_time: bool = False
+    sends_lines: bool = False  # printed lines go to the script of the loop, and are not kept
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):

@@ -89,6 +89,7 @@ def open_lending(
         open_writer,
         open_reader,
         None if ring is None else ring.take_kept,
+        printed.has_unseen,
     )
     gpus, folder = len(find_gpus(config.gpus)), workers.scratch.path / "fetched"
     return LendingParts(Lender(workers.pool, gpus, folder, hooks), history, printed, done, changes)

@@ -141,6 +141,8 @@ class Session:
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
         self.notices: set[str] = set()
         """What the user was told about files and problems; nothing is told if ``is_quiet``."""
+        self.plain_loops: set[str] = set()
+        """The ids of the loops whose printed lines count as the script's own output."""
         self._has_told_of_slow_nodes = False
         self.certificate_name = ""
         """The name in this client's certificate, if it has one."""
@@ -531,7 +533,9 @@ class Session:
             self._node.workers.pool.expect(tasks)
 
     def listen(self, listener: Callable[[str, Sequence[WrittenLine]], None]) -> None:
-        """Call ``listener`` with the lines that tasks of a node in this process write, by job."""
+        """Call ``listener`` with the lines that reach this process, by job: all those of its own
+        node, and from a cluster those of ``plain_loops``."""
+        self.show_lines = listener
         if self._node is not None:
             self._node.lending.printed.listener = listener
 

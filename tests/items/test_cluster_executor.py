@@ -241,7 +241,8 @@ def test_the_end_of_the_server_ends_its_executors():
     server = ServerInterface(slots=1, quiet=True)
     pool = server.executor()
     future = pool.submit(signal.pause)
-    server.close()
+    with pytest.warns(MapReduceWarning, match="cancelled calls"):
+        server.close()
     assert not wait([future], 0).not_done
     assert future.cancelled() or isinstance(future.exception(), MapReduceError)
 

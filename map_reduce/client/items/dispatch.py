@@ -108,6 +108,7 @@ class CallDispatcher(BaseDispatcher):
         self._context = context
         self._job = job
         self._workers_max = pool.workers_max
+        self._prints_here = pool.prints_here
         self._go_singly = pool.preparation is not None and bool(pool.preparation.calls_max)
         self._bar = ProgressBar(job.name, context.show_progress)
         self._threads: list[threading.Thread] = []
@@ -132,6 +133,12 @@ class CallDispatcher(BaseDispatcher):
     def has_seen_ctrl_c(self) -> bool:
         """Whether Ctrl-C was pressed after the latest call was added."""
         return interrupts.CTRL_C.count() > self._ctrl_c_count and interrupts.has_default_handler()
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether calls are still to be finished. Each one counts as ended before its caller can
+        have its outcome."""
+        return self._ended < self._added and self._abort_error is None
 
     def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
         """Queue calls. Those of one ``kind`` are expected to take about the same time."""
@@ -260,7 +267,12 @@ class CallDispatcher(BaseDispatcher):
         self.session.check_usable()
         calls = [call for one in batch.ranges for call in one.calls]
         with self._run_lock:
-            run = self._run or LoopRun(self.session, self._job, workers_max=self._workers_max)
+            run = self._run or LoopRun(
+                self.session,
+                self._job,
+                workers_max=self._workers_max,
+                prints_here=self._prints_here,
+            )
             self._run = run
             first = run.items_added
             batch.pacer.note_sent(len(calls), run.add(calls, batch.needs, batch.pacer.item_s))
@@ -338,6 +350,7 @@ class CallDispatcher(BaseDispatcher):
             batch.pacer.note_outcomes(outcomes)
             batch.answered.append(span := (outcomes.first - first, outcomes.end - first))
             batch.missing -= outcomes.end - outcomes.first
+            self._ended += outcomes.end - outcomes.first
             if not batch.missing:
                 del self._running[first]
                 self._can_send.notify()
@@ -348,12 +361,12 @@ class CallDispatcher(BaseDispatcher):
         for calls in batch.select(*span):
             calls.recipient.take(calls.first, values[taken : taken + len(calls.calls)])
             taken += len(calls.calls)
-        self._ended += taken
 
     def _fail(self, ranges: list[CallRange], error: BaseException) -> None:
         for calls in ranges:
+            with self._can_send:
+                self._ended += len(calls.calls)
             calls.fail(error)
-            self._ended += len(calls.calls)
 
 
 def _describe_stop() -> Exception:
@@ -369,13 +382,16 @@ def _describe_skipped(bad: BadRecord | None) -> Exception:
     return kind(f"the call failed: {bad.error}")
 
 
-def finish_executors(session: Session | None = None, *, aborts: bool = False) -> None:
-    """End the executors that were not shut down: those of a session, or all."""
+def finish_executors(session: Session | None = None, *, aborts: bool = False) -> bool:
+    """End the executors that were not shut down: those of a session, or all. Returns whether they
+    had unfinished calls."""
     dispatchers = [one for one in [*_DISPATCHERS] if session in (None, one.session)]
+    had_calls = any(one.has_calls for one in dispatchers)
     for dispatcher in dispatchers:
         (dispatcher.abort if aborts else dispatcher.close)()
     for dispatcher in dispatchers:
         dispatcher.wait()
+    return had_calls
 
 
 def _finish_at_exit() -> None:

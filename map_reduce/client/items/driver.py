@@ -32,7 +32,7 @@ from map_reduce.loops.ledger import ItemOutcomes
 from map_reduce.loops.scheduler import LoopScheduler
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member, distance, identifier_of
-from map_reduce.messages.loops import LoopCapacity, LoopEvent
+from map_reduce.messages.loops import LinesPrinted, LoopCapacity, LoopEvent
 from map_reduce.messages.work import Failure
 from map_reduce.session.cluster import Session
 
@@ -271,7 +271,8 @@ class LoopDriver:
     def _on_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
         if self._links.get(link.member) is link:
             for event in events:
-                self._scheduler.note_event(link.member, event)
+                if not isinstance(event, LinesPrinted):  # the link has shown those
+                    self._scheduler.note_event(link.member, event)
 
     def _on_end(self, link: NodeLink, error: Exception) -> None:
         if isinstance(error, LoopIsOver):

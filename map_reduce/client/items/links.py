@@ -14,10 +14,11 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.client.items.needs import SharedBytes
+from map_reduce.client.task_output import tell_of_kept_lines
 from map_reduce.errors import ClusterError, NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.loops.lender import get_results_block
 from map_reduce.messages import names
-from map_reduce.messages.base import AMOUNT_MAX, Busy, Done, Message
+from map_reduce.messages.base import AMOUNT_MAX, Busy, Done, Message, msgpack_decoder
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import NoJob
 from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers
@@ -29,6 +30,7 @@ from map_reduce.messages.loops import (
     EndLoop,
     GetLoopData,
     GetLoopEvents,
+    LinesPrinted,
     LinkCleared,
     LoopCapacity,
     LoopData,
@@ -43,7 +45,7 @@ from map_reduce.messages.loops import (
 )
 from map_reduce.messages.splits import BlockItems
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
-from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
+from map_reduce.messages.work import MapOutput, MapWork, OutputPart, StartAttempt, WrittenLine
 from map_reduce.session.attendance import Attendance
 from map_reduce.session.cluster import Session
 
@@ -219,15 +221,22 @@ class NodeLink:
         self._listener.note_capacity(self, capacity)
 
     def _fetch_events(self, hold_s: float) -> list[LoopEvent]:
-        """Return the next events, with all results inline."""
+        """Return the next events, with all results inline. Printed lines are shown in this thread,
+        so if the script's output is slow, further lines wait on the node."""
         message = GetLoopEvents(self._job_id, self._number, self._received, self._ordered, hold_s)
-        events = [*self._ask(message, LoopEvents).events]
+        reply = self._ask(message, LoopEvents)
+        if reply.has_printed:
+            self._listener.call_soon(partial(tell_of_kept_lines, self._session, self._job_id))
+        events = [*reply.events]
         for place, event in enumerate(events):
             if isinstance(event, BatchEnded):
                 events[place] = BatchEnded(event.attempt, self._with_results(event.outcome))
             elif isinstance(event, LaneAnswers):
                 answers = map(self._with_result, event.answers)
                 events[place] = replace(event, answers=tuple(answers))
+            elif isinstance(event, LinesPrinted):
+                lines = msgpack_decoder(list[WrittenLine]).decode(self._fetch(event.part))
+                self._session.show_lines(self._job_id, lines)
         self._received += len(events)
         return events
 
@@ -237,16 +246,20 @@ class NodeLink:
         return answer
 
     def _with_results(self, outcome: _Outcome) -> _Outcome:
-        if not isinstance(outcome, MapOutput) or (ref := get_results_block(outcome)) is None:
+        if not isinstance(outcome, MapOutput) or get_results_block(outcome) is None:
             return outcome
         assert outcome.kept is not None
+        part = replace(outcome.kept.part, inline=self._fetch(outcome.kept.part), ref=None)
+        return replace(outcome, kept=replace(outcome.kept, part=part))
+
+    def _fetch(self, part: OutputPart) -> bytes:
+        if (ref := part.ref) is None:
+            return part.inline
         size = min(3 * self._piece_bytes, ref.size_bytes)
-        pieces = [
+        return b"".join(
             self._ask(GetLoopData(self._job_id, ref.name, offset, size), LoopData).data
             for offset in range(0, ref.size_bytes, size)
-        ]
-        part = replace(outcome.kept.part, inline=b"".join(pieces), ref=None)
-        return replace(outcome, kept=replace(outcome.kept, part=part))
+        )
 
 
 class LocalLink(NodeLink):

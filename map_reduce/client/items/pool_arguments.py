@@ -21,11 +21,13 @@ class PoolArguments(NamedTuple):
         preparation: None if they need none.
         handles_ctrl_c: whether the initializer names ``SIGINT``, which is the way to let the calls
             of a standard pool outlast Ctrl-C.
+        prints_here: as for a ``LoopRun``.
     """
 
     workers_max: int | None = None
     preparation: Preparation | None = None
     handles_ctrl_c: bool = False
+    prints_here: bool = False
 
 
 def check_pool_arguments(

@@ -10,28 +10,48 @@ from __future__ import annotations
 
 import inspect
 import itertools
-from collections.abc import Generator, Iterable, Iterator, Sequence
+import weakref
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from types import GeneratorType
 from typing import Any, TypeVar, cast
 
 from map_reduce.client.inputs.items.lengths import count_items, has_exact_length
+from map_reduce.util.user_warnings import prepare_warning
 
 T = TypeVar("T")
 
 _NAME = "server.map (the calls run when you loop over it, as in list(server.map(...)))"
 
+_NEVER_READ = (
+    "this server.map made no calls, because its results were never read. Write "
+    "list(server.map(...)), or use the map of server.pool(), which makes its calls at once"
+)
+
 
 def present_results(
-    results: Iterator[T], iterables: Sequence[Iterable[Any]], *, can_skip: bool
+    results: Generator[T, None, None], iterables: Sequence[Iterable[Any]], *, can_skip: bool
 ) -> Generator[T, None, None]:
     """Return the results as a generator that says in a notebook what it is. It has a length if
     each item is sure to give a result, and the number of items is known."""
     unread = [*iterables]
     generator = _release_at_start(results, unread)
     generator.__qualname__ = _NAME  # type: ignore[attr-defined]
-    if can_skip or not all(map(has_exact_length, iterables)):
+    is_counted = all(map(has_exact_length, iterables))
+    if not is_counted or count_items(iterables):  # zip([], results) rightly reads nothing
+        weakref.finalize(
+            generator, _warn_if_unread, weakref.ref(results), prepare_warning(_NEVER_READ)
+        )
+    if can_skip or not is_counted:
         return generator
     return cast("Generator[T, None, None]", _GeneratorWithLength(generator, unread))
+
+
+def _warn_if_unread(find_results: Callable[[], Any], warn: Callable[[], None]) -> None:
+    """Run when the user's generator is dropped, or at exit. Only that generator holds the results,
+    so they are gone if it was closed."""
+    results = find_results()
+    if results is not None and inspect.getgeneratorstate(results) == inspect.GEN_CREATED:
+        warn()
 
 
 def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:

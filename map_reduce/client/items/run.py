@@ -74,6 +74,8 @@ class LoopRun:
         workers_max: how many batches can run at a time on all nodes together.
         untaken_bytes_max: once this many bytes of outcomes are waiting for :meth:`note_taken`, only
             the items before them are started.
+        prints_here: whether printed lines count as the script's own output. They get no labels,
+            and come from a cluster too.
 
     Attributes:
         latest: the latest update from the loop's scheduler.
@@ -90,6 +92,7 @@ class LoopRun:
         avoided: Collection[Member] = (),
         workers_max: int | None = None,
         untaken_bytes_max: float = math.inf,
+        prints_here: bool = False,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
@@ -103,6 +106,9 @@ class LoopRun:
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
         rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
+        if prints_here:
+            session.plain_loops.add(self.id)
+            rules = replace(rules, sends_lines=not session.is_embedded)
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
         settings = LoopSettings(
             job_id=self.id,

@@ -513,6 +513,11 @@ class Executor:
             return
         outcome = yield from self._store(order, outcome, output, bad_records)
         _delete_files(bad_records)
+        if isinstance(outcome, MapOutput | ReduceOutput) and self._printed.has_unseen(
+            order.attempt.job_id
+        ):
+            tally = msgspec.structs.replace(outcome.tally, has_printed=True)
+            outcome = msgspec.structs.replace(outcome, tally=tally)
         with self._lock:
             self._state.ended(order, outcome)
             was_stopped = order.attempt not in self._state.orders

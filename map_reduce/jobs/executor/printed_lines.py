@@ -40,6 +40,7 @@ class _JobOutput:
         self.first: list[WrittenLine] = []
         self.latest: deque[WrittenLine] = deque()
         self.count = 0
+        self.has_printed = False
         self.first_bytes = self.latest_bytes = 0
 
     @property
@@ -49,6 +50,7 @@ class _JobOutput:
     def add(self, line: WrittenLine) -> None:
         size_bytes = _size_of(line)
         self.count += 1
+        self.has_printed |= line.phase != "load"  # the script's own imports have printed those
         if not self.latest and self.first_bytes + size_bytes <= HALF_BYTES_MAX:
             self.first.append(line)
             self.first_bytes += size_bytes
@@ -102,6 +104,11 @@ class PrintedLines:
                 self._size_bytes -= self._jobs.popitem(last=False)[1].size_bytes
         if self.listener is not None:
             self.listener(job_id, lines)
+
+    def has_unseen(self, job_id: str) -> bool:
+        """Whether a job's functions have printed lines that nobody sees without asking."""
+        job = self._jobs.get(job_id)
+        return self.listener is None and job is not None and job.has_printed
 
     def latest(self, jobs_max: int, lines_max: int) -> list[tuple[str, Sequence[WrittenLine], int]]:
         """For the jobs with the latest output: the job's last lines, and how many it has printed in

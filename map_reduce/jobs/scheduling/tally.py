@@ -61,6 +61,7 @@ class JobTally:
         self._items_lost = 0
         self._errors: Counter[str] = Counter()
         self._total_loss = ""
+        self._has_printed = False
         self._warnings: Warnings = ()
         self._first_to_warn: dict[tuple[str, TaskPosition], Warnings] = {}
         self._names: dict[str, str] = {}  # so that each name is in memory only once
@@ -99,6 +100,7 @@ class JobTally:
         self._items_lost += tally.items_lost
         self._errors.update(dict(tally.errors))
         self._total_loss = self._total_loss or tally.total_loss
+        self._has_printed |= tally.has_printed
         if tally.warnings:
             self._add_warnings((phase, task), tally.warnings)
         if tally.answers is not None:
@@ -182,6 +184,7 @@ class JobTally:
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
             further_items=self.further_items,
+            has_printed=self._has_printed,
         )
 
     def final(self) -> Tally:
