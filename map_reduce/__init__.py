@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from map_reduce import maps, reducers
     from map_reduce.calls import Retry
     from map_reduce.client.handle import JobHandle
+    from map_reduce.client.items.pool import Pool as Pool
     from map_reduce.client.pipeline.collection import Pipeline
     from map_reduce.client.pipeline.handle import PipelineHandle
     from map_reduce.client.server_interface import ServerInterface
@@ -69,9 +70,13 @@ __all__ = [
     "reducers",
 ]
 
+_PUBLIC = [*__all__, "Pool"]
+"""``import *`` omits ``Pool``, because it would replace one that is from ``multiprocessing``."""
+
 _HOMES = {
     "calls": ("Retry",),
     "client.handle": ("JobHandle",),
+    "client.items.pool": ("Pool",),
     "client.server_interface": ("ServerInterface",),
     "counters": ("counter", "origin"),
     "job": ("Cache", "Job", "Options", "Skip"),
@@ -88,7 +93,7 @@ _MODULES = {"maps": "maps", "reducers": "reducers", "certs": "transport.certific
 
 def __getattr__(name: str) -> Any:
     # Import late, because worker processes import this package and need none of these names.
-    if name not in __all__ and name not in _MODULES:
+    if name not in _PUBLIC and name not in _MODULES:
         raise AttributeError(f"module 'map_reduce' has no attribute {name!r}")
     import importlib
 
@@ -99,4 +104,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return __all__
+    return _PUBLIC

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from map_reduce.client.inputs.dataset import Dataset, StoredInput
     from map_reduce.client.items.context import LoopContext
     from map_reduce.client.items.executor import ClusterExecutor
+    from map_reduce.client.items.pool import Pool
     from map_reduce.client.job_control import JobControl
     from map_reduce.client.pipeline import runner
     from map_reduce.client.pipeline.collection import Pipeline
@@ -159,7 +160,13 @@ class ServerInterface:
             self._open_later = partial(open_session, address, certs, slots)
             return
         self._adopt(*open_session(address, certs, slots))
-        if not quiet and not is_imported and sys.stderr is not None:
+        if not quiet and not is_imported:
+            self._announce()
+
+    def _announce(self) -> None:
+        """Say where the work runs, and which problems the cluster has."""
+        self._session.is_quiet = False
+        if sys.stderr is not None:
             print(f"map-reduce: {self.where}", file=sys.stderr)
             if not self._session.is_embedded:
                 from map_reduce.client import health_notice
@@ -485,6 +492,27 @@ class ServerInterface:
         self._session.check_usable()
         self._has_executors = True
         return executor.ClusterExecutor(self._loops(), options, "executor", pool)
+
+    def pool(
+        self,
+        processes: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        maxtasksperchild: int | None = None,
+        *,
+        options: Options | None = None,
+    ) -> Pool:
+        """Return a :class:`map_reduce.Pool` with these arguments that uses this server's workers.
+
+        >>> with server.pool() as pool:
+        ...     pool.starmap(pow, [(2, 3), (3, 2)])
+        [8, 9]
+        """
+        from map_reduce.client.items.pool import Pool
+
+        return Pool(
+            processes, initializer, initargs, maxtasksperchild, server=self, options=options
+        )
 
     def joblib_backend(self, *, options: Options | None = None) -> Any:
         """Return a backend for ``joblib.parallel_config`` that runs joblib's tasks on all workers.

@@ -11,6 +11,8 @@ Before the functions are unpickled, their *code bundle* is loaded, which the cli
     changes        of installed packages, as soon as these are imported      (changes.py)
     comparison     of the variables of an installed command                  (comparison.py)
     state          of the user's modules, as it was in the script            (restoring.py)
+
+A worker of a ``Pool`` loads further bundles. These add what is missing, and change nothing else.
 """
 
 from __future__ import annotations
@@ -105,35 +107,72 @@ def _prepare_process(bundle: CodeBundle) -> None:
     PROCESS.generator_notes = bundle.settings.get("generators", ())
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)
+    PROCESS.lines = {}
+    _serve_sources(bundle)
+
+
+def _prepare_addition(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
+    """Do the same for a further bundle, and return it without the parts that are here already."""
+    for source in bundle.sources:
+        if source.name in kept:  # a module without a file has only the values that were needed
+            namespace = vars(sys.modules[source.name])
+            for name in source.contents.keys() - namespace.keys():
+                namespace[name] = pickle.loads(source.contents[name])
+    sources = [source for source in bundle.sources if source.name not in kept]
+    PROCESS.files = {**PROCESS.files, **{source.name: source.file for source in sources}}
+    # Imports must not undo the settings of the initializer, or add the script's handlers again.
+    settings = {**bundle.settings, **process_settings.capture_settings()}
+    settings["logging"] = bundle.settings["logging"]
+    installed = dict(
+        one for one in bundle.installed.items() if one not in PROCESS.installed_changes
+    )
+    bundle = bundle._replace(sources=sources, settings=settings, installed=installed)
+    _serve_sources(bundle)
+    return bundle
+
+
+def _serve_sources(bundle: CodeBundle) -> None:
     for file, pieces in bundle.lines.items():
-        cache_source_lines(file, _place_lines(pieces))
+        PROCESS.lines.setdefault(file, set()).update(pieces)
+        cache_source_lines(file, _place_lines(sorted(PROCESS.lines[file])))
     if bundle.sources:
         sys.meta_path.insert(0, BundleFinder(bundle.sources))
 
 
 def _load_bundle(bundle: CodeBundle) -> None:
+    kept: set[str] = set()
     try:
-        _prepare_process(bundle)
+        if PROCESS.adds_bundles:
+            kept = PROCESS.files.keys() & sys.modules.keys()
+            bundle = _prepare_addition(bundle, kept)
+        else:
+            _prepare_process(bundle)
     except MemoryError:
         raise
     except Exception as error:
         raise PreparationError(f"a worker could not be prepared for the job: {error!r}") from error
     for name, package in bundle.stand_ins.items():
         install_stand_in(name, package)
-    process_settings.prepare_django(bundle.settings)
+    if not PROCESS.adds_bundles:
+        process_settings.prepare_django(bundle.settings)
     if bundle.sources:
         if (added := bundle.installed.get("builtins")) is not None:  # modules can use these names
             changes.change_installed({"builtins": added})
+        namespaces = {name: vars(sys.modules[name]).copy() for name in kept}
         PROCESS.is_importing = True
         with (
-            process_settings.preserve_randomness(),
+            process_settings.preserve_randomness(has_run_user_code=PROCESS.holds_values),
             process_settings.keeping_shared_files(bundle.settings),
         ):
             for source in bundle.sources:
                 if source.is_loaded:
                     importlib.import_module(source.name)
         PROCESS.is_importing = False
-    process_settings.apply_remaining_settings(bundle.settings)
+        for name, namespace in namespaces.items():  # their state is from after these imports
+            vars(sys.modules[name]).update(namespace)
+    if bundle.sources or not PROCESS.adds_bundles:
+        process_settings.apply_remaining_settings(bundle.settings)
+    PROCESS.installed_changes += bundle.installed.items()
     if (digests := bundle.settings.get("command")) is None:
         changes.change_installed(bundle.installed)
     else:
@@ -146,7 +185,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
         from map_reduce.pickling import restoring
 
         PROCESS.restorer = restoring.Restorer(bundle.state)
-        PROCESS.restorer.restore()
+        PROCESS.restorer.restore(kept)
     for pickled in bundle.rest:
         try:
             rest = pickle.loads(pickled)

@@ -6,16 +6,20 @@ as long as everything else that is done to send them.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import sys
 import types
 import typing
 from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 from map_reduce.pickling import cloudpickle_internals
 from map_reduce.pickling.lazy_imports import read_global
+
+_COPIES: ContextVar[Mapping[int, dict[str, Any]]] = ContextVar("copies of namespaces")
 
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 """Annotations are evaluated on access."""
@@ -56,6 +60,21 @@ def unwrap(function: Any) -> Any:
 def get_static_attribute(kind: type, name: str) -> Any:
     """Return the attribute that the class has, without calling its metaclass."""
     return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+
+
+@contextlib.contextmanager
+def replacing_namespaces(copies: Mapping[int, dict[str, Any]]) -> Iterator[None]:
+    """Let this thread send these copies in place of the namespaces that have these ids."""
+    token = _COPIES.set(copies)
+    try:
+        yield
+    finally:
+        _COPIES.reset(token)
+
+
+def get_sent_globals(namespace: dict[str, Any]) -> dict[str, Any]:
+    """Return the globals that workers get for those of a module."""
+    return _COPIES.get({}).get(id(namespace), namespace)
 
 
 def owning_module(namespace: Mapping[str, Any]) -> types.ModuleType | None:

@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 
     from map_reduce.pickling.log_records import Receivers
 
+_ADDED: list[logging.Handler] = []
+"""The handlers that this worker has made for those of the script."""
+
 _STREAMS = ("stdout", "stderr")
 
 _FORMATTER = "a log formatter"
@@ -196,17 +199,16 @@ def set_logging(settings: Mapping[str, Any]) -> None:
     set_logger = partial(_set_logger, forwards)
     for name, (*description, creator) in settings["loggers"].items():
         if creator:
-            when_imported({creator: partial(set_logger, (), name, *description)})
+            when_imported({creator: partial(set_logger, name, *description)})
             continue
-        added = set_logger((), name, *description)
+        added = set_logger(name, *description)
         package = name.partition(".")[0]
         if added and name != "root" and package not in sys.modules:  # it can add the same handlers
-            when_imported({package: partial(set_logger, added, name, *description)})
+            when_imported({package: partial(set_logger, name, *description)})
 
 
 def _set_logger(
     forwards: bool,
-    former: Sequence[logging.Handler],
     name: str,
     level: int,
     propagates: bool,
@@ -215,11 +217,11 @@ def _set_logger(
     filters: Mapping[str, bytes],
     _: object = None,
 ) -> list[logging.Handler]:
-    """Set up a logger, without these former handlers. Return those that were added."""
+    """Set up a logger, without the handlers of an earlier set-up. Return those that were added."""
     import logging
 
     logger = logging.getLogger(name)
-    removed = [*logger.handlers] if forwards and handlers else former
+    removed = [one for one in logger.handlers if one in _ADDED or (forwards and handlers)]
     for handler in removed:
         logger.removeHandler(handler)
         if isinstance(handler, logging.FileHandler):
@@ -237,6 +239,7 @@ def _set_logger(
         added = [_copy_handler(handler) for handler in wanted if handler.stream in _STREAMS]
     for handler in added:
         logger.addHandler(handler)
+    _ADDED.extend(added)
     return added
 
 

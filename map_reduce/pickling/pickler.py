@@ -40,6 +40,7 @@ from map_reduce.pickling.introspection import (
     HAS_LAZY_ANNOTATIONS,
     dispatch_implementations,
     get_annotations,
+    get_sent_globals,
     globals_in_annotations,
     locate,
     owning_module,
@@ -253,7 +254,7 @@ class Pickler(pickle.Pickler):
         annotations: Mapping[str, Any],
     ) -> dict[str, Any]:
         """Return the globals that have to be sent with a function."""
-        globals_ = function.__globals__
+        globals_ = get_sent_globals(function.__globals__)
         names = global_names(function.__code__)
         used = {name: globals_[name] for name in names if name in globals_}
         return globals_in_annotations(annotations, globals_) | used

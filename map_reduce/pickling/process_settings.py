@@ -192,17 +192,19 @@ def _apply_setting(name: str, wanted: Any, _: object = None) -> None:
 
 
 @contextlib.contextmanager
-def preserve_randomness() -> Iterator[None]:
+def preserve_randomness(*, has_run_user_code: bool = False) -> Iterator[None]:
     """Restore the random generators afterwards, because imported modules can seed them."""
     random = sys.modules.get("random")
     state = None if random is None else random.getstate()
+    numpy_random = sys.modules.get("numpy.random") if has_run_user_code else None
+    numpy_state = None if numpy_random is None else numpy_random.get_state()
     try:
         yield
     finally:
         if (random := sys.modules.get("random")) is not None:
             random.seed() if state is None else random.setstate(state)
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
-            numpy_random.seed()
+            numpy_random.seed() if numpy_state is None else numpy_random.set_state(numpy_state)
 
 
 def _get_decimal() -> tuple[Any, ...] | None:

@@ -65,6 +65,12 @@ class ProcessState:
         """Describes a worker's limits for files, by the ``errno`` that each of them causes."""
         self.holds_values = False
         """Whether a ``per_worker`` function was called here."""
+        self.adds_bundles = False
+        """Whether a code bundle adds to the earlier ones, as in the workers of a ``Pool``."""
+        self.installed_changes: list[tuple[str, Mapping[str, Any]]] = []
+        """The changes that the bundles have made to installed modules."""
+        self.lines: dict[str, set[tuple[int, str]]] = {}
+        """The pieces of source files that they have brought."""
         self.main = types.ModuleType("__main__")
         """The module in which a worker has the objects that the script defines."""
         self.filled: weakref.WeakSet[Any] = weakref.WeakSet()

@@ -307,10 +307,12 @@ def make_function(
 def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None:
     """Set a function's state, once. Existing globals stay: other functions use them, and can have
     changed them since."""
-    if function in PROCESS.filled:
-        return
     state = FunctionState(*fields)
     namespace = function.__globals__
+    if function in PROCESS.filled:
+        if PROCESS.adds_bundles:  # another bundle has kept its later globals to itself
+            aliases.add_globals(namespace, state.uses)
+        return
     aliases.add_globals(namespace, state.uses)
     for name, value in state.slots.items():
         setattr(function, name, value)

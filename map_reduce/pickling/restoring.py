@@ -18,7 +18,7 @@ import pickle
 import sys
 import types
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from map_reduce.pickling import (
@@ -58,14 +58,26 @@ class Restorer:
         self._piece_nodes = {node.piece: number for number, node in enumerate(modules_state.nodes)}
         self._installed: dict[int, Any] = {}
 
-    def restore(self) -> None:
-        """Change the imported modules."""
+    def restore(self, kept: Collection[str] = ()) -> None:
+        """Change the imported modules, except for those in ``kept``."""
         self._installed = state.installed_globals()
         modules = [n for n, node in enumerate(self._nodes) if node.form == state.MODULE]
+        self._keep_modules([number for number in modules if self._nodes[number].detail in kept])
         self._pair(((number,), sys.modules.get(self._nodes[number].detail)) for number in modules)
         self._fill_all()
         for number in self._objects:  # this frees the objects that were replaced
             self._paired.pop(number, None)
+
+    def _keep_modules(self, numbers: list[int]) -> None:
+        """Use the objects of these modules as they are. They only get the values that an earlier
+        bundle has left out, because its functions did not need them."""
+        self._pair(((number,), sys.modules[self._nodes[number].detail]) for number in numbers)
+        self._unfilled.clear()
+        for number in numbers:
+            namespace = vars(self._objects[number])
+            for name, part in self._nodes[number].parts:
+                if type(namespace.get(name)) is unsent.UnsentValue:
+                    namespace[name] = self._get_value(part)
 
     def shared(self, reference: int | PieceReference) -> Any:
         """Return an object that the functions of the job share with the modules."""

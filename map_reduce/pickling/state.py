@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.pickling import objects, ownership
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.introspection import locate
+from map_reduce.pickling.introspection import get_sent_globals, locate
 from map_reduce.pickling.markers import ATOMS
 
 MODULE, CLASS, FUNCTION, DISPATCHER, CELL, INSTANCE, MAPPING, COLLECTION = range(8)
@@ -105,7 +105,8 @@ class ModulesState(NamedTuple):
 def get_entries(form: int, value: Any) -> list[tuple[Any, Any]]:
     """Return the keys and values that an object of this form consists of."""
     if form == MODULE:
-        return [item for item in [*vars(value).items()] if item[0] not in _IMPORT_ATTRIBUTES]
+        items = [*get_sent_globals(vars(value)).items()]
+        return [item for item in items if item[0] not in _IMPORT_ATTRIBUTES]
     if form == CLASS:
         return [*vars(value).items()]
     if form == FUNCTION:

@@ -423,6 +423,10 @@ class Session:
     def _knows_few_members(self) -> bool:
         return len(self.last_members) < FEW_MEMBERS
 
+    def count_slots(self) -> int:
+        """Return the number of slots. An embedded node need not create its ring for that."""
+        return self.capacity()[0] if self._node is None else self._node.workers.pool.slots
+
     def capacity(self) -> tuple[int, dict[Member, float]]:
         """Return the number of worker processes of all nodes, and about how many bytes each node
         owns; both can be a second old."""

@@ -39,7 +39,7 @@ from map_reduce.pickling import (
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.changes import DELETED, encode_change
 from map_reduce.pickling.constants import PROTOCOL
-from map_reduce.pickling.introspection import owning_module
+from map_reduce.pickling.introspection import get_sent_globals, owning_module
 from map_reduce.pickling.module_loader import ENDLESS_IMPORT
 from map_reduce.pickling.ownership import MAIN_NAMES, find_import_site, is_user_module
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
@@ -348,7 +348,7 @@ class BundleBuilder:
         main = vars(sys.modules["__main__"])
         rest = self._earlier_classes(main) if self._chained else []
         self._walk_all()
-        rest += self._pickle_main_globals(main) if self._main_by_name else ()
+        rest += self._pickle_main_globals(get_sent_globals(main)) if self._main_by_name else ()
         # Settings and changes, which follow, also concern packages that only the script uses.
         named = {name for name in self.named_modules if name in sys.modules}
         self.packages = select_packages(named | self._sources.others, self._sources.has)
@@ -630,7 +630,7 @@ class BundleBuilder:
                 id(member): (module, name)
                 for module in reversed(list_own_modules())
                 if module.__name__ not in MAIN_NAMES and sys.modules.get(module.__name__) is module
-                for name, member in [*vars(module).items()]
+                for name, member in [*get_sent_globals(vars(module)).items()]
             }
         location = self._owners.get(id(value))
         if (

@@ -111,7 +111,9 @@ _REDUCERS: Mapping[type, Callable[[Any], Any]] = {
 lock is free there."""
 
 
-_POOLS = {
+_POOLS: Mapping[tuple[str, str], Callable[[Any], Any]] = {
+    # A global such as DEAP's toolbox can hold the pool. Workers get one that is not running.
+    ("map_reduce.client.items.pool", "Pool"): lambda pool: (object.__new__, (type(pool),)),
     ("concurrent.futures.thread", "ThreadPoolExecutor"): _reduce_thread_pool,
     ("concurrent.futures.process", "ProcessPoolExecutor"): _reduce_process_pool,
     ("sqlalchemy.pool.impl", "QueuePool"): _reduce_connection_pool,

@@ -155,7 +155,8 @@ class CallDispatcher(BaseDispatcher):
             if self._has_capacity():
                 self._can_send.notify()
             if not self._threads:
-                interrupts.CTRL_C.watch()
+                if not self.serves_pool:
+                    interrupts.CTRL_C.watch()
                 self._start_s = time.monotonic()
                 for work in (self._send_all, self._receive_all):
                     thread = threading.Thread(target=work, name="map-reduce-executor", daemon=True)
@@ -385,7 +386,11 @@ def _describe_skipped(bad: BadRecord | None) -> Exception:
 def finish_executors(session: Session | None = None, *, aborts: bool = False) -> bool:
     """End the executors that were not shut down: those of a session, or all. Returns whether they
     had unfinished calls."""
-    dispatchers = [one for one in [*_DISPATCHERS] if session in (None, one.session)]
+    dispatchers = [
+        one
+        for one in [*_DISPATCHERS]
+        if (one.session is session if session else not one.serves_pool)
+    ]
     had_calls = any(one.has_calls for one in dispatchers)
     for dispatcher in dispatchers:
         (dispatcher.abort if aborts else dispatcher.close)()

@@ -80,7 +80,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         self._pool = pool = _without_process_settings(pool) if is_inline else pool
         self._create_job = create_job = partial(_create_job, name, options, pool)
         self._packer = CallPacker(
-            partial(_pickle_definitions, context.session, create_job, pool),
+            partial(pickle_definitions, context.session, create_job, pool),
             shares_memmaps=shares_memmaps,
             is_inline=is_inline,
         )
@@ -117,7 +117,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         except MapReduceError as error:
             future.set_exception(error)
         else:
-            self._dispatcher.add(CallRange(FutureRecipient(future), 0, [call]), needs, _kind_of(fn))
+            self._dispatcher.add(CallRange(FutureRecipient(future), 0, [call]), needs, kind_of(fn))
         return future
 
     def map(
@@ -165,7 +165,7 @@ class ClusterExecutor(concurrent.futures.Executor):
     def _queue_calls(
         self, function: SharedFunction, rows: Sequence[tuple[Any, ...]], results: MapRecipient
     ) -> None:
-        first, kind = results.count, _kind_of(function.function)
+        first, kind = results.count, kind_of(function.function)
         results.count += len(rows)
         is_plain = PLAIN_TYPES.issuperset(map(type, chain.from_iterable(rows)))
         for number, row in enumerate(rows[:1] if is_plain else rows, first):
@@ -273,11 +273,16 @@ def _create_job(name: str, options: Options, pool: PoolArguments, definitions: D
         from map_reduce.workers.preparation import PreparedCalls
 
         function = PreparedCalls(function, pool.preparation)
+    return create_loop_job(name, options, function)
+
+
+def create_loop_job(name: str, options: Options, function: Callable[[Any], Any]) -> Job:
+    """Return the job of a loop whose items are calls, which this function makes."""
     loop = LoopFunction(function, StepLabel(1, "submit()"))
     return Job(loop, loop, None, name, options)
 
 
-def _pickle_definitions(
+def pickle_definitions(
     session: Session,
     create_job: Callable[[Definitions], Job],
     pool: PoolArguments,
@@ -303,7 +308,7 @@ def _check_picklable(function: Callable[..., Any], name: str) -> None:
         raise FunctionError(f"{name}{str(error).removeprefix('map')}") from error.__cause__
 
 
-def _kind_of(function: Any) -> str:
+def kind_of(function: Any) -> str:
     """Return a name that calls of about the same length share."""
     function = function.func if isinstance(function, partial) else function
     return str(getattr(function, "__qualname__", type(function)))

@@ -124,7 +124,7 @@ class CallPacker:
             self._call_pickler = _MemmapSharingPickler
         self._pickle_code = pickle_code
         self._lock = threading.Lock()
-        self._bundles: dict[Hashable, _CallBundle] = {}  # by the first definition of their calls
+        self._bundles: dict[Hashable, CallBundle] = {}  # by the first definition of their calls
         self._shared: weakref.WeakValueDictionary[Hashable, SharedBytes]
         self._shared = weakref.WeakValueDictionary()
         self._latest: tuple[SharedBytes, ...] = ()  # kept, although their calls may have ended
@@ -224,26 +224,29 @@ class CallPacker:
         self._shared[sample] = known
         return known
 
-    def _find_bundle(self, needed: Definitions, function: object) -> _CallBundle:
+    def _find_bundle(self, needed: Definitions, function: object) -> CallBundle:
         first = next(iter(needed), None)
         bundle = self._bundles.pop(first, None)
         if bundle is None or not bundle.serves(needed):
             if bundle is not None and len(bundle.definitions) < DEFINITIONS_MAX:
                 needed = {**bundle.definitions, **needed}
-            bundle = _CallBundle(needed, self._pickle_code(needed, function))
+            bundle = self._create_bundle(needed, function)
         self._bundles[first] = bundle
         if len(self._bundles) > BUNDLES_MAX:
             del self._bundles[next(iter(self._bundles))]
         return bundle
 
+    def _create_bundle(self, needed: Definitions, function: object) -> CallBundle:
+        return CallBundle(needed, self._pickle_code(needed, function))
 
-class _CallBundle:
+
+class CallBundle:
     """Pickled definitions, and the values that the globals of their functions had then."""
 
     def __init__(self, definitions: Definitions, code: CodeBytes) -> None:
         self.definitions = definitions
         self.code = code
-        self._globals = [
+        self.globals = [
             (function.__globals__, name, function.__globals__.get(name))
             for value in definitions.values()
             for function in (value, getattr(value, "__wrapped__", None))
@@ -253,7 +256,7 @@ class _CallBundle:
 
     def serves(self, needed: Definitions) -> bool:
         return needed.keys() <= self.definitions.keys() and all(
-            namespace.get(name) is value for namespace, name, value in self._globals
+            namespace.get(name) is value for namespace, name, value in self.globals
         )
 
 

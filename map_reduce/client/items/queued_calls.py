@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent import futures
@@ -21,7 +22,14 @@ class BaseDispatcher:
     """Takes the calls of an executor until it is closed or broken."""
 
     is_open = True
+    serves_pool = False
+    """A ``Pool`` ends its calls by itself, at Ctrl-C and when the script exits."""
+    _threads: Sequence[threading.Thread] = ()
     _broken: futures.BrokenExecutor | None = None
+
+    @property
+    def owns_this_thread(self) -> bool:
+        return threading.current_thread() in self._threads
 
     def check_open(self) -> None:
         if self._broken is not None:
@@ -79,7 +87,7 @@ class FutureRecipient:
         self._future.set_running_or_notify_cancel()  # wakes those who wait for it
 
     def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
-        value, is_error = _open_outcome(outcomes[0])
+        value, is_error = open_outcome(outcomes[0])
         if is_error:
             self._future.set_exception(value)
         else:
@@ -140,13 +148,13 @@ class MapRecipient:
 
 
 def _get_result(outcome: CallOutcome | BaseException) -> Any:
-    value, is_error = _open_outcome(outcome)
+    value, is_error = open_outcome(outcome)
     if is_error:
         raise value
     return value
 
 
-def _open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
+def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
     """Return the result or the exception of a call, and whether it is an exception."""
     if type(outcome) is not tuple:
         return outcome, isinstance(outcome, BaseException)

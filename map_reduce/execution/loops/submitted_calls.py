@@ -27,6 +27,8 @@ from map_reduce.util.running_task import running_task
 
 PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))
 
+UNPICKLABLE_RESULT = "the result of the call cannot be pickled"
+
 Buffers = list[Any]
 """The buffers of a pickle, or the names of their files. See also :func:`with_submit_time`."""
 
@@ -101,7 +103,7 @@ def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOut
     try:
         return pickling.dumps(result), ""
     except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
-        return _failed(error, "the result of the call cannot be pickled")
+        return _failed(error, UNPICKLABLE_RESULT)
 
 
 def _load_call(

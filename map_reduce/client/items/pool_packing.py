@@ -1,0 +1,103 @@
+"""Packs the calls of a ``Pool``, so that one set of workers can make them all.
+
+A worker belongs to the code bundle that it has started with. So all calls name the same one, which
+has only the initializer. The bundle of a call's own function is its first shared file, and the
+worker adds it to those that it has (``workers/pool_calls.py``).
+
+A function that the script had when the pool was made gets the globals of that moment, as after a
+fork. The standard pool cannot call lambdas or later functions. These get the script's present
+globals, because a lambda in a loop must see the loop's variable.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from multiprocessing.pool import Pool
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.items.executor import create_loop_job, pickle_definitions
+from map_reduce.client.items.needs import ItemNeeds, SharedBytes
+from map_reduce.client.items.packing import CallBundle, CallPacker, Definitions
+from map_reduce.client.items.pool_arguments import PoolArguments
+from map_reduce.execution.loops.submitted_calls import run_call
+from map_reduce.job import Job, Options
+from map_reduce.pickling.introspection import replacing_namespaces
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.bundle import list_own_modules
+from map_reduce.shipping.used_names import MISSING
+from map_reduce.workers.pool_calls import PoolCalls, append_note
+
+
+class PoolPacker(CallPacker):
+    """Notes the globals, and pickles the initializer at once. Raises FunctionError."""
+
+    def __init__(self, session: Session, options: Options, pool: PoolArguments) -> None:
+        wrap = partial(_create_added_job, options)
+        super().__init__(partial(pickle_definitions, session, wrap, PoolArguments()))
+        assert pool.preparation is not None
+        calls = PoolCalls(pool.preparation)
+        self.job = create_loop_job("Pool", options, calls)
+        # Workers must not watch their generators and advise ``seed=``, which a pool does not have.
+        unwatched = create_loop_job("Pool", replace(options, seed=0), calls)
+        self._code = pickle_definitions(session, lambda _: unwatched, pool, {}, None)
+        self._main = vars(sys.modules["__main__"])
+        namespaces = (self._main, *map(vars, list_own_modules()))
+        self._earlier = {id(namespace): _without_pools(namespace) for namespace in namespaces}
+
+    def _find_needs(
+        self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
+    ) -> ItemNeeds:
+        is_first = not self._bundles
+        own = super()._find_needs(definitions, function, shared)
+        if is_first and own.code.imports:  # so that a node imports them once for all its workers
+            self._code.imports = own.code.imports
+        return ItemNeeds(self._code, (own.code, *own.shared))
+
+    def _create_bundle(self, needed: Definitions, function: object) -> CallBundle:
+        present = _WatchedNamespace(self._main)
+        earlier = self._earlier[id(self._main)]
+        later = {
+            name: value
+            for name, value in present.items()
+            if earlier.get(name, MISSING) is not value
+        }
+        is_later = any(
+            type(token) is tuple  # a lambda or an inner function
+            or later.get(getattr(value, "__qualname__", "")) is value
+            for token, value in needed.items()
+        )
+        with replacing_namespaces(
+            self._earlier | {id(self._main): present if is_later else earlier}
+        ):
+            bundle = super()._create_bundle(needed, function)
+        bundle.globals = [(self._main, name, present.get(name)) for name in present.wanted]
+        bundle.code.data = append_note(
+            bundle.code.data, [*later] if is_later else [], bundle.code.secrets
+        )
+        return bundle
+
+
+class _WatchedNamespace(dict[str, Any]):
+    """A copy of globals that notes the names which the pickler looks for."""
+
+    def __init__(self, namespace: dict[str, Any]) -> None:
+        super().__init__(namespace)
+        self.wanted: set[Any] = set()
+
+    def __contains__(self, name: object) -> bool:
+        self.wanted.add(name)
+        return super().__contains__(name)
+
+
+def _without_pools(namespace: dict[str, Any]) -> dict[str, Any]:
+    """With ``pool = Pool()`` in a loop, each pool would otherwise keep the previous one running."""
+    return {
+        name: value for name, value in [*namespace.items()] if not issubclass(type(value), Pool)
+    }
+
+
+def _create_added_job(options: Options, definitions: Definitions) -> Job:
+    return Job(partial(run_call, definitions), max, options=options)

@@ -1,0 +1,90 @@
+"""Makes the calls of a ``Pool`` in a worker, which serves all functions of that pool.
+
+The worker loads the code bundle of a function at its first call (``client/items/pool_packing.py``).
+That only adds the globals and modules that are missing, so the work of the initializer and of
+earlier calls stays. *Later* globals, to which the script has assigned after it made the pool,
+belong to their bundle. They are in ``__main__`` only during its calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import pickle
+from collections.abc import Callable, Iterator
+
+from map_reduce.errors import FunctionError
+from map_reduce.execution.functions import load_functions
+from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall
+from map_reduce.pickling import buffers
+from map_reduce.pickling.process_state import PROCESS
+from map_reduce.util.environment import Secrets, receive_secrets
+from map_reduce.util.running_task import running_task
+from map_reduce.workers.preparation import Preparation, PreparedCalls
+
+BUNDLES_MAX = 32
+
+_LENGTH_BYTES = 4
+
+
+def append_note(bundle: bytes, later: list[str], secrets: Secrets) -> bytes:
+    """Add what a worker must know before it loads a bundle. Unpickling never gets that far."""
+    note = pickle.dumps((later, secrets))
+    return b"".join((bundle, note, len(note).to_bytes(_LENGTH_BYTES, "little")))
+
+
+class PoolCalls(PreparedCalls):
+    """The function of a pool's loop."""
+
+    def __init__(self, preparation: Preparation) -> None:
+        super().__init__(_run_call, preparation)
+
+    def __call__(self, call: PackedCall) -> CallOutcome:
+        try:  # before the initializer, since imports could undo its work
+            bundle = _load_bundle(next(iter(running_task().shared_files)))
+        except FunctionError as error:  # the other functions of the pool can still run
+            return pickle.dumps(error), str(error)
+        return super().__call__((bundle, call))
+
+
+class _AddedBundle:
+    """The loaded bundle of the shared file with this name. Raises FunctionError."""
+
+    def __init__(self, name: str) -> None:
+        path = running_task().shared_files[name]
+        data = buffers.map_file(path)
+        start = -_LENGTH_BYTES - int.from_bytes(data[-_LENGTH_BYTES:], "little")
+        self._names, secrets = pickle.loads(data[start:])
+        self._later: dict[str, object] = {}
+        receive_secrets(secrets)
+        PROCESS.adds_bundles = True
+        packed = buffers.map_packed(path)
+        pickled, own_buffers = (data, []) if packed is None else buffers.unpack(packed)
+        with self.using_later_globals():
+            self.run_call: Callable[..., CallOutcome] = load_functions(
+                pickled, PROCESS.memory_mb_max, own_buffers
+            ).map
+        self._names = [*self._later]
+
+    @contextlib.contextmanager
+    def using_later_globals(self) -> Iterator[None]:
+        hidden = self._exchange(self._later)
+        try:
+            yield
+        finally:
+            self._later = self._exchange(hidden)
+
+    def _exchange(self, values: dict[str, object]) -> dict[str, object]:
+        main = vars(PROCESS.main)
+        former = {name: main.pop(name) for name in self._names if name in main}
+        main.update(values)
+        return former
+
+
+_load_bundle = functools.lru_cache(BUNDLES_MAX)(_AddedBundle)
+
+
+def _run_call(pair: tuple[_AddedBundle, PackedCall]) -> CallOutcome:
+    bundle, call = pair
+    with bundle.using_later_globals():
+        return bundle.run_call(call)

@@ -1,0 +1,300 @@
+"""``Pool`` does what programs expect of the standard class."""
+
+import gc
+import itertools
+import multiprocessing
+import os
+import queue
+import subprocess
+import sys
+import textwrap
+import threading
+from multiprocessing.pool import MaybeEncodingError, RemoteTraceback
+
+import psutil
+import pytest
+from waiting import eventually, hang
+
+from map_reduce import Pool, ServerInterface
+from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning, WorkerDiedError
+
+
+@pytest.fixture
+def pool(server):
+    with server.pool() as pool:
+        yield pool
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Run a script with some modules beside it, and return the lines that it has printed."""
+
+    def run(script, **modules):
+        for name, text in {"script": script, **modules}.items():
+            (tmp_path / f"{name}.py").write_text(textwrap.dedent(text))
+        done = subprocess.run(
+            [sys.executable, "script.py"],
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            timeout=100,
+            check=False,
+        )
+        assert (done.returncode, done.stderr) == (0, "")
+        return done.stdout.splitlines()
+
+    return run
+
+
+def test_the_methods_give_the_standard_results(pool):
+    assert pool._processes == len(pool._pool) == 2
+    assert pool.map(len, [(1, 2), ()], 1) == [2, 0]
+    assert pool.starmap(pow, zip([2, 3], [3, 2], strict=True)) == [8, 9]
+    assert pool.apply(func=int, args=["11"], kwds={"base": 2}) == 3
+    assert sorted(pool.imap_unordered(abs, range(-5, 0), 2)) == [1, 2, 3, 4, 5]
+
+
+def test_an_inline_pool_calls_in_the_script():
+    with ServerInterface("inline", quiet=True) as server, server.pool(4) as pool:
+        assert pool.apply(os.getpid) == os.getpid()
+        assert [*pool.imap(abs, [-1, -2])] == pool.map(abs, [-1, -2]) == [1, 2]
+
+
+def test_imap_goes_on_after_an_error(pool):
+    results = pool.imap(int, "x2")
+    with pytest.raises(ValueError, match="invalid literal") as caught:
+        next(results)
+    assert type(caught.value.__cause__) is RemoteTraceback
+    assert [*results] == [2]
+
+
+def test_close_lets_calls_and_lazy_input_go_on_and_join_waits_for_callbacks(pool, gate):
+    items = queue.SimpleQueue()
+    called = []
+    result = pool.apply_async(gate.waiter(), callback=called.append)
+    results = pool.imap(abs, iter(items.get, None))
+    pool.close()
+    with pytest.raises(multiprocessing.TimeoutError):
+        result.get(0)
+    items.put(-1)
+    assert next(results) == 1
+    items.put(None)
+    gate.open()
+    pool.join()
+    assert called == [True]
+
+
+def test_imap_reads_only_a_few_large_items_ahead(pool):
+    numbers = itertools.count()
+    items = ((number, bytes(2 << 20)) for number in numbers)
+    results = pool.imap(lambda item: item[0] and hang(), items)
+    assert next(results) == 0
+    pool.terminate()
+    assert next(numbers) < 10
+
+
+def test_a_callback_can_terminate_the_running_calls(server, gate):
+    path = gate.path
+    with server.pool() as pool:
+        stuck = pool.apply_async(lambda: path.write_text(str(os.getpid())) and hang())
+        pid = int(eventually(lambda: path.exists() and path.read_text()))
+        pool.apply_async(int, callback=lambda _: pool.terminate()).get()
+        pool.join()
+        eventually(lambda: not psutil.pid_exists(pid))
+    assert not stuck.ready()
+
+
+class Unloadable:
+    def __reduce__(self):
+        return int, ("x",)
+
+
+@pytest.mark.long
+def test_a_failure_concerns_only_its_own_result(pool, capsys):
+    with pytest.raises(InputTypeError):
+        pool.apply(id, [multiprocessing.Lock()])
+    with pytest.raises(MaybeEncodingError):
+        pool.apply(threading.Lock)
+    with pytest.raises(FunctionError, match="cannot be unpickled"):
+        pool.apply(eval("lambda: value", {"value": Unloadable()}))
+    with pytest.raises(WorkerDiedError):
+        pool.apply(os._exit, [1])
+    with pytest.raises(ZeroDivisionError):
+        pool.map_async(abs, [1], callback=lambda _: 1 / 0).get()
+    assert "ZeroDivisionError" in capsys.readouterr().err
+    assert pool.apply(abs, [-1]) == 1
+
+
+def test_a_failing_initializer_ends_an_endless_imap(server):
+    with server.pool(1, int, ["x"]) as pool:
+        results = pool.imap(abs, itertools.count())
+        with pytest.raises(RuntimeError, match="the initializer failed"):
+            next(results)
+        pool.close()
+        pool.join()
+
+
+def test_maxtasksperchild_counts_chunks(server):
+    with server.pool(1, maxtasksperchild=2) as pool:
+        pids = pool.map(lambda _: os.getpid(), range(12), 3)
+    assert [len([*same]) for _, same in itertools.groupby(pids)] == [6, 6]
+
+
+def test_more_processes_than_slots_cause_a_warning(server):
+    with pytest.warns(MapReduceWarning, match="only 2 of the pool's 3"):
+        server.pool(3).terminate()
+
+
+@pytest.mark.long
+def test_calls_can_wait_for_each_other_after_quick_ones(tmp_path):
+    def meet(name):
+        if name:
+            (tmp_path / name).touch()
+            eventually(lambda: len([*tmp_path.iterdir()]) == 6)
+
+    with Pool(6) as pool:
+        pool.map(meet, [""] * 500, 1)
+        pool.map(meet, "abcdef")
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:unclosed running")
+def test_a_dropped_pool_finishes_its_calls_and_ends_its_workers():
+    pid = Pool(1).apply_async(os.getpid).get()
+    eventually(lambda: gc.collect() >= 0 and not psutil.pid_exists(pid))
+
+
+@pytest.mark.long
+def test_a_pool_keeps_no_earlier_pool_and_no_globals_after_its_end(run):
+    script = """
+        import gc, weakref
+        from map_reduce import Pool
+
+        data = set()
+        pool = Pool(1)
+        references = weakref.ref(pool), weakref.ref(data)
+        pool.terminate()
+        pool = Pool(1)
+        print(references[0]())
+        del data
+        pool.terminate()
+        gc.collect()
+        print(references[1]())
+    """
+    assert run(script) == ["None", "None"]
+
+
+@pytest.mark.long
+def test_a_later_import_keeps_the_seed_of_the_initializer(run):
+    script = """
+        import numpy, other
+        from map_reduce import Pool
+
+        numpy.random.seed(1)
+        with Pool(1, lambda: numpy.random.seed(2)) as pool:
+            drawn = [pool.apply(lambda: numpy.random.rand()), pool.apply(other.draw)]
+        print(drawn == [*numpy.random.RandomState(2).rand(2)])
+    """
+    assert run(script, other="import numpy\ndef draw(): return numpy.random.rand()") == ["True"]
+
+
+@pytest.mark.long
+def test_all_functions_share_the_workers_and_the_globals_of_the_start(run):
+    script = """
+        import decimal, functools, sys
+        import first, second
+        from map_reduce import Pool
+
+        def start():
+            global seen
+            seen = ["started"]
+            decimal.getcontext().prec = 3
+            first.start()
+
+        def note(text):
+            seen.append(text)
+
+        def report():
+            return seen, factor, len(tools)
+
+        seen, tools = None, []
+        factor = second.factor = 1
+        first.large = bytes(17 << 20)
+        with Pool(1, start) as pool:
+            tools.append(functools.partial(pool.map))
+            for factor in 2, 3:
+                print(pool.apply(lambda: report()))
+            second.factor = None
+            pool.apply(note, ["noted"])
+            print(pool.apply(report))
+            print(pool.apply(second.report))
+            print(pool.apply(lambda: str(decimal.Decimal(1) / 3)))
+            for text in "ab":  # as in a notebook
+                exec(f"def helper(): return {text!r}")
+                if text == "a":
+                    def later(): return helper(), len(seen)
+                print(pool.apply(later))
+            pool.apply(print, ["printed"])
+    """
+    first = """
+        calls, large = [], None
+        def start():
+            calls.append("started")
+    """
+    second = """
+        import decimal, first
+        decimal.getcontext().prec = 9
+        first.calls = calls = []
+        def report():
+            return calls, calls is first.calls, factor, len(first.large) >> 20
+    """
+    assert run(script, first=first, second=second) == [
+        "(['started'], 2, 1)",
+        "(['started'], 3, 1)",
+        "(['started', 'noted'], 1, 1)",
+        "(['started'], True, 1, 17)",
+        "0.333",
+        "('a', 2)",
+        "('b', 2)",
+        "printed",
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.posix
+def test_nested_pools_ctrl_c_and_the_end_of_the_script(run):
+    script = """
+        import os, signal, threading, time
+        from map_reduce import Pool
+
+        def nested():
+            with Pool(2) as inner:
+                return inner.map(abs, [-1, -2])
+
+        def interrupt(pid):
+            os.kill(pid, signal.SIGINT)
+            time.sleep(1000)
+
+        def outlive_the_script():
+            threading.main_thread().join()
+            print(owner.pool.apply(abs, [-3]))
+
+        class Owner:
+            def __del__(self):
+                self.pool.close()
+                self.pool.join()
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        try:
+            with Pool(1) as pool:
+                print(pool.apply(nested))
+                pool.apply(interrupt, [os.getpid()])
+        except KeyboardInterrupt:
+            pool.join()
+            print("interrupted")
+        owner = Owner()
+        owner.pool = Pool(2)
+        owner.pool.apply_async(time.sleep, [1000])
+        threading.Thread(target=outlive_the_script).start()
+    """
+    assert run(script) == ["[1, 2]", "interrupted", "3"]

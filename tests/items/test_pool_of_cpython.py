@@ -1,0 +1,36 @@
+"""Runs the tests of ``multiprocessing.Pool`` that come with this interpreter on our class."""
+
+import multiprocessing
+import unittest
+
+import pytest
+
+from map_reduce import Pool
+
+pytestmark = pytest.mark.long
+
+DIFFERENCES = {
+    "test_map_unplicklable": "InputTypeError",
+    "test_unpickleable_result": "MaybeEncodingError not raised",  # the result is a lambda
+    "test_pool_worker_lifetime": "no attribute 'pid'",
+}
+"""The tests that must fail, each with a part of its error. docs/reference/pool.md lists them."""
+
+
+def test_only_the_listed_differences_fail(monkeypatch):
+    theirs = pytest.importorskip(
+        "test._test_multiprocessing", reason="the standard pool of this Python comes without tests"
+    )
+    monkeypatch.setattr(multiprocessing, "Pool", Pool)
+    suite = unittest.TestSuite()
+    for tests in theirs._TestPool, theirs._TestPoolWorkerErrors, theirs._TestPoolWorkerLifetime:
+        case = type(tests.__name__, (tests, unittest.TestCase), {"TYPE": "processes", "Pool": Pool})
+        suite.addTests(unittest.defaultTestLoader.loadTestsFromTestCase(case))
+    outcome = suite.run(unittest.TestResult())
+    failed = {
+        test.id().rpartition(".")[2]: text for test, text in outcome.errors + outcome.failures
+    }
+    assert failed.keys() == DIFFERENCES.keys(), "\n".join(failed.values())
+    for name, text in DIFFERENCES.items():
+        assert text in failed[name]
+    assert outcome.testsRun - len(outcome.skipped) > 25
