@@ -260,7 +260,7 @@ prepare() {
             ci)
                 all='core certs test dev browser docs dask ci'
                 install_package requirements-dev.txt "and what checks it" \
-                    --editable '.[test,dev,audit,browser,docs,dask,joblib-test,clients-test]'
+                    --editable '.[test,dev,audit,browser,docs,dask,joblib-test,pool-test,clients-test]'
                 ;;
         esac
         for has in $all; do

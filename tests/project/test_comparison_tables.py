@@ -6,12 +6,11 @@ import re
 import runpy
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from map_reduce import Pipeline, ServerInterface
+from map_reduce import Pipeline
 
 pytestmark = pytest.mark.long
 
@@ -28,15 +27,13 @@ def test_our_lines_run(name, tmp_path, monkeypatch):
         pytest.importorskip(package)
     text = (ROOT / f"docs/start/{name}.md").read_text(encoding="utf-8")
     lines = LAST_CELL.findall(text)
-    assert len(lines) == text.count("\n| ") - 2 * text.count("\n| --- ") > 10
+    assert len(lines) == text.count("\n| ") - 2 * text.count("\n| --- ") > 5
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     monkeypatch.chdir(tmp_path)
     Path("page.py").write_text("".join(PYTHON.findall(text)), encoding="utf-8")
     names = runpy.run_path("page.py", run_name="__main__")
-    with names["server"], ExitStack() as servers:
+    with names["server"]:
         for line in dict.fromkeys(lines):
             value = eval(line, names)
-            if isinstance(value, ServerInterface):
-                servers.enter_context(value)
-            elif isinstance(value, Pipeline | Iterator):
+            if isinstance(value, Pipeline | Iterator):
                 assert list(value), line

@@ -76,7 +76,7 @@ def arguments(function):
 def public_names(module):
     names = getattr(module, "__all__", None)
     if names is not None:
-        return names
+        return getattr(module, "_PUBLIC", names)
     return [
         name
         for name, value in vars(module).items()
