@@ -34,7 +34,7 @@ def test_a_pool_prints_the_exact_bytes_before_each_result(
         os.write(2, b"done\n")
         return 1 / len(data)
 
-    with (remote if is_remote else server).pool(2) as pool:
+    with (remote if is_remote else server).pool(1) as pool:
         capsysbinary.readouterr()
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
         for data in (b"a\n", b"a\n", b"\xff\r\nno end", b"x" * MESSAGE_BYTES_MAX, b"a\n" * 9000):
