@@ -23,6 +23,7 @@ from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
+from map_reduce.pickling.cloudpickle_internals import find_lasting_classes
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.pickling.module_loader import find_endless_import
 from map_reduce.util.environment import known_secrets, receive_secrets
@@ -136,6 +137,8 @@ def load_functions(
         ) from None
     if not isinstance(loaded, tuple) or not 3 <= len(loaded) <= len(JobFunctions._fields):
         raise FunctionError("the functions of the job are not (map, reduce, combine, …)")
+    if PROCESS.is_worker:
+        PROCESS.script_classes |= find_lasting_classes().intersection(PROCESS.filled)
     if PROCESS.generator_notes:
         from map_reduce.execution import draws
 

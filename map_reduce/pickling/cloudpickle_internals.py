@@ -48,7 +48,19 @@ def find_tracked(identifier: str) -> Any:
 
 
 def list_tracked() -> list[Any]:
-    return [*load_cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_CLASS]
+    if "cloudpickle" not in sys.modules:
+        return []
+    with load_cloudpickle()._DYNAMIC_CLASS_TRACKER_LOCK:
+        return [*load_cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_CLASS]
+
+
+def find_lasting_classes() -> set[type]:
+    """Return the tracked classes, except those of which a function makes one in each call."""
+    return {
+        cls
+        for cls in list_tracked()
+        if isinstance(cls, type) and "<locals>" not in cls.__qualname__
+    }
 
 
 def is_builtin_type(cls: type) -> bool:

@@ -75,6 +75,8 @@ class ProcessState:
         """The module in which a worker has the objects that the script defines."""
         self.filled: weakref.WeakSet[Any] = weakref.WeakSet()
         """Functions and classes that were sent by value and are complete."""
+        self.script_classes: set[type] = set()
+        """Those classes of them that came with the job's functions (``call_results.py``)."""
         self.kept_alive: list[Any] = []
         """Objects that the script keeps alive, to which its functions have weak references."""
         self.generator_notes: Sequence[str] = ()

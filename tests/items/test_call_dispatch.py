@@ -143,6 +143,19 @@ def test_the_results_of_a_map_come_in_order_up_to_a_crash(pool):
     assert got == [*range(12)]
 
 
+@pytest.mark.parametrize(("waits_for_all", "sizes"), [(True, [3, 3]), (False, [3, 1, 1, 1])])
+def test_the_last_calls_share_a_batch_only_if_they_are_awaited_together(pool, waits_for_all, sizes):
+    eventually(pool.submit("keeps the sender waiting").running)
+    maps = MapRecipient(), MapRecipient()
+    for results in maps:
+        results.count = 3
+        results.waits_for_all = waits_for_all
+        pool.add(results, range(3))
+    pool.open()
+    assert [[*results.results(None)] for results in maps] == [[0, 1, 2]] * 2
+    assert [*map(len, pool.batches[1:])] == sizes
+
+
 def test_a_cancelled_call_is_not_sent_and_shifts_no_result(pool):
     futures = [*map(pool.submit, range(40))]
     assert futures[30].cancel()

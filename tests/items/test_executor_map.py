@@ -1,7 +1,9 @@
 """``executor.map`` sends its calls in batches, and each still behaves as a call of its own."""
 
+import gc
 import os
 import threading
+from collections import namedtuple
 from concurrent import futures
 from functools import partial
 
@@ -31,6 +33,24 @@ def test_plain_and_other_arguments_and_results(pool):
     assert [*pool.map(lambda item: item, items)] == items
     assert [*pool.map(lambda item: item, iter(items))] == items
     assert [*pool.map(abs, [])] == []
+
+
+def test_a_class_of_the_script_does_not_travel_back_with_its_objects(pool):
+    kind = namedtuple("Box", "number")
+
+    def wrap(number):
+        kind.lock = threading.Lock()  # its definition could not be pickled
+        return kind(number)
+
+    assert [*map(type, pool.map(wrap, range(3)))] == [kind] * 3
+
+
+def test_results_can_be_read_after_the_script_has_dropped_their_class(server):
+    with server.executor() as executor:
+        results = executor.map(namedtuple("Box", "number"), range(3))
+    del executor
+    eventually(lambda: not gc.collect())
+    assert [box.number for box in results] == [0, 1, 2]
 
 
 def test_each_call_has_its_own_copy_of_the_function_and_the_arguments(pool):

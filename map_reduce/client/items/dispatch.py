@@ -66,6 +66,7 @@ class _CallQueue:
     def __init__(self) -> None:
         self.ranges: deque[tuple[int, CallRange, ItemNeeds]] = deque()
         self.calls = 0
+        self.shares: list[int] = []  # of the next batches: equal, so that their slots end together
 
 
 class _SentCalls:
@@ -232,6 +233,9 @@ class CallDispatcher(BaseDispatcher):
         if first.recipient.takes_long_batches:
             batch_s = choose_batch_s(time.monotonic() - self._busy_since_s)
         share = queue.calls // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
+        if first.recipient.waits_for_all:
+            queue.shares = queue.shares or [pacer.share(queue.calls, self._slots)] * self._slots
+            share = queue.shares.pop()
         capacity = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
         capacity, ranges, size_bytes = 1 if self._go_singly else capacity, list[CallRange](), 0
         end = self._added
@@ -241,6 +245,11 @@ class CallDispatcher(BaseDispatcher):
         while (
             capacity and queue.ranges and queue.ranges[0][2] == needs and queue.ranges[0][0] < end
         ):
+            if (
+                first.recipient.waits_for_all
+                and queue.ranges[0][1].recipient is not first.recipient
+            ):
+                break
             number, calls, _ = queue.ranges.popleft()
             if not calls.recipient.begin():
                 queue.calls -= len(calls.calls)
@@ -305,7 +314,7 @@ class CallDispatcher(BaseDispatcher):
         with self._can_send:
             self._slots = min(run.latest.slots, self._workers_max or run.latest.slots)
             self._round_trip_s = run.latest.round_trip_s
-            if self._has_capacity():
+            if self._queues and self._has_capacity():
                 self._can_send.notify()
         for outcomes in arrived:
             values = run.unpickle(outcomes)
@@ -354,7 +363,8 @@ class CallDispatcher(BaseDispatcher):
             self._ended += outcomes.end - outcomes.first
             if not batch.missing:
                 del self._running[first]
-                self._can_send.notify()
+                if self._queues:
+                    self._can_send.notify()
         for place, number in enumerate(outcomes.left_out):
             bad = outcomes.bad[place] if place < len(outcomes.bad) else None
             values.insert(number - outcomes.first, _describe_skipped(bad))

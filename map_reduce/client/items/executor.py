@@ -174,6 +174,7 @@ class ClusterExecutor(concurrent.futures.Executor):
             except MapReduceError as error:
                 results.take(number, [error])
             else:
+                results.classes |= needs.code.classes
                 calls = [*zip(repeat(call[0]), rows)] if is_plain else [call]
                 self._dispatcher.add(CallRange(results, number, calls), needs, kind)
 

@@ -10,6 +10,7 @@ from map_reduce.messages import names
 from map_reduce.messages.identifiers import UNCHECKED, Member
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import Functions, SideInput
+from map_reduce.pickling.cloudpickle_internals import find_lasting_classes
 
 NAME_BYTES = 8
 
@@ -37,6 +38,7 @@ class CodeBytes(SharedBytes):
 
     Attributes:
         lent: keeps the functions alive, if ``data`` is only a token for them.
+        classes: keeps the classes alive that results can name (``pickling/call_results.py``).
     """
 
     lent: object = None
@@ -45,6 +47,7 @@ class CodeBytes(SharedBytes):
         super().__init__(data)
         self.imports = imports
         self.secrets = secrets
+        self.classes = find_lasting_classes()
 
 
 class ItemNeeds(NamedTuple):

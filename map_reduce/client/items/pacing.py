@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import math
+
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
 from map_reduce.loops.ledger import ItemOutcomes
 
 BATCH_S_MIN, BATCH_S_MAX, BATCH_SHARE = 0.08, 0.25, 0.25
 """A batch costs about 5 ms of processor time, but a long one delays its first results."""
+
+HANDOVER_S = 0.002
+"""About how long it takes to get a small batch to a worker and back."""
+
+LAST_SHARE_S = 0.02
+"""If this much work is left for each worker, further batches cost more than an uneven end."""
 
 GROWTH = 8
 """A batch can be larger than the largest finished batch by at most this factor."""
@@ -54,6 +62,16 @@ class BatchPacer:
         in_time = batch_s / max(self._work_s.value, self._read_s.value, 1e-9)
         fitting = CHUNK_BYTES_TARGET / max(self._item_bytes.value, self._result_bytes.value, 1.0)
         return max(1, int(min(self._items_max, in_time, fitting, ITEMS_MAX)))
+
+    def share(self, items: int, slots: int) -> int:
+        """Return how many of a map's remaining items each slot gets next. Half of them are kept
+        for the slots that end first, unless they are quick."""
+        even = -(-items // slots)
+        if even > self.size(LAST_SHARE_S):
+            return even // 2
+        # The script hands batches over one by one. With this size, that takes as long as one of
+        # them runs, so further slots would only delay the end.
+        return max(even, int(math.sqrt(items * HANDOVER_S / (self.item_s or math.inf))))
 
     def note_sent(self, items: int, size_bytes: int, read_s: float = 0.0) -> None:
         """Note a batch, and how long it took to get its items."""

@@ -147,6 +147,7 @@ class PoolTasks:
         """Queue a task or fail it, and return its size in bytes."""
         key, number, function, arguments, keywords = task
         recipient.key = key
+        recipient.waits_for_all = isinstance(self.results.get(key), _standard.MapResult)
         is_chunk = function is _standard.mapstar or function is _standard.starmapstar
         try:
             if function is _standard._helper_reraises_exception:  # reading the input has failed
@@ -165,6 +166,7 @@ class _ResultRecipient:
     """Gives outcomes to the result object with this ``key``, which calls the callbacks."""
 
     takes_long_batches = True
+    waits_for_all: bool
     key: int
     refusal: Exception | None = None
     """Why one of its tasks could not be sent."""

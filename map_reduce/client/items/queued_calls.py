@@ -43,9 +43,12 @@ class Recipient(Protocol):
 
     Attributes:
         takes_long_batches: False if each call should be answered, or can be cancelled, by itself.
+        waits_for_all: whether no outcome is of use before the last one. Only then do even a few
+            calls share a batch, in which one that hangs holds back the outcomes of the others.
     """
 
     takes_long_batches: bool
+    waits_for_all: bool
 
     def begin(self) -> bool:
         """Note that calls are about to be sent. Returns False if they were cancelled."""
@@ -75,6 +78,7 @@ class FutureRecipient:
     """The future of a single call."""
 
     takes_long_batches = False
+    waits_for_all = False
 
     def __init__(self, future: futures.Future[Any]) -> None:
         self._future = future
@@ -99,12 +103,15 @@ class MapRecipient:
 
     Attributes:
         count: how many calls it has.
+        classes: those of its ``CodeBytes``, since it can unpickle results after the executor's end.
     """
 
     takes_long_batches = True
+    waits_for_all = False
 
     def __init__(self) -> None:
         self.count = 0
+        self.classes: set[type] = set()
         self._changed = signals.Condition()
         self._outcomes: dict[int, Sequence[CallOutcome | BaseException]] = {}
         self._is_abandoned = False

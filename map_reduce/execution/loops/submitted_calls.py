@@ -20,8 +20,10 @@ from map_reduce.errors import UserCodeError
 from map_reduce.execution.error_text import explain_limit, format_error
 from map_reduce.execution.faults import interrupts_script
 from map_reduce.pickling.buffers import map_file
+from map_reduce.pickling.call_results import CallResultPickler
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.own_objects import link_error
+from map_reduce.pickling.pickler import dump_bytes
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
 from map_reduce.util.running_task import running_task
 
@@ -101,7 +103,7 @@ def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOut
     if type(result) in PLAIN_TYPES:
         return result
     try:
-        return pickling.dumps(result), ""
+        return dump_bytes(result, CallResultPickler, links_memmaps=False), ""
     except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
         return _failed(error, UNPICKLABLE_RESULT)
 

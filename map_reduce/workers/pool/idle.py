@@ -222,7 +222,10 @@ class IdleWorkers:
         if worker.job_is_over:
             self.discard(worker)
             return
-        self.has_ended(worker)
+        if self._assigned and self._refill_s == math.inf:
+            self._in_use.discard(worker)  # the thread has nothing to start, and looks again soon
+        else:
+            self.has_ended(worker)
         worker.idle_since_s = time.monotonic()
         self._assigned.append(worker)
         if len(self._assigned) > self._assigned_max:
