@@ -76,7 +76,11 @@ def print_results(title: str, records: Mapping[str, Timings]) -> dict[str, float
         raise RuntimeError("; ".join(failed))
     if len({record.digest for record in records.values()}) > 1:
         raise RuntimeError("their answers differ")
-    peers = [record for name, record in records.items() if not name.startswith("server.")]
+    peers = [
+        record
+        for name, record in records.items()
+        if not name.startswith(("server.", "map_reduce."))
+    ]
     best = min(peers or records.values(), key=lambda record: record.median_s)
     ratios, rows = {}, []
     for name, record in records.items():

@@ -54,9 +54,9 @@ from speed.contenders.loops.maps import MAPS
 from speed.items import print_results
 
 EVERYDAY = ("files", "arrays", "shared", "texts", "uneven", "ten_maps", "frames", "matrices")
-OURS = ("server.map", "server.executor")
+OURS = ("server.map", "server.executor", "map_reduce.Pool")
 ONE_BLAS_THREAD = ("OMP_NUM_THREADS=1", "OPENBLAS_NUM_THREADS=1", "MKL_NUM_THREADS=1")
-FURTHER_MAPS = 10
+FURTHER_MAPS = 100
 ROUND_TRIP_S = 0.15
 SLOTS_PER_NODE = 3
 
@@ -82,14 +82,17 @@ def compare_maps(loop: str, flags: argparse.Namespace, env: Mapping[str, str]) -
     return print_results(loop, measure.compete(contenders, flags.rounds, env))
 
 
-def compare_tiny_maps(flags: argparse.Namespace, env: Mapping[str, str]) -> None:
+def compare_tiny_maps(flags: argparse.Namespace, env: Mapping[str, str]) -> dict[str, float]:
+    """Print two tables, and return each contender's seconds for a further map."""
     compare_maps("tiny", flags, env)
-    rows = []
+    medians_s = {}
     for name in flags.contenders:
         *times_s, _ = measure.run(command("tiny", name, 1, str(FURTHER_MAPS)), env).splitlines()
-        rows.append((name, f"{1000 * statistics.median(map(float, times_s)):.1f}"))
+        medians_s[name] = statistics.median(map(float, times_s))
+    rows = [(name, f"{1000 * time_s:.2f}") for name, time_s in medians_s.items()]
     print()
     measure.print_table(("a further tiny map", "ms"), rows)
+    return medians_s
 
 
 def with_certificates(env: Mapping[str, str]) -> dict[str, str]:

@@ -33,6 +33,16 @@ def test_the_answers_of_the_contenders_are_equal(flags):
     assert done.stdout.splitlines()[-1].startswith("geometric mean")
 
 
+@pytest.mark.slow
+def test_both_pools_give_the_same_answers():
+    program = sys.executable, ROOT / "benchmarks/run.py", "speed/pool"
+    done = subprocess.run(
+        [*program, "--scale=0.005", "--parts", "tiny", "repeated"], capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.splitlines()[-1].startswith("repeated")
+
+
 def test_the_relay_delays_a_new_connection_and_both_directions():
     with socket.create_server((HOST, 0)) as server:
         port = server.getsockname()[1]

@@ -46,11 +46,21 @@ def with_executor(shared: Shared, chunksize: int) -> Iterator[Map]:
         yield lambda function, items: list(executor.map(function, items, *repeats))
 
 
-@contextmanager
-def with_pool(method: str, shared: Shared, chunksize: int) -> Iterator[Map]:
+def with_our_pool(shared: Shared, chunksize: int) -> AbstractContextManager[Map]:
+    from map_reduce import Pool
+
+    return mapping_with(Pool(WORKERS), shared)
+
+
+def with_pool(method: str, shared: Shared, chunksize: int) -> AbstractContextManager[Map]:
     import multiprocessing
 
-    with multiprocessing.get_context(method).Pool(WORKERS) as pool:
+    return mapping_with(multiprocessing.get_context(method).Pool(WORKERS), shared)
+
+
+@contextmanager
+def mapping_with(pool: Any, shared: Shared) -> Iterator[Map]:
+    with pool:
         if shared:
             yield lambda function, items: pool.starmap(function, [(i, *shared) for i in items])
         else:
@@ -87,6 +97,7 @@ def with_joblib(shared: Shared, chunksize: int) -> Iterator[Map]:
 MAPS: dict[str, Callable[[Shared, int], AbstractContextManager[Map]]] = {
     "server.map": with_server,
     "server.executor": with_executor,
+    "map_reduce.Pool": with_our_pool,
     "fork": partial(with_pool, "fork"),
     "fork-tuned": partial(with_tuned_pool, "fork"),
     "spawn": partial(with_pool, "spawn"),
