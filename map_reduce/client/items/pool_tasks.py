@@ -37,7 +37,7 @@ AHEAD_BYTES = 1 << 20
 TASK_BYTES = 1 << 10
 """About how much memory a waiting task takes beside its pickle."""
 
-Task = tuple[int, int, Callable[..., Any], Any, Any]
+PoolTask = tuple[int, int, Callable[..., Any], Any, Any]
 """The key of its result object, its number there, and its function, arguments and keywords."""
 
 _standard: Any = multiprocessing.pool  # its stubs have only the public names
@@ -81,7 +81,7 @@ class PoolTasks:
         self.owned.callback(delattr, self, "_packer")  # it keeps the script's former globals alive
         self.owned.callback(atexit.unregister, atexit.register(self.terminate))
 
-    def put(self, entry: tuple[Iterable[Task], Callable[[int], None] | None]) -> None:
+    def put(self, entry: tuple[Iterable[PoolTask], Callable[[int], None] | None]) -> None:
         """Take the tasks of one result object. That of ``imap`` has to be told their number."""
         tasks, set_length = entry
         recipient = _ResultRecipient(self)
@@ -124,7 +124,10 @@ class PoolTasks:
             self.owned.close()
 
     def _feed(
-        self, recipient: _ResultRecipient, tasks: Iterable[Task], set_length: Callable[[int], None]
+        self,
+        recipient: _ResultRecipient,
+        tasks: Iterable[PoolTask],
+        set_length: Callable[[int], None],
     ) -> None:
         count = 0
         try:
@@ -143,7 +146,7 @@ class PoolTasks:
         finally:
             self.close()
 
-    def _submit(self, recipient: _ResultRecipient, task: Task) -> int:
+    def _submit(self, recipient: _ResultRecipient, task: PoolTask) -> int:
         """Queue a task or fail it, and return its size in bytes."""
         key, number, function, arguments, keywords = task
         recipient.key = key
