@@ -38,7 +38,7 @@ def main() -> None:
     rows = []
     with measure.isolated_environment() as env:
         # Otherwise the threads of forked workers compete, which would flatter our mean.
-        env.update(variable.split("=") for variable in ONE_BLAS_THREAD)
+        env.update(dict(variable.split("=") for variable in ONE_BLAS_THREAD))
         for part in flags.parts:
             if part == "tiny":
                 times_s = compare_tiny_maps(flags, env)

@@ -18,6 +18,8 @@ _module_classes: dict[type, Any] = {}
 
 
 class CallResultPickler(DataPickler):
+    """Pickles a value in a worker for the script that has sent its functions."""
+
     def class_by_value(self, value: type) -> Any:
         if value not in PROCESS.script_classes:
             return super().class_by_value(value)

@@ -48,6 +48,7 @@ def find_tracked(identifier: str) -> Any:
 
 
 def list_tracked() -> list[Any]:
+    """Return all tracked objects, without importing cloudpickle for that."""
     if "cloudpickle" not in sys.modules:
         return []
     with load_cloudpickle()._DYNAMIC_CLASS_TRACKER_LOCK:

@@ -14,7 +14,7 @@ def pace(item_s):
 
 @pytest.mark.parametrize("slots", [1, 2, 32])
 def test_a_few_tiny_items_are_one_batch(slots):
-    assert pace(1e-5).share(16, slots) >= 16
+    assert pace(1e-5).share(16, slots) == pace(2e-4).share(16, slots) == 16
 
 
 def test_a_short_round_is_one_batch_for_each_slot():

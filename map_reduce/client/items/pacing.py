@@ -71,7 +71,8 @@ class BatchPacer:
             return even // 2
         # The script hands batches over one by one. With this size, that takes as long as one of
         # them runs, so further slots would only delay the end.
-        return max(even, int(math.sqrt(items * HANDOVER_S / (self.item_s or math.inf))))
+        size = max(even, int(math.sqrt(items * HANDOVER_S / (self.item_s or math.inf))))
+        return items if 2 * (items - size) < size else size  # a small rest is not worth a batch
 
     def note_sent(self, items: int, size_bytes: int, read_s: float = 0.0) -> None:
         """Note a batch, and how long it took to get its items."""
