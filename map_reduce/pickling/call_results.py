@@ -30,6 +30,8 @@ class CallResultPickler(DataPickler):
         """The script uses its own module. So a class's definition need not be up to date."""
         if not (isinstance(value, type) and module.__name__ in PROCESS.files):
             return super().reduce_own_object(value, module, name)
+        if PROCESS.adds_bundles:  # as with the standard Pool, the script must still have the module
+            return name
         if value not in _module_classes:
             _module_classes[value] = super().reduce_own_object(value, module, name)
         return _module_classes[value]

@@ -54,6 +54,32 @@ def test_the_methods_give_the_standard_results(pool):
     assert sorted(pool.imap_unordered(abs, range(-5, 0), 2)) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.long
+def test_the_globals_of_a_module_do_not_travel_back_with_its_objects(run):
+    models = """
+        TABLE = None
+
+        class Loud:
+            def __reduce__(self):
+                print("pickled")
+                return Loud, ()
+
+        class Model:
+            def fit(self):
+                global TABLE
+                TABLE = TABLE or Loud()
+                return self
+    """
+    script = """
+        from map_reduce import Pool
+        from models import Model
+
+        with Pool(1) as pool:
+            print(type(pool.apply(Model().fit)) is Model)
+    """
+    assert run(script, models=models) == ["True"]
+
+
 def test_an_inline_pool_calls_in_the_script():
     with ServerInterface("inline", quiet=True) as server, server.pool(4) as pool:
         assert pool.apply(os.getpid) == os.getpid()
