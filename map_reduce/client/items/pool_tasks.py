@@ -105,7 +105,8 @@ class PoolTasks:
             if not (self._sources or self.is_terminated):
                 self._dispatcher.close()
                 self.changed.notify_all()
-                threading.Thread(target=self.join, name="map-reduce-close", daemon=True).start()
+                with contextlib.suppress(RuntimeError):  # the script is exiting, which ends it too
+                    threading.Thread(target=self.join, name="map-reduce-close", daemon=True).start()
 
     def terminate(self) -> None:
         """Stop all calls. As in the standard pool, their results never become ready."""
