@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from map_reduce import maps, reducers
     from map_reduce.calls import Retry
     from map_reduce.client.handle import JobHandle
-    from map_reduce.client.items.pool import Pool as Pool
     from map_reduce.client.pipeline.collection import Pipeline
     from map_reduce.client.pipeline.handle import PipelineHandle
+    from map_reduce.client.pool import Pool as Pool
     from map_reduce.client.server_interface import ServerInterface
     from map_reduce.counters import counter, origin
     from map_reduce.files import (
@@ -76,7 +76,7 @@ _PUBLIC = [*__all__, "Pool"]
 _HOMES = {
     "calls": ("Retry",),
     "client.handle": ("JobHandle",),
-    "client.items.pool": ("Pool",),
+    "client.pool": ("Pool",),
     "client.server_interface": ("ServerInterface",),
     "counters": ("counter", "origin"),
     "job": ("Cache", "Job", "Options", "Skip"),

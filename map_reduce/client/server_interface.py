@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from map_reduce.client.inputs.dataset import Dataset, StoredInput
     from map_reduce.client.items.context import LoopContext
     from map_reduce.client.items.executor import ClusterExecutor
-    from map_reduce.client.items.pool import Pool
+    from map_reduce.client.items.pool import ServerPool
     from map_reduce.client.job_control import JobControl
     from map_reduce.client.pipeline import runner
     from map_reduce.client.pipeline.collection import Pipeline
@@ -501,18 +501,20 @@ class ServerInterface:
         maxtasksperchild: int | None = None,
         *,
         options: Options | None = None,
-    ) -> Pool:
-        """Return a :class:`map_reduce.Pool` with these arguments that uses this server's workers.
+    ) -> ServerPool:
+        """Return a pool like :class:`map_reduce.Pool` that uses this server's workers.
 
         >>> with server.pool() as pool:
         ...     pool.starmap(pow, [(2, 3), (3, 2)])
         [8, 9]
         """
-        from map_reduce.client.items.pool import Pool
+        from map_reduce.client.items import pool
 
-        return Pool(
-            processes, initializer, initargs, maxtasksperchild, server=self, options=options
+        arguments = pool.check_standard_arguments(
+            processes, initializer, initargs, maxtasksperchild
         )
+        self._has_executors = True
+        return pool.ServerPool(self._loops(), arguments, options)
 
     def joblib_backend(self, *, options: Options | None = None) -> Any:
         """Return a backend for ``joblib.parallel_config`` that runs joblib's tasks on all workers.

@@ -111,9 +111,14 @@ _REDUCERS: Mapping[type, Callable[[Any], Any]] = {
 lock is free there."""
 
 
-_POOLS: Mapping[tuple[str, str], Callable[[Any], Any]] = {
-    # A global such as DEAP's toolbox can hold the pool. Workers get one that is not running.
-    ("map_reduce.client.items.pool", "Pool"): lambda pool: (object.__new__, (type(pool),)),
+def _reduce_own_pool(pool: Any) -> Any:
+    """Return a pool that is not running. A global such as DEAP's toolbox can hold the pool."""
+    return object.__new__, (type(pool),)
+
+
+_POOLS = {
+    ("map_reduce.client.pool", "Pool"): _reduce_own_pool,
+    ("map_reduce.client.items.pool", "ServerPool"): _reduce_own_pool,
     ("concurrent.futures.thread", "ThreadPoolExecutor"): _reduce_thread_pool,
     ("concurrent.futures.process", "ProcessPoolExecutor"): _reduce_process_pool,
     ("sqlalchemy.pool.impl", "QueuePool"): _reduce_connection_pool,

@@ -1,0 +1,59 @@
+"""Defines ``map_reduce.Pool``: a pool that has a server of its own."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.client.items.pool import ServerPool, check_standard_arguments
+from map_reduce.client.server_interface import ServerInterface
+
+if TYPE_CHECKING:
+    from multiprocessing.context import BaseContext
+
+    from map_reduce.job import Options
+
+
+class Pool(ServerPool):
+    """A :class:`multiprocessing.pool.Pool` that runs on your cluster, or else on this machine.
+
+    It has the methods and the result objects of the standard class. ``docs/reference/pool.md``
+    lists the differences.
+
+    For example::
+
+        with Pool(4) as pool:
+            squares = pool.map(lambda n: n * n, [1, 2, 3])
+
+    Args:
+        processes: the number of workers. Defaults to one per processor, or per slot of the cluster.
+        initializer, initargs: each worker calls ``initializer(*initargs)`` before its first call.
+        maxtasksperchild: the number of calls or chunks after which a worker is replaced.
+        context: accepted for compatibility. The start method has no effect.
+        options: as for :meth:`ServerInterface.executor`.
+
+    Raises:
+        FunctionError: the initializer or its arguments cannot be sent to workers.
+    """
+
+    def __init__(
+        self,
+        processes: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        maxtasksperchild: int | None = None,
+        context: BaseContext | None = None,
+        *,
+        options: Options | None = None,
+    ) -> None:
+        arguments = check_standard_arguments(
+            processes, initializer, initargs, maxtasksperchild, context
+        )
+        with contextlib.ExitStack() as owned:
+            server = ServerInterface(slots=arguments.workers_max, quiet=True)
+            owned.callback(server.close)
+            if not server.is_embedded:
+                server._announce()
+            super().__init__(server._loops(), arguments, options)
+            self._taskqueue.owned.push(owned.pop_all())
