@@ -7,6 +7,7 @@ class that has come from there is only named. ``CodeBytes.classes`` keeps it ali
 
 from __future__ import annotations
 
+import copyreg
 import types
 from typing import Any
 
@@ -22,6 +23,8 @@ class CallResultPickler(DataPickler):
 
     def class_by_value(self, value: type) -> Any:
         if value not in PROCESS.script_classes:
+            if PROCESS.adds_bundles and type(value) in copyreg.dispatch_table:
+                return NotImplemented  # its metaclass pickles it, as in the standard Pool
             return super().class_by_value(value)
         identifier = cloudpickle_internals.identifier_for(value)
         return rebuild.find_declared_class, (identifier, value.__name__)

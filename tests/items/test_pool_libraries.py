@@ -81,3 +81,14 @@ def test_on_a_ring_that_loses_a_node(program):
 
         assert program(SimpleNamespace(map=map_and_kill)) == expected
     assert next(rounds) > 6
+
+
+def test_individuals_of_deap_can_be_returned_and_sent_again(server):
+    """Each time that DEAP unpickles a class, the new one replaces that in its module."""
+    creator = pytest.importorskip("deap.creator")
+    creator.create("Genes", list)
+    population = [creator.Genes([1])]
+    with server.pool() as pool:
+        for _ in range(3):
+            population += pool.map(lambda genes: genes, population, 4)
+    assert population == [[1]] * 8

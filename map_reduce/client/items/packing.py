@@ -118,7 +118,7 @@ class CallPacker:
         shares_memmaps: bool = False,
         is_inline: bool = False,
     ) -> None:
-        self._map_pickler = _InlinePickler if is_inline else _CallPickler
+        self._map_pickler = _InlinePickler if is_inline else CallPickler
         self._call_pickler = self._map_pickler
         if shares_memmaps and not is_inline:
             self._call_pickler = _MemmapSharingPickler
@@ -194,7 +194,7 @@ class CallPacker:
             [bytes(part) if len(part) < COMPARED_BYTES_MIN else self._share(part) for part in parts]
         )
 
-    def _keep_buffers(self, pickler: _CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
+    def _keep_buffers(self, pickler: CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
         buffers: Buffers = []
         for buffer in pickler.buffers:
             if buffer.nbytes < SHARED_BYTES_MIN or len(shared) >= SHARED_PER_CALL_MAX:
@@ -260,7 +260,7 @@ class CallBundle:
         )
 
 
-class _CallPickler(ArrayPickler):
+class CallPickler(ArrayPickler):
     """Refers to the user's functions, classes and modules by tokens, and collects them."""
 
     def __init__(self, file: Any) -> None:
@@ -314,7 +314,7 @@ class _CallPickler(ArrayPickler):
         return {}
 
 
-class _MemmapSharingPickler(_CallPickler):
+class _MemmapSharingPickler(CallPickler):
     def reducer_override(self, value: Any) -> Any:
         if is_array_view(value):
             from map_reduce.pickling.memmap_references import reduce_to_reference
@@ -324,7 +324,7 @@ class _MemmapSharingPickler(_CallPickler):
         return super().reducer_override(value)
 
 
-class _InlinePickler(_CallPickler):
+class _InlinePickler(CallPickler):
     """Copies data as for a worker, but refers to memmaps and to all that can be called."""
 
     def reducer_override(self, value: Any) -> Any:
@@ -366,16 +366,14 @@ def _has_no_state(function: Any) -> bool:
     return isinstance(function, type) or _is_defined_by_script(function)
 
 
-def _list_changeable(pickler: _CallPickler) -> dict[int, Any]:
+def _list_changeable(pickler: CallPickler) -> dict[int, Any]:
     """Return the objects that were pickled by value and can change, by their ``id``."""
     constant = str, bytes, tuple, type, types.FunctionType, types.BuiltinFunctionType
     memo = pickler.memo.copy()
     return {id_: value for id_, (_, value) in memo.items() if not isinstance(value, constant)}
 
 
-def _dump(
-    *values: Any, kind: type[_CallPickler] = _CallPickler
-) -> tuple[list[bytes], _CallPickler]:
+def _dump(*values: Any, kind: type[CallPickler] = CallPickler) -> tuple[list[bytes], CallPickler]:
     """Return a pickle of each value. Each can refer to the objects of the earlier ones."""
     with io.BytesIO() as file:
         pickler, pickles = kind(file), []
@@ -388,8 +386,8 @@ def _dump(
 
 
 def _dump_or_explain(
-    call: tuple[Any, ...], *values: Any, kind: type[_CallPickler] = _CallPickler
-) -> tuple[list[bytes], _CallPickler]:
+    call: tuple[Any, ...], *values: Any, kind: type[CallPickler] = CallPickler
+) -> tuple[list[bytes], CallPickler]:
     try:
         return _dump(*values, kind=kind)
     except MemoryError:

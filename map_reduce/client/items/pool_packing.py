@@ -11,6 +11,7 @@ globals, because a lambda in a loop must see the loop's variable.
 
 from __future__ import annotations
 
+import copyreg
 import sys
 from functools import partial
 from multiprocessing.pool import Pool
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.items.executor import create_loop_job, pickle_definitions
 from map_reduce.client.items.needs import ItemNeeds, SharedBytes
-from map_reduce.client.items.packing import CallBundle, CallPacker, Definitions
+from map_reduce.client.items.packing import CallBundle, CallPacker, CallPickler, Definitions
 from map_reduce.client.items.pool_arguments import PoolArguments
 from map_reduce.execution.loops.submitted_calls import run_call
 from map_reduce.job import Job, Options
@@ -37,6 +38,7 @@ class PoolPacker(CallPacker):
     def __init__(self, session: Session, options: Options, pool: PoolArguments) -> None:
         wrap = partial(_create_added_job, options)
         super().__init__(partial(pickle_definitions, session, wrap, PoolArguments()))
+        self._call_pickler = _PoolPickler
         assert pool.preparation is not None
         calls = PoolCalls(pool.preparation)
         self.job = create_loop_job("Pool", options, calls)
@@ -78,6 +80,12 @@ class PoolPacker(CallPacker):
             bundle.code.data, [*later] if is_later else [], bundle.code.secrets
         )
         return bundle
+
+
+class _PoolPickler(CallPickler):
+    def class_by_value(self, value: type) -> Any:
+        """As in the standard pool, a metaclass such as DEAP's can pickle its classes itself."""
+        return NotImplemented if type(value) in copyreg.dispatch_table else self._refer(value)
 
 
 class _WatchedNamespace(dict[str, Any]):
