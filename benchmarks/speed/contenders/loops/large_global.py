@@ -10,7 +10,7 @@ from speed.contenders.loops.script import run
 
 MAPS = 60
 TEXTS = 100
-TEXT_WORDS = 4000
+TEXT_WORDS = 2500
 WORDS = 300_000
 WEIGHTS = {f"word{number}": number % 97 for number in range(WORDS)}
 
