@@ -259,6 +259,13 @@ class S3Store(RemoteStore):
         super().__init__(connections, address, storage)
         self._seen: frozenset[StoredFile] = frozenset()  # replaced by the thread of fsspec
 
+    def is_folder(self, path: str) -> bool:
+        """Ask with one request. A table's log is looked for in all folders above its files."""
+        bucket, prefix, _ = self.files.split_path(f"{path}/")
+        query = {"Bucket": bucket, "Prefix": prefix, "MaxKeys": 1, **self.files.req_kw}
+        page = self.retry(lambda: self.ask("call_s3", "list_objects_v2", **query))
+        return bool(page.get("Contents") or page.get("IsTruncated"))
+
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
         async def fetch() -> bytes:
             data: bytes

@@ -7,9 +7,12 @@ import re
 
 import pyarrow as pa
 import pytest
+from loopback_only import loopback_only
 from pyarrow import parquet
+from store_servers import nothing_kept, s3_server
 
 from map_reduce import Csv, Parquet
+from map_reduce.client.inputs.describe import describe_input
 from map_reduce.errors import InputError, MapReduceError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
@@ -72,6 +75,15 @@ def test_a_named_file_with_a_deletion_vector(server, tmp_path):
     write_delta(tmp_path, {"add": {"path": FILE, "deletionVector": {"cardinality": 1}}})
     with pytest.warns(MapReduceWarning, match="deleted rows"):
         server.read(Parquet(tmp_path / FILE)).collect()
+
+
+@pytest.mark.long
+def test_a_named_object_with_a_deletion_vector(tmp_path):
+    write_delta(tmp_path, {"add": {"path": FILE, "deletionVector": {"cardinality": 1}}})
+    with loopback_only(), nothing_kept(), s3_server() as s3:
+        s3.files.put(str(tmp_path), "books/sales", recursive=True)
+        with pytest.warns(MapReduceWarning, match="'s3://books/sales' .* deleted rows"):
+            describe_input(Parquet(f"s3://books/sales/{FILE}", storage_options=s3.options))
 
 
 def test_older_files_lack_a_column(server, tmp_path):

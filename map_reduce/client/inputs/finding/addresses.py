@@ -6,6 +6,8 @@ An address can name one file, the matches of a pattern, or a folder with a table
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import groupby
 from typing import NamedTuple
 
 from map_reduce.client.inputs.finding.search import HalfSavedError
@@ -19,6 +21,9 @@ from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store_errors import FolderError
 from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util.redaction import redact_address
+
+_SCHEMES_WITHOUT_LOGS = ("http:", "https:", "hf:")
+"""There, the beginning of a file's address need not be a folder that can be listed."""
 
 
 class FoundFiles(NamedTuple):
@@ -43,7 +48,17 @@ def find_all_files(
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
     distinct = list(dict.fromkeys(addresses))
-    return dict(zip(distinct, in_threads(find_or_error, distinct), strict=True))
+    found = dict(zip(distinct, in_threads(find_or_error, distinct), strict=True))
+    if table:
+        named = sorted(
+            address for address, one in found.items() if not (one.is_listed or one.files[0].error)
+        )
+        for (scheme, *_), (*files,) in groupby(named, lambda address: address.split("/")[:3]):
+            if scheme.lower() not in _SCHEMES_WITHOUT_LOGS:
+                with suppress(InputError):  # the files can be readable although their log is not
+                    search = StoreSearch(open_store(files[0], storage), is_folder=True)
+                    search.warn_of_delta_logs(files, table)
+    return found
 
 
 def find_files(address: str, storage: Storage, table: Rows | None = None) -> FoundFiles:

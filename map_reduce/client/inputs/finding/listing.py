@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.finding.local_search import find_local_files
+from map_reduce.client.inputs.finding.local_search import LocalSearch, find_local_files
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
@@ -138,9 +138,10 @@ def list_files(
         from map_reduce.readers.tables.partition_columns import find_text_partitions
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
-        table_folders.refuse_mixed_versions(
-            (file for file in named_in_full if isinstance(file, str)), table.partitions
-        )
+        real_paths = {real_path(file) for file in named_in_full if isinstance(file, str)}
+        if len(real_paths) > 1:
+            table_folders.refuse_mixed_versions(real_paths)
+        LocalSearch(os.sep, os.sep, "**").warn_of_delta_logs(real_paths, table)
         if texts := find_text_partitions(absolute_paths):
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Generic, TypeVar
@@ -31,6 +31,7 @@ from map_reduce.errors import InputMissingError, InputUnreadableError, shortened
 from map_reduce.messages import Rows
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.util.redaction import redact_argument
+from map_reduce.util.user_warnings import warn
 
 SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
 """Files that describe the other files of a table. The first two look like Parquet files."""
@@ -164,6 +165,19 @@ class FileSearch(ABC, Generic[File]):
                     entered.add(path)
                     waiting.append((path, file))
         return files
+
+    def warn_of_delta_logs(self, paths: Collection[str], table: Rows) -> None:
+        """Warn at once if a Delta log changes the rows of files that are named in full. They can be
+        anywhere on this disk or server, and of any version of their table."""
+        from map_reduce.client.inputs.finding import table_folders, table_logs  # late: as above
+
+        roots = table_folders.list_parents(paths)
+        logs = self._map(self._list_names, [f"{root}/_delta_log" for root in roots])
+        read = partial(self._map, self._read)
+        for root, log in zip(roots, logs, strict=True):
+            if log:
+                files = table_folders.list_inside(root, paths)
+                table_logs.are_current_in_delta(root, files, log, read, table.partitions, warn)
 
     def _check_versions(self, paths: list[str], table: Rows) -> None:
         """Refuse files that can have old rows of a Delta, Hudi or Iceberg table."""

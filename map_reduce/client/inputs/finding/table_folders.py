@@ -11,19 +11,16 @@ column, is still right.
 
 from __future__ import annotations
 
-import glob
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from urllib.parse import unquote
 
 from map_reduce.client.inputs.finding import table_logs
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.readers.detection.contents import TABLE_MAGIC
-from map_reduce.system.paths import real_path
 from map_reduce.util.redaction import redact_argument
-from map_reduce.util.user_warnings import warn
 
 _BACKUP_SUFFIX = re.compile(r"(\.(tmp|temp|bak|old|orig|part|crdownload|inprogress|_COPYING_)|~)$")
 _DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
@@ -106,12 +103,9 @@ def refuse_versioned_tables(
     Raises:
         InputUnreadableError: a file can have such rows.
     """
-    folders = {path.rpartition("/")[0] for path in paths}
-    parents = {parent for folder in folders for parent in _ancestors(folder)}
+    parents = list_parents(paths)
     logs = [
-        f"{parent}/{log}"
-        for parent in sorted(parents)
-        for log in ("metadata", "_delta_log", ".hoodie")
+        f"{parent}/{log}" for parent in parents for log in ("metadata", "_delta_log", ".hoodie")
     ]
     for path, names in zip(logs, list_folders(logs), strict=True):
         if names is None:
@@ -124,7 +118,7 @@ def refuse_versioned_tables(
             if is_numbered or (versions and f"{root}/data" in parents):
                 raise _versioned_error(table, "an Iceberg", _ICEBERG_ADVICE)
             continue
-        files = [file for file in paths if file.startswith(f"{root}/")]
+        files = list_inside(root, paths)
         if log == "_delta_log":
             is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
             if is_table and not table_logs.are_current_in_delta(
@@ -137,32 +131,19 @@ def refuse_versioned_tables(
                 raise _versioned_error(table, "a Hudi", _HUDI_ADVICE)
 
 
-def refuse_mixed_versions(paths: Iterable[str], partitions: table_logs.Partitions) -> None:
+def refuse_mixed_versions(files: set[str]) -> None:
     """Check that local files, such as those of a pattern that a shell has expanded, are not from
-    different versions of a Delta or Hudi table. Warn if a Delta log changes their rows.
+    different versions of a Delta or Hudi table. Their paths have no links.
 
     Raises:
         InputUnreadableError: they are.
     """
-    files = set(map(real_path, paths))
-    folders = {os.path.dirname(file) for file in files}
-    for root in sorted({parent for folder in folders for parent in _ancestors(folder)}):
-        if log := glob.glob("*", root_dir=f"{root}/_delta_log"):
-            if len(files) > 1 and not _are_one_delta_version(root, files):
-                raise _versioned_error(repr(root), "a Delta", table_logs.DELTA_ADVICE)
-            inside = [file for file in files if file.startswith(f"{root}/")]
-            # The files may be those of an earlier version, so they need not be current.
-            table_logs.are_current_in_delta(
-                root,
-                inside,
-                log,
-                lambda logs: map(Path.read_bytes, map(Path, logs)),
-                partitions,
-                warn,
-            )
+    for root in list_parents(files):
+        if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
+            raise _versioned_error(repr(root), "a Delta", table_logs.DELTA_ADVICE)
         if os.path.isdir(f"{root}/.hoodie"):
-            inside = [file for file in files if file.startswith(f"{root}/")]
-            groups = [match[1] for match in map(table_logs.HUDI_FILE.fullmatch, inside) if match]
+            matches = map(table_logs.HUDI_FILE.fullmatch, list_inside(root, files))
+            groups = [match[1] for match in matches if match]
             if len(set(groups)) < len(groups):
                 raise _versioned_error(repr(root), "a Hudi", _HUDI_ADVICE)
 
@@ -193,11 +174,19 @@ def _are_one_delta_version(root: str, files: set[str]) -> bool:
     return has_version
 
 
-def _ancestors(folder: str) -> Iterator[str]:
-    """Yield a folder and its parents, up to the root or the host."""
-    yield folder
-    while "/" in folder and not (folder := folder.rpartition("/")[0]).endswith(":/"):
-        yield folder
+def list_parents(paths: Iterable[str]) -> list[str]:
+    """Return all folders above these files, up to the root or the host, in order."""
+    parents = set()
+    for path in paths:
+        while "/" in path and (path := path.rpartition("/")[0]) not in parents:
+            if path.endswith(":/"):
+                break
+            parents.add(path)
+    return sorted(parents)
+
+
+def list_inside(folder: str, paths: Iterable[str]) -> list[str]:
+    return [path for path in paths if path.startswith(f"{folder}/")]
 
 
 def _versioned_error(table: str, kind: str, advice: str) -> InputUnreadableError:
