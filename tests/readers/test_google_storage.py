@@ -12,12 +12,14 @@ pytest.importorskip("gcp_storage_emulator", reason="of the extra gs-test")
 from loopback_only import loopback_only
 from store_servers import nothing_kept
 
+from map_reduce import ServerInterface
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import cutting
 from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.results import store_manifest
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
-from map_reduce.errors import InputMissingError, OutputError
+from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.readers.storage import connections, range_reader, uploads
@@ -88,3 +90,31 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
     assert files.size("books/out/part-00001.txt") == uploads.PIECE_BYTES + 3
     with pytest.raises(OutputError, match="is not empty"):
         open_destination("gs://books/out", storage_options).check()
+
+
+def test_a_folder_is_appended_to_repaired_and_overwritten(
+    storage_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import fsspec
+
+    monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", 0)
+    files = fsspec.filesystem("gs", **storage_options, skip_instance_cache=True)
+    folder = "gs://books/out"
+    with ServerInterface("inline", quiet=True) as server:
+
+        def write(line: str, mode: Any) -> None:
+            server.read([line]).save(folder, "text", mode=mode, storage_options=storage_options)
+
+        def read() -> list[str]:
+            return server.read(Files(folder, storage_options=storage_options)).collect()
+
+        write("a", "error")
+        write("b", "append")
+        assert read() == ["a", "b"]
+        files.pipe_file("books/out/.saving", b'["part-00001.txt"]')  # as a killed append leaves it
+        with pytest.raises(InputUnreadableError, match="killed partway"):
+            read()
+        write("c", "append")
+        assert read() == ["a", "c"]
+        write("d", "overwrite")
+        assert read() == ["d"]
