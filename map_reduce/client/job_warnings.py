@@ -28,6 +28,7 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
         return list(tally.warnings)
     text = (
         f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} skipped, as on_bad_record allows. "
+        f"{_describe_unread_files(tally)}"
         f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
         f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "
         "For all: job.bad_records(), pipeline.start().bad_records(), "
@@ -48,6 +49,15 @@ def _count(tally: Tally) -> str:
     copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
     equal = f" ({copies:,} for being equal to a failed item)" if copies else ""
     return f"{' and '.join(parts)}{equal} {verb}"
+
+
+def _describe_unread_files(tally: Tally) -> str:
+    rule = "An unreadable file counts as only one record"
+    if share := tally.unread_share:
+        return f"{rule}: at least {100 * share:.3g} % of the input's bytes are missing. "
+    # A store tells no size for a forbidden file that is named in full.
+    is_file = any(bad.kind == "InputUnreadableError" and not bad.record for bad in tally.skipped)
+    return f"{rule}, whatever its size. " if is_file else ""
 
 
 def _describe_lost_items(tally: Tally) -> str:

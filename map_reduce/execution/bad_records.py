@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from map_reduce.errors import BadRecordsError, InputChangedError, InputError, shortened
 from map_reduce.execution.bad_record_file import BadRecordFile, SkipReason, TaskInput
+from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.doubts import DoubtfulRecords
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.faults import Fault
@@ -129,6 +130,7 @@ class BadRecordFilter:
         self._unconfirmed = 0  # of those; they do not count against the limit yet
         self._further_items = 0  # of those; they never count against it
         self._items_lost = 0
+        self._unread_bytes = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
         self._positions: list[int] = []
@@ -167,6 +169,8 @@ class BadRecordFilter:
         self._skipped["map" if is_further else phase] += 1
         self._further_items += is_further
         self._items_lost += reason.items_lost if isinstance(reason, UserCodeFailure) else 0
+        if type(given.value) is UnreadableInput:
+            self._unread_bytes += given.value.size_bytes
         kind = shortened(self._file.add(phase, bad, given, reason))
         self._errors[kind] += 1
         if self._lists_positions and given.origin is not None:
@@ -256,4 +260,5 @@ class BadRecordFilter:
             left_out=tuple(self._positions),
             items_lost=self._items_lost,
             further_items=self._further_items,
+            unread_bytes=self._unread_bytes,
         )

@@ -62,6 +62,7 @@ class UnreadableInput(NamedTuple):
     """Replaces a file that cannot be read, or the rest of it."""
 
     reason: str
+    size_bytes: int = 0
 
 
 BadFileTest = Callable[[str, InputError], bool]

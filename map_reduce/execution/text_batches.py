@@ -169,6 +169,8 @@ def _read_files(
     for split in splits:
         texts = _open_texts(split, wanted)
         path, next_line, has_started = split.path, split.first_line, False
+        read = bytes_before
+        end = bytes_before + split.end - split.start
         while True:
             try:
                 text = next(texts, None)
@@ -197,17 +199,15 @@ def _read_files(
                         subject="the rest of a file",
                     )
                 positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
-                read = bytes_before + split.end - split.start
+                rest = UnreadableInput(str(error), max(0, end - read) if path == split.path else 0)
                 unit = get_record_kind(split.format).unit or "line"
-                yield Batch(
-                    positions, numbers, [UnreadableInput(str(error))], read, path, unit=unit
-                )
+                yield Batch(positions, numbers, [rest], end, path, unit=unit)
                 position += 1
                 if path == split.path:
                     break
             if path != split.path:  # it was a file in an archive, which can have more
                 path, next_line = split.path, 0
-        bytes_before += split.end - split.start
+        bytes_before = end
 
 
 def _open_texts(split: FileText, wanted: WantedCells | None) -> Iterator[split_reader.Text]:

@@ -305,6 +305,7 @@ class UnreadFile(msgspec.Struct, frozen=True, array_like=True):
 
     path: str  # for messages
     error: str
+    size_bytes: int = 0  # if a store has told it
 
 
 class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):

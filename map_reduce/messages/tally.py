@@ -131,6 +131,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     the numbers of all items that an attempt of a loop has skipped. ``items_lost``: how many other
     items, at least, were discarded with bad records. ``further_items``: how many of the skipped
     records are bad items after the first one of their record or key, which no limit counts.
+    ``unread_bytes``: the size of the files, or their rests, that an attempt has skipped.
+    ``unread_share``: the largest share of such bytes in the input of a job's stage.
     ``has_printed``: a node keeps printed lines that nobody sees without asking.
     """
 
@@ -150,6 +152,8 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     left_out: tuple[int, ...] = ()
     items_lost: int = 0
     further_items: int = 0
+    unread_bytes: int = 0
+    unread_share: float = 0.0
     has_printed: bool = False
 
 

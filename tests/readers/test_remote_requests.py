@@ -62,9 +62,9 @@ def store(table: pa.Table, group_rows: int) -> None:
     Hub.sizes = []
 
 
-def read(begins_small: bool = False, **options) -> list[dict]:
+def read(begins_small: bool = False, skips: bool = False, **options) -> list[dict]:
     found = replace(describe_input(Parquet(ADDRESS, **options)), begins_small=begins_small)
-    splits = cutting.plan_file_splits(found, 2).splits
+    splits = cutting.plan_file_splits(replace(found, skip_unreadable=skips), 2).splits
     return [row for split in splits for batch in read_batches(split, None) for row in batch.values]
 
 
@@ -99,10 +99,11 @@ def test_a_huge_row_group_is_not_held_whole(monkeypatch):
     assert max(Hub.sizes) < 100_000
 
 
-def test_a_row_group_is_fetched_by_one_task(monkeypatch):
+@pytest.mark.parametrize("skips", [False, True])
+def test_a_row_group_is_fetched_by_one_task(monkeypatch, skips):
     monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 100_000)
     store(TABLE, len(TABLE))
-    assert read(begins_small=True) == TABLE.to_pylist()
+    assert read(begins_small=True, skips=skips) == TABLE.to_pylist()
     assert sum(Hub.sizes) < 1.2 * len(Hub.data)
 
 

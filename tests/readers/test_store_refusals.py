@@ -80,7 +80,7 @@ def test_a_link_that_expires_is_not_a_forbidden_file(web):
     web.refuses_lookups = True
     with pytest.raises(CredentialsError, match="403"):
         list(read_batches(splits[-1], None))
-    with pytest.warns(MapReduceWarning, match="skipped"):
+    with pytest.warns(MapReduceWarning, match="skipped.* whatever its size"):
         assert read_numbers(files) == [1, 2]
 
 
@@ -89,10 +89,17 @@ def test_a_link_that_expires_is_not_a_forbidden_file(web):
 )
 def test_one_refused_file_is_skipped_but_not_cached(web, refusal):
     web.refusal = refusal
-    with pytest.warns(MapReduceWarning, match="skipped"):
+    with pytest.warns(MapReduceWarning, match="skipped.* 50 % of the input's bytes"):
         assert read_numbers(web.in_s3()) == [1, 2]
     web.refusal = None
     assert read_numbers(web.in_s3()) == [1, 2, 3, 4]
+
+
+def test_the_warning_has_the_size_of_a_file_that_is_refused_while_it_is_cut(web):
+    web.files["books/b"] *= 4_000_000
+    web.refusal = 403, "AccessDenied"
+    with pytest.warns(MapReduceWarning, match="100 % of the input's bytes"):
+        assert read_numbers(web.in_s3()) == [1, 2]
 
 
 def test_new_credentials_keep_the_cache(web):

@@ -81,6 +81,11 @@ class FileInput(msgspec.Struct, frozen=True):
     begins_small: bool = False
     """As in ``StagePlan``: no result depends on where the files are cut."""
 
+    def as_unread(self, path: str, error: Exception) -> UnreadFile:
+        """Describe a file that is skipped as a whole."""
+        size_bytes = self.stored[path].end if path in self.stored else 0
+        return UnreadFile(self.name_of(path), str(error), size_bytes)
+
     def with_rows(self, **changes: Any) -> FileInput:
         """Return the same files with other fields of ``Rows``."""
         format = replace(self.format, rows=replace(self.format.rows, **changes))

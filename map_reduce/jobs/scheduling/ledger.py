@@ -52,6 +52,7 @@ from map_reduce.messages import (
     Source,
     Split,
     Tally,
+    UnreadFiles,
     WholeWork,
     Work,
     count_split_records,
@@ -268,6 +269,13 @@ class Ledger:
         """The tally at the end of the stage, whose output is ``parts``; None if it has failed."""
         tally, earlier = self.tally.final(), self.stage.earlier
         records_skipped = tally.records_skipped - earlier.records_skipped
+        splits = self.splits
+        unplanned = sum(
+            file.size_bytes for one in splits if isinstance(one, UnreadFiles) for file in one.files
+        )
+        if unread_bytes := unplanned + self.tally.unread_bytes:
+            share = unread_bytes / (unplanned + sum(map(get_split_bytes, splits)))
+            tally = replace(tally, unread_share=max(share, tally.unread_share))
         has_items = self.stage.saved_items or any(part.records for part in parts or ())
         if parts is None or tally.total_loss or has_items:
             return tally

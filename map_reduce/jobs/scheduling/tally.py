@@ -57,6 +57,8 @@ class JobTally:
         self.records_skipped = 0
         self.keys_skipped = 0
         self.further_items = 0
+        self.unread_bytes = 0
+        self._unread_share = 0.0
         self._uncertain = 0
         self._items_lost = 0
         self._errors: Counter[str] = Counter()
@@ -96,6 +98,8 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self.further_items += tally.further_items
+        self.unread_bytes += tally.unread_bytes
+        self._unread_share = max(self._unread_share, tally.unread_share)
         self._uncertain += tally.uncertain
         self._items_lost += tally.items_lost
         self._errors.update(dict(tally.errors))
@@ -148,6 +152,7 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
+        self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost
         self._errors.subtract(dict(tally.errors))
@@ -184,6 +189,7 @@ class JobTally:
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
             further_items=self.further_items,
+            unread_share=self._unread_share,
             has_printed=self._has_printed,
         )
 

@@ -9,7 +9,9 @@ This module is imported only if there are tables to read.
 from __future__ import annotations
 
 import struct
+from bisect import bisect
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 from typing import Any, cast
 
 from map_reduce.messages.splits import FileText
@@ -49,11 +51,23 @@ class TableRows(RecordKind):
     batches = False
 
     def parts(
-        self, file: OpenFile, whole: FileText, pieces: int, whole_groups: bool = False
+        self,
+        file: OpenFile,
+        whole: FileText,
+        pieces: int,
+        whole_groups: bool = False,
+        merges: bool = False,
     ) -> list[tuple[int, int]]:
-        """About ``pieces`` even parts, each as (place, number of the first row)."""
+        """About ``pieces`` even parts, each as (place, number of the first row).
+
+        Args:
+            merges: join the parts that begin in the same group. Each of them would read it from
+                its beginning, so damage costs the same rows either way.
+        """
         table = open_table(file, whole, self.rows.columns)
-        return table.parts(pieces, 1 if self.batches or whole_groups else GROUP_PARTS_MAX)
+        starts = table.parts(pieces, 1 if self.batches or whole_groups else GROUP_PARTS_MAX)
+        by_group = groupby(starts, lambda start: bisect(table.places, start[0]))
+        return [next(same) for _, same in by_group] if merges else starts
 
     def pieces(
         self,

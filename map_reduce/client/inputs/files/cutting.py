@@ -246,11 +246,13 @@ class FileCuts:
         processes = round(self._slots * whole.end / self._size_bytes)
         if not is_local:
             processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
-            if kind.is_table and self._files.begins_small and not self._files.skip_unreadable:
+            if kind.is_table and self._files.begins_small:
                 # Each part fetches the footer, and each of its row groups from the beginning.
-                # But damage costs the rest of its part, so a run that skips it keeps small parts.
-                pieces = max(1, processes, round(whole.end / self._bytes_max))
-                starts = kind.parts(file, whole, pieces, whole_groups=True)
+                if self._files.skip_unreadable:  # damage costs the rest of a part, so no cut moves
+                    starts = kind.parts(file, whole, pieces, merges=True)
+                else:
+                    pieces = max(1, processes, round(whole.end / self._bytes_max))
+                    starts = kind.parts(file, whole, pieces, whole_groups=True)
                 return _splits_from_starts(whole, starts, whole.format)
         is_last = is_local and number == len(self._files.paths) - 1
         shares = tapered_shares(pieces, self._slots) if is_last else [1] * pieces
@@ -265,7 +267,7 @@ class FileCuts:
         except InputError as error:
             if not files.skip_unreadable or blames_no_file(error):
                 raise
-            self._unread[number] = UnreadFile(files.name_of(files.paths[number]), str(error))
+            self._unread[number] = files.as_unread(files.paths[number], error)
 
 
 @contextlib.contextmanager

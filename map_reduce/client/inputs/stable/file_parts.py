@@ -21,7 +21,7 @@ from map_reduce.client.inputs.stable.contents import (
 )
 from map_reduce.client.inputs.stable.file_scans import FileScan, scan_files
 from map_reduce.errors import InputError, blames_no_file
-from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat, UnreadFile
+from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat
 from map_reduce.messages.cache import ContentStamp
 from map_reduce.messages.splits import without_columns
 from map_reduce.readers.kinds import get_record_kind
@@ -72,7 +72,7 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
         if isinstance(scan, InputError):
             if not files.skip_unreadable or blames_no_file(scan):
                 raise scan
-            unread.append(UnreadFile(files.name_of(path), str(scan)))
+            unread.append(files.as_unread(path, scan))
             continue
         parts += _describe_parts(scan, files.versions.get(path))
         total_bytes += scan.size_bytes
