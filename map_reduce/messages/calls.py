@@ -49,6 +49,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
         lease_s: no call begins later than this after the allowance has arrived.
         delay_s: the first call of a worker waits this long, so that workers take turns.
         total: the most calls that the attempt begins in its whole life; None: no limit.
+        pace_per_s: the calls a second for each admitted record; finite while the service is busy.
     """
 
     version: int = 0
@@ -57,6 +58,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
     lease_s: float = math.inf
     delay_s: float = 0.0
     total: Count | None = None
+    pace_per_s: float = math.inf
 
 
 class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
@@ -98,6 +100,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
         wanted: how many it could admit, including those that it has.
         started, retried: all its calls so far, and those that were not the first for their record.
         beats: grows while the attempt waits for calls, whose time limits it watches itself.
+        refused, refused_retries: those of ``started`` and of ``retried`` that got the status 429.
     """
 
     allowance: Allowance
@@ -109,6 +112,8 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     retried: Count = 0
     beats: Count = 0
     streak: FailureStreak = FailureStreak()
+    refused: Count = 0
+    refused_retries: Count = 0
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):

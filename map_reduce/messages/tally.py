@@ -134,6 +134,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     ``unread_bytes``: the size of the files, or their rests, that an attempt has skipped.
     ``unread_share``: the largest share of such bytes in the input of a job's stage.
     ``has_printed``: a node keeps printed lines that nobody sees without asking.
+    ``records_kept``: the sum of the good fractions of batches that have bad items.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -155,6 +156,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     unread_bytes: int = 0
     unread_share: float = 0.0
     has_printed: bool = False
+    records_kept: float = 0.0
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

@@ -225,7 +225,8 @@ class _Preview:
                 calling = _after_calls(calling, handle)
                 for answered in _first_items(handle, None):
                     answers.update(equal_items.split_answers(answered) if size else [answered])
-                self._options = _with_skips_left(self._options, handle.skipped_total)
+                _, tally = self._tallies[number, 2 * taken]
+                self._options = _with_skips_left(self._options, JobTally(tally).skipped)
             if failed := [one for one in repeated if answers[one[0]] is None]:
                 # A job makes bad records of them, so that they count and can be listed.
                 records = [equal_items.with_answer(item, None) for _, _, item in failed]

@@ -16,6 +16,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from map_reduce.calls import Retry
 from map_reduce.counters import Origin, counter, providing_origins
 from map_reduce.errors import (
     BadRecordsError,
@@ -28,9 +29,10 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.calls.answer_channel import AnswerChannel
 from map_reduce.execution.calls.batch_calls import BatchCall
+from map_reduce.execution.calls.batch_search import BatchSearch
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
-from map_reduce.execution.calls.function import ManagedFunction, NotCalled
+from map_reduce.execution.calls.function import FailedItem, ManagedFunction, NotCalled
 from map_reduce.execution.calls.in_script import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
@@ -52,7 +54,7 @@ from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
 from map_reduce.util.job_local import is_in_script
-from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings
+from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings, warn
 
 JOURNAL_S = 2.0
 
@@ -78,11 +80,12 @@ class _StageState(threading.local):
 
     stage: tuple[str, int] | None = None
 
-    def enter(self, stage: tuple[str, int], *, is_serial: bool) -> None:
+    def enter(self, stage: tuple[str, int], retry: Retry | None, *, is_serial: bool) -> None:
         if stage != self.stage:
             self.stage = stage
             self.invoker = Invoker(is_serial=is_serial)
             self.pacer = Pacer()
+            self.search = BatchSearch(retry)
 
 
 _state = _StageState()
@@ -119,7 +122,8 @@ class AttemptCalls:
             self._serial_calls = 4 * self._calls.limits.concurrency
         self._buffer = ReorderBuffer(math.inf if self._serial_calls else -1)
         self._thread_id = threading.get_ident()
-        self._last_error: BaseException | None = None
+        self._last_errors: list[BaseException | None] = []  # of a record, or of a batch's items
+        self._records_kept = 0.0
         self._records_reused = 0
         self._answers = UsedAnswers()
         self._warnings: Warnings = ()
@@ -136,7 +140,9 @@ class AttemptCalls:
     def running(self) -> Iterator[None]:
         """Make calls while the block runs the map loop. Raises OSError and MapReduceError."""
         _state.enter(
-            (self._order.attempt.job_id, self._order.attempt.stage), is_serial=self._is_serial
+            (self._order.attempt.job_id, self._order.attempt.stage),
+            self._managed.retry,
+            is_serial=self._is_serial,
         )
         divert_streams()
         if not self._is_serial:
@@ -189,7 +195,7 @@ class AttemptCalls:
             stops_at_error=order.skipping is None,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
-        parts = invoker, _state.pacer, self._journal, self._buffer
+        parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
     def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
@@ -278,11 +284,22 @@ class AttemptCalls:
                 raise FunctionError(f"the calls cannot continue: {error}") from None
             raise FunctionError(f"Retry(on=…) raised {format_error(error)}") from error
         write_printed(call.printed)
-        self._last_error = call.error
+        self._last_errors = [call.error]
         if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):
             self._end_piece_if_due(number + 1)
         if call.error is not None:
+            if isinstance(call, BatchCall) and len(call.parts) > 1 and self._order.skipping:
+                warn(
+                    f"{self._calls.limits.step}: a batch of {len(call.parts):,} items failed as a "
+                    "whole, and each such batch is one bad record. Its bad items are not searched "
+                    "for with calls_max, or if the service seems to be down",
+                    subject="a whole batch",
+                )
             raise call.error
+        if self._managed.per_item:
+            self._last_errors = [one.error for one in call.result if type(one) is FailedItem]
+            if self._last_errors:
+                self._records_kept += 1 - len(self._last_errors) / len(call.result)
         for name, amount in call.counters.items():
             counter(name).add(amount)
         self._records_reused += call.is_cached
@@ -313,8 +330,8 @@ class AttemptCalls:
         return self._tracker.tell_origin()
 
     def _mark_if_final(self, failure: UserCodeFailure) -> None:
-        error = self._last_error
-        if error is not None and failure.original is error and is_final(error):
+        error = failure.original
+        if error is not None and id(error) in map(id, self._last_errors) and is_final(error):
             failure.is_final = True
             if isinstance(error, CallTimeoutError):
                 failure.kind = TaskTimeoutError
@@ -326,7 +343,7 @@ class AttemptCalls:
             UserCodeFailure: all calls fail (``jobs/scheduling/breaker.py``).
         """
         self._mark_if_final(failure)
-        if not failure.is_final:
+        if not failure.is_final or failure.is_further_item:
             return
         assert failure.original is not None
         before, now_s = self._streak, time.monotonic()
@@ -354,7 +371,13 @@ class AttemptCalls:
             calls_retried=status.retried - self._retried,
         )
         warnings = join_warnings(output.tally.warnings, self._warnings)
-        tally = replace(output.tally, warnings=warnings, answers=self._answers.of_attempt())
+        tally = replace(
+            output.tally,
+            warnings=warnings,
+            answers=self._answers.of_attempt(),
+            records_kept=self._records_kept,
+        )
+        self._records_kept = 0.0
         self._started, self._retried = status.started, status.retried
         self._records_reused, self._answers = 0, UsedAnswers()
         return replace(output, counts=counts, tally=tally, streak=self._streak)

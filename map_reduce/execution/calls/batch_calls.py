@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from map_reduce.execution.calls.function import NotCalled
+from map_reduce.execution.calls.function import FailedItem, NotCalled
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.util.plurals import format_count
@@ -18,10 +18,12 @@ class BatchCall(RecordCall):
     Attributes:
         parts: one for each item.
         missing: the parts that no journal has.
+        raised: its error, if that comes from the function and not from the check of its results.
     """
 
     parts: list[RecordCall] = field(init=False)
     missing: list[RecordCall] = field(init=False)
+    raised: BaseException | None = None
 
     def __post_init__(self) -> None:
         self.parts = self.missing = [RecordCall(self.number, self.origin, one) for one in self.item]
@@ -34,6 +36,17 @@ class BatchCall(RecordCall):
             self.is_cached = all(part.is_cached for part in self.parts)
         return not missing
 
+    def select(self, parts: list[RecordCall]) -> BatchCall:
+        """Return a further call for some of the missing parts, which get its outcome."""
+        call = BatchCall(self.number, self.origin, [], self.digest, set_seeds=self.set_seeds)
+        call.ask_for(parts)
+        return call
+
+    def keep_good_parts(self) -> None:
+        """Replace its error with the results of its parts, unless all of these have failed."""
+        if not all(type(part.result) is FailedItem for part in self.parts):
+            self.ask_for([])
+
     def split_result(self, whole: RecordCall) -> bool:
         """Take the result that a run without ``per_item`` has stored. Returns whether it fits."""
         self.counters, self.needs_origin = whole.counters, whole.needs_origin
@@ -44,7 +57,10 @@ class BatchCall(RecordCall):
 
     def conclude(self, result: Any, error: BaseException | None) -> None:
         self.result, self.error = None, error
+        self.raised = error
         if error is not None:
+            for part in self.missing:
+                part.result = FailedItem(error)
             return
         try:
             results = self._list_results(result)

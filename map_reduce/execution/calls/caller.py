@@ -5,7 +5,8 @@
                         └─── backing off ◀────┘
 
 A record counts against the allowance until it has an outcome. So if a service fails, its records
-wait, and no further ones are begun.
+wait, and no further ones are begun. While it is busy, calls also wait for the pace of their step
+(``jobs/scheduling/call_pace.py``).
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
+import random
 import time
+from collections.abc import Callable
 
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
@@ -21,11 +24,12 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.in_script import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
-from map_reduce.execution.calls.pacing import CHECK_S, Pacer
+from map_reduce.execution.calls.pacing import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.util.job_local import is_in_script
+from map_reduce.util.retry_after import read_http_status
 
 RECORDS_PER_ROUND = 100
 """After this many admissions, the calls get their turn on the event loop."""
@@ -54,6 +58,10 @@ class CallRunner:
         self._allowance = allowance, time.monotonic()
         self._admitted: dict[RecordCall, asyncio.Task[None]] = {}
         self._in_flight = self._waiting = self._started = self._retried = 0
+        self._refused = 0
+        self._refused_retries = 0
+        self._paced = PacedQueue(random.SystemRandom().random())  # users seed the shared generator
+        self._paced_s = time.monotonic()
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._is_ending = False
@@ -71,6 +79,8 @@ class CallRunner:
             started=started,
             retried=self._retried,
             beats=self.beats,
+            refused=self._refused,
+            refused_retries=self._refused_retries,
         )
 
     def wake(self) -> None:
@@ -110,6 +120,10 @@ class CallRunner:
             await asyncio.sleep(0)  # an event that is set would let no other task run
         await self._changed.wait()
         self._changed.clear()
+        now_s = time.monotonic()
+        pace_per_s = self._allowance[0].pace_per_s * len(self._admitted)
+        self._paced.advance(pace_per_s * (now_s - self._paced_s))
+        self._paced_s = now_s
 
     def _end_wait(self) -> None:
         self._timer = None
@@ -124,7 +138,8 @@ class CallRunner:
 
     async def _serve(self, call: RecordCall) -> None:
         try:
-            await self._complete(call)
+            if await self._complete(call):
+                self._deliver(call)
         except asyncio.CancelledError:
             raise
         except BaseException as error:  # noqa: BLE001  Retry(on=…) can raise anything
@@ -133,16 +148,22 @@ class CallRunner:
             del self._admitted[call]
             self.wake()
 
-    async def _complete(self, call: RecordCall) -> None:
-        """Call the function for a record until it has an outcome."""
+    async def _complete(self, call: RecordCall) -> bool:
+        """Give a record its outcome. Returns False if the calls end before that."""
+        return await self._call(call, lambda _: False)
+
+    async def _call(
+        self, call: RecordCall, needs_no_retry: Callable[[BaseException], bool]
+    ) -> bool:
+        """Call the function, with retries. Returns as :meth:`_complete`."""
         managed = self._managed
         arguments = tuple(call.item) if managed.spreads else (call.item,)
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
         for number in itertools.count(1):
-            await self._await_turn()
+            await self._await_turn(call, number - 1)
             if self._is_ending or self._tracker.is_stopped:
-                return
+                return False
             call.counters = {}
             serve_call(call.counters, call.tell_origin)
             if call.set_seeds is not None:
@@ -155,14 +176,23 @@ class CallRunner:
             finally:
                 self._in_flight -= 1
             call.conclude(*returned)
-            if call.error is None or (wait_s := self._retry_wait_s(call.error, number)) is None:
+            if call.error is None or needs_no_retry(call.error):
+                break
+            if read_http_status(call.error) == 429:
+                self._refused += 1
+                self._refused_retries += number > 1
+            if (wait_s := self._retry_wait_s(call.error, number)) is None:
                 break
             await asyncio.sleep(wait_s)
-        self._deliver(call)
+        return True
 
-    async def _await_turn(self) -> None:
+    async def _await_turn(self, call: RecordCall, failures: int) -> None:
         self._waiting += 1
         try:
+            if math.isfinite(self._allowance[0].pace_per_s) and self._calls_max > 1:
+                turn = asyncio.Event()
+                self._paced.add(call.number, failures, turn.set)
+                await turn.wait()
             await self._pacer.await_turn(self._usable_allowance)
         finally:
             self._waiting -= 1

@@ -13,6 +13,8 @@ from concurrent.futures import Executor
 from typing import NamedTuple
 
 from map_reduce.errors import JobCancelledError
+from map_reduce.execution.calls.batch_calls import BatchCall
+from map_reduce.execution.calls.batch_search import BatchSearch
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.in_script import ScriptInvoker
@@ -59,11 +61,13 @@ class Dispatcher(CallRunner):
         pacer: Pacer,
         journal: JournalWriter,
         buffer: ReorderBuffer,
+        search: BatchSearch,
     ) -> None:
         super().__init__(managed, rules.allowance, rules.timeout_s, tracker, invoker, pacer)
         self._rules = rules
         self._journal = journal
         self._buffer = buffer
+        self._search = search
         self._unread = rules.records
         self._is_admitting = True
 
@@ -142,6 +146,32 @@ class Dispatcher(CallRunner):
             self._begin(call)
         else:
             self._deliver(call)
+
+    async def _complete(self, call: RecordCall) -> bool:
+        if not await super()._complete(call):
+            return False
+        if not isinstance(call, BatchCall) or self._rules.stops_at_error:
+            return True
+        if call.error is None:
+            self._search.failed_probes = 0
+        elif self._search.can_blame_item(call.raised):
+            # Under calls_max, a search could use up the calls that later batches need.
+            if self._rules.allowance.total is None:
+                for some in self._search.choose_calls(call):
+                    # A bad item has had its retries in the whole batch.
+                    if not await self._call(some, self._search.can_blame_item):
+                        return False
+                    self._keep(some, call)
+            call.keep_good_parts()
+        return True
+
+    def _keep(self, some: BatchCall, batch: BatchCall) -> None:
+        """Store the answers of a search at once, so that a stop does not lose them."""
+        if some.error is None and some.digest:
+            for row in some.to_rows():
+                self._journal.add(row)
+        batch.printed += some.printed
+        batch.size_bytes += some.size_bytes
 
     def _deliver(self, call: RecordCall) -> None:
         for row in call.to_rows():

@@ -23,6 +23,12 @@ class NotCalled(NamedTuple):
     item: Any
 
 
+class FailedItem(NamedTuple):
+    """Stands among the results of a batch for an item that has none (``batch_search.py``)."""
+
+    error: BaseException
+
+
 class ManagedFunction:
     """Takes the place of the user's function at the beginning of a task's map function.
 
@@ -60,12 +66,21 @@ class ManagedFunction:
         self.seeder = seeder
         self.is_dry = is_dry
         self.take_result: Callable[[], Any] | None = None  # set while an attempt runs
+        self.skip_item: Callable[[list[Any], BaseException], bool] = lambda *_: False
 
     def __call__(self, record: Any) -> Any:
         assert self.take_result is not None, "its stage has no limits for calls"
         if type(result := self.take_result()) is NotCalled:
             raise FunctionError("a result was removed from the cache during estimate(); try again")
+        if self.per_item:
+            for item, own in zip(record, result, strict=True):
+                # As a batch of its own, the item can be replayed.
+                if type(own) is FailedItem and not self.skip_item([item], own.error):
+                    raise own.error
         return result
+
+    def list_good_results(self, batch: list[Any]) -> list[Any]:
+        return [result for result in self(batch) if type(result) is not FailedItem]
 
     def needs_call(self, is_batch: bool, record: Any) -> bool:
         """Count the items of a record of a dry stage, and say whether it needs a call."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import math
 import time
 from collections.abc import Callable
@@ -14,6 +15,8 @@ CHECK_S = 0.05
 
 CATCH_UP_S = 0.02
 """Calls that begin late are made up for by this much, so that high rates are reached."""
+
+TURNS_MAX = 4
 
 
 class Pacer:
@@ -43,3 +46,32 @@ class Pacer:
         if self._last_s is None:
             return asked_s + allowance.delay_s
         return self._last_s + 1 / allowance.rate_per_s
+
+
+class PacedQueue:
+    """Holds the calls of one attempt while their service is busy, and releases the oldest first.
+
+    Args:
+        credit: the part of a turn that it has earned, from 0 to 1. Attempts begin with different
+            parts, so that their calls do not come together.
+    """
+
+    def __init__(self, credit: float) -> None:
+        self._credit = credit
+        self._waiting: list[tuple[int, int, Callable[[], None]]] = []
+
+    def add(self, number: int, failures: int, release: Callable[[], None]) -> None:
+        """Hold the call for the record with this number. One that has failed often is probably
+        costly, so it waits for several turns, in which the service's quota fills up."""
+        heapq.heappush(self._waiting, (number, min(failures, TURNS_MAX) or 1, release))
+
+    def advance(self, turns: float) -> None:
+        """Release the calls that have had their turns. Unused turns are not saved for a burst."""
+        # Without a pace, turns are infinite or NaN. In this order, min() ignores both.
+        self._credit += min(TURNS_MAX * len(self._waiting), turns)
+        while self._waiting and self._credit >= self._waiting[0][1]:
+            _, needed, release = heapq.heappop(self._waiting)
+            self._credit -= needed
+            release()
+        if not self._waiting:
+            self._credit %= 1

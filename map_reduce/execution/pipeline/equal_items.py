@@ -10,6 +10,7 @@ import pickle
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.pipeline import fusion, placed_items, plan
 from map_reduce.execution.placed import Placed, without_place
 from map_reduce.execution.progress import RecordPlace
@@ -56,15 +57,15 @@ def join_questions(questions: list[Placed]) -> Placed:
 
 
 def split_answers(answered: Any) -> list[tuple[str, bytes]]:
-    """Return the digest and the answer of each item of a batch."""
-    return [*zip(answered.place.split(), answered.item, strict=True)]
+    """Return the digest and the answer of each good item of a batch."""
+    return [pair for pair in zip(answered.place.split(), answered.item, strict=True) if pair[1]]
 
 
 def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes | list[bytes]:
     """Return the answer for an item, or those for the items of a batch."""
     result = function(item)
     if method == "map_batches":
-        return [*map(dumps, result)]
+        return [b"" if type(one) is FailedItem else dumps(one) for one in result]
     if method == "flat_map":
         return dumps([*fusion.iterate_results(result)])
     return dumps(bool(result) if method == "filter" else result)

@@ -31,7 +31,7 @@ from map_reduce.execution.record_steps import (
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
-from map_reduce.execution.step_failures import BorderLabel, StepLabel
+from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.readers.columns.cells import FigureFields
 from map_reduce.util import text_traps
@@ -401,6 +401,11 @@ class _StageProgram:
             chains["batched"] = self._fuse(batched, end, task, batchers=batchers)
             end = fusion.leading_to(chains["batched"])
         skipper = _new_skipper(head)
+        if self._managed is not None and self._managed.per_item:
+            skipper = of_items = ItemSkipper()
+            self._managed.skip_item = lambda batch, error: of_items.skip(
+                StepFailure(head[0].label, batch, error), 0
+            )
         first = self._fuse(head, end, task, has_batches=False, skipper=skipper)
         ends = [first.end, *(chain.end for chain in reversed(chains.values()))]
         return DividedMap(
@@ -481,6 +486,8 @@ class _StageProgram:
                 return fusion.transform, make_marker(operation, task.locate)
             case plan.CallItems():
                 assert self._managed is not None
+                if operation.policy.per_item:
+                    return fusion.expand, self._managed.list_good_results
                 return _FUSION_OF_METHODS[operation.method], self._managed
             case plan.SampleItems():
                 return fusion.select, sampling.make_sampler(operation, task.locate)

@@ -20,6 +20,7 @@ from itertools import count
 
 import msgspec
 
+from map_reduce.jobs.scheduling.call_pace import CallPace
 from map_reduce.messages import Allowance, AttemptId, CallLimits, CallStatus
 from map_reduce.messages.timeouts import ALLOWANCE_RENEWAL_S, ALLOWANCE_TRANSIT_S
 
@@ -99,6 +100,8 @@ class CallShares:
         self._given_up: list[tuple[float, _AttemptShare]] = []  # each with the time when it is free
         self._closed_until_s = -math.inf
         self._has_history = False  # whether attempts that are gone can have made calls
+        self._pace = CallPace()
+        self._pace_per_s = math.inf  # for each admitted record
 
     @property
     def is_limited(self) -> bool:
@@ -136,7 +139,9 @@ class CallShares:
             lanes = {share.lane for share in self._shares.values()}
             lane = next(lane for lane in count() if lane not in lanes)
             delay_s = (lane + self._has_history) / self._limits.rate_per_s
-        allowance = Allowance(next(self._versions), calls, rate, self._lease_s, delay_s, total)
+        allowance = Allowance(
+            next(self._versions), calls, rate, self._lease_s, delay_s, total, self._pace_per_s
+        )
         self._shares[attempt] = _AttemptShare(
             allowance, calls, rate, lane, now_s, now_s, now_s, total=total
         )
@@ -177,15 +182,20 @@ class CallShares:
         share = self._shares[attempt]
         if not self._can_change:
             return None
+        before = share.status or CallStatus(status.allowance)
         _measure(share, status, now_s)
         share.total = total
         if share.allowance is None:
             return self._confirm_adopted(share, status, now_s)
+        # Without a concurrency, a refused call holds up its whole worker anyway.
+        if self._limits.concurrency and self._pace.note(before, status, now_s):
+            admitted = sum(each.status.admitted for each in self._shares.values() if each.status)
+            self._pace_per_s = self._pace.per_s / (admitted or self._limits.concurrency)
         is_confirmed = self.is_current(attempt, status)
         if is_confirmed:
             share.held_calls = max(share.allowance.calls, status.admitted)
             share.held_rate, share.is_known = share.allowance.rate_per_s, True
-        if total != share.allowance.total:
+        if total != share.allowance.total or self._pace_per_s != share.allowance.pace_per_s:
             return self._allow(share, share.allowance.calls, share.allowance.rate_per_s, now_s)
         is_needed = not is_confirmed or math.isfinite(self._lease_s)
         if is_needed and now_s - share.sent_s >= ALLOWANCE_RENEWAL_S:
@@ -260,7 +270,7 @@ class CallShares:
     def _allow(self, share: _AttemptShare, calls: int, rate: float, now_s: float) -> Allowance:
         delay_s = 0.0 if share.allowance is None else share.allowance.delay_s
         share.allowance = Allowance(
-            next(self._versions), calls, rate, self._lease_s, delay_s, share.total
+            next(self._versions), calls, rate, self._lease_s, delay_s, share.total, self._pace_per_s
         )
         share.held_calls, share.held_rate = max(share.held_calls, calls), max(share.held_rate, rate)
         share.sent_s = now_s

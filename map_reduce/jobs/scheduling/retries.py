@@ -169,11 +169,11 @@ class RetryPolicy:
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
         for whole, skipped, total, what in (
-            (mapped, records_skipped, records, "records"),
+            (mapped, records_skipped - tally.records_kept, records, "records"),
             (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
             if whole and skipped > rules.skips_share_max * total:
-                part = f"{skipped} of {total} {what} ({100 * skipped / total:.3g} %)"
+                part = f"{round(skipped, 2):.12g} of {total} {what} ({100 * skipped / total:.3g} %)"
                 allowed = f"at most {100 * rules.skips_share_max:g} % may be"
                 examples = tally.shown().skipped
                 return too_many_bad(f"{part} cannot be processed, and {allowed}", examples)

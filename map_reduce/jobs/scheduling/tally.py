@@ -57,6 +57,7 @@ class JobTally:
         self.records_skipped = 0
         self.keys_skipped = 0
         self.further_items = 0
+        self.records_kept = 0.0  # in this stage
         self.unread_bytes = 0
         self._unread_share = 0.0
         self._uncertain = 0
@@ -98,6 +99,7 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self.further_items += tally.further_items
+        self.records_kept += tally.records_kept
         self.unread_bytes += tally.unread_bytes
         self._unread_share = max(self._unread_share, tally.unread_share)
         self._uncertain += tally.uncertain
@@ -152,6 +154,7 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
+        self.records_kept -= tally.records_kept
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost

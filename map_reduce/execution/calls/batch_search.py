@@ -1,0 +1,69 @@
+"""Finds the bad items of a batch that has failed in a step with ``per_item``.
+
+An error does not always show whether an item or the service is at fault. So the search begins with
+*probes*, which are calls for single items. Only if one succeeds, the other items are halved until
+each bad one is alone.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from map_reduce.calls import Retry
+from map_reduce.execution.calls.batch_calls import BatchCall
+from map_reduce.execution.calls.outages import looks_like_outage
+from map_reduce.execution.calls.outcomes import RecordCall, is_final
+from map_reduce.execution.error_text import exception_chain
+
+BATCH_PROBES_MAX = 4
+
+FAILED_PROBES_MAX = 8
+"""After this many without a successful call, only every fourth batch gets a probe."""
+
+
+class BatchSearch:
+    """Chooses the calls of one worker's searches.
+
+    Attributes:
+        failed_probes: since the last successful call, at which the caller resets it.
+    """
+
+    def __init__(self, retry: Retry | None) -> None:
+        self.failed_probes = 0.0
+        # A retry of all exceptions says nothing about their causes.
+        self._retry = retry if retry and retry.on not in (None, Exception) else None
+
+    def can_blame_item(self, error: BaseException | None) -> bool:
+        """Whether an item can have caused an error. Clients wrap the errors of connections."""
+        if error is None or not is_final(error) or looks_like_outage(error, self._retry):
+            return False
+        return not any(
+            isinstance(one, ConnectionError | TimeoutError) for one in exception_chain(error)
+        )
+
+    def choose_calls(self, batch: BatchCall) -> Iterator[BatchCall]:
+        """Yield calls for parts of a batch. Each needs its outcome before the next is taken."""
+        rest = batch.missing.copy()
+        if len(rest) == 1:
+            return
+        self.failed_probes -= 0.25
+        for part in rest[:: math.ceil(len(rest) / BATCH_PROBES_MAX)]:
+            if self.failed_probes >= FAILED_PROBES_MAX:
+                return
+            rest.remove(part)
+            probe = batch.select([part])
+            yield probe
+            if probe.error is None:
+                self.failed_probes = 0
+                yield from self._halve(batch, rest)
+                return
+            self.failed_probes += 1
+
+    def _halve(self, batch: BatchCall, parts: list[RecordCall]) -> Iterator[BatchCall]:
+        middle = len(parts) // 2
+        for half in filter(None, (parts[:middle], parts[middle:])):
+            call = batch.select(half)
+            yield call
+            if len(half) > 1 and self.can_blame_item(call.raised):
+                yield from self._halve(batch, half)

@@ -1,0 +1,108 @@
+"""With ``per_item``, a bad item costs one item, and an outage costs few further calls."""
+
+import json
+
+import pytest
+
+from map_reduce import Options, Retry, counter
+from map_reduce.errors import BadRecordsError, MapError
+
+pytestmark = pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
+
+NUMBERS = list(range(64))
+
+
+@pytest.fixture
+def sent(tmp_path):
+    """Returns the batches of the last run."""
+    return lambda: [json.loads(line) for line in (tmp_path / "sent").read_text().splitlines()]
+
+
+@pytest.fixture
+def embed(read, tmp_path):
+    """Returns a step whose function refuses each batch that has a bad number."""
+    log = tmp_path / "sent"
+
+    def build(bad, limit="skip", *, error=ValueError, size=16, cache=False, seed=None, **arguments):
+        def copy(batch):
+            with open(log, "a") as file:
+                file.write(json.dumps(batch) + "\n")
+            counter("items").add(len(batch))
+            if any(number in bad for number in batch):
+                raise error("refused")
+            return batch
+
+        log.write_text("")
+        items = read(NUMBERS, options=Options(on_bad_record=limit, cache=cache, seed=seed))
+        return items.map_batches(copy, size, per_item=True, **arguments)
+
+    return build
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param({}, id="plain"),
+        pytest.param({"seed": 1}, id="seed"),
+        pytest.param({"dedupe": True}, id="dedupe"),
+        pytest.param(
+            {"concurrency": 4}, id="workers", marks=[pytest.mark.workers, pytest.mark.long]
+        ),
+    ],
+)
+def test_only_bad_items_are_lost_and_a_limit_counts_their_batch_once(embed, arguments):
+    bad = [0, 5, 6, 63]
+    good = [number for number in NUMBERS if number not in bad]
+    step = embed(bad, "skip:2", **arguments)
+    job = step.start()
+    assert list(job.result()) == good
+    assert job.counters["items"] == 60
+    assert [skipped.record for skipped in job.bad_records()] == [[number] for number in bad]
+    assert step.take(40) == good[:40]
+
+
+@pytest.mark.parametrize("dedupe", [False, True])
+def test_a_share_is_one_of_items(embed, dedupe):
+    assert len(embed([1, 20, 40], "skip:5%", dedupe=dedupe).collect()) == 61
+    with pytest.raises(BadRecordsError, match=r"6\.25 %"):
+        embed([1, 2, 20, 40], "skip:5%", dedupe=dedupe).collect()
+
+
+def test_a_second_run_sends_only_the_bad_item(embed, sent):
+    first = embed([21], cache=True).collect()
+    assert len(first) == 63
+    assert embed([21], cache=True).collect() == first
+    assert sent() == [[21]]
+
+
+def test_a_search_does_not_retry_the_bad_item(embed, sent):
+    assert len(embed([21], retry=Retry(3, backoff_s=0)).collect()) == 63
+    assert sent().count([21]) == 1
+
+
+def wrap_lost_connection(text):
+    error = RuntimeError(text)
+    error.__cause__ = ConnectionRefusedError()
+    return error
+
+
+@pytest.mark.parametrize("error", [ConnectionError, wrap_lost_connection])
+def test_an_outage_is_not_searched(embed, sent, error):
+    assert embed(NUMBERS, error=error).collect() == []
+    assert len(sent()) == 4
+
+
+def test_an_outage_with_an_unknown_error_gets_few_probes(embed, sent):
+    assert embed(NUMBERS, size=2).collect() == []
+    assert len(sent()) <= 32 + 8 + 32 / 4
+
+
+def test_a_search_takes_no_calls_from_calls_max(embed):
+    with pytest.warns(Warning, match="a batch of 16 items failed as a whole"):
+        assert embed([1], calls_max=4).collect() == NUMBERS[16:]
+
+
+def test_a_job_that_cannot_skip_makes_no_search(embed, sent):
+    with pytest.raises(MapError):
+        embed([1], "fail").collect()
+    assert {*map(len, sent())} == {16}
