@@ -403,6 +403,7 @@ class ServerInterface:
         version: str | int | None = None,
         dedupe: bool = False,
         calls_max: int | None = None,
+        default: Any = ...,
         read_in_thread: bool = False,
     ) -> Generator[Any, None, None]:
         """Apply a function to every item in parallel, like the built-in ``map``.
@@ -423,7 +424,8 @@ class ServerInterface:
                 exhausted.
             ordered: if false, results are yielded as soon as they are ready.
             options: as for :meth:`read`, but calls have no timeout unless you set one.
-            concurrency, rate, retry, version, dedupe, calls_max: as for :meth:`Pipeline.map`.
+            concurrency, rate, retry, version, dedupe, calls_max, default: as for
+                :meth:`Pipeline.map`.
             read_in_thread: if true, read the items in a background thread, as ``Pool.imap`` does.
                 Results then keep arriving while the input blocks, for example on a queue that your
                 loop fills. By default, items are read in the thread that iterates over the results,
@@ -447,9 +449,10 @@ class ServerInterface:
             ordered,
             options,
             limits,
+            default=default,
             read_in_thread=read_in_thread,
         )
-        can_skip = options is not None and options.skip is not None
+        can_skip = options is not None and options.skip is not None and default is ...
         return present_results(while_open(self._session, results), iterables, can_skip=can_skip)
 
     def executor(

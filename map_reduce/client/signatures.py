@@ -90,4 +90,5 @@ class MapKeywords(TypedDict, total=False):
     version: str | int | None
     dedupe: bool
     calls_max: int | None
+    default: Any
     read_in_thread: bool

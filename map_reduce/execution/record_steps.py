@@ -96,6 +96,7 @@ class DividedMap(NamedTuple):
         packs: whether the rest makes the pairs, and does not get them.
         counts: those of the head and the batched steps, in their order.
         skipper: that of the head's borders.
+        defaults: takes the place of the head for a bad record, if its step has ``default=``.
     """
 
     head: ItemStream
@@ -107,6 +108,7 @@ class DividedMap(NamedTuple):
     counts: tuple[StepCount, ...] = ()
     packs: bool = False
     skipper: ItemSkipper | None = None
+    defaults: ItemStream | None = None
 
     def flush(self) -> Iterator[Any]:
         """Return what the batched steps make of all items that they hold."""

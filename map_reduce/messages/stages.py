@@ -75,6 +75,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True):
             With a cache, that holds only if its tasks are never divided.
         reduces_quickly: whether its reduce calls no function of the user, so that few bytes need
             only few tasks.
+        has_default: whether its step has ``default=``, so that it allows bad records in any job.
     """
 
     name: str
@@ -87,6 +88,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True):
     calls: CallLimits | None = None
     joined_bytes: Count = 0
     reduces_quickly: bool = False
+    has_default: bool = False
 
 
 class StagePlan(msgspec.Struct, frozen=True, array_like=True):

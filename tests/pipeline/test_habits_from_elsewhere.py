@@ -189,7 +189,7 @@ def test_the_title_of_a_pipeline_names_its_input_once(server, letters):
     [
         ("shuffle", "prepare-a-corpus.md shows how to shuffle"),
         ("train_test_split", "prepare-a-corpus.md shows how to split"),
-        ("with_column", "write assign"),
+        ("add_column", "write assign"),
     ],
 )
 def test_a_method_of_a_library_for_datasets_gets_a_hint(read, name, text):

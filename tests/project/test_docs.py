@@ -38,8 +38,9 @@ FOR_USERS = [
 ]
 """Their examples run, page by page, each page as one script."""
 
-TESTED_ELSEWHERE = {"shell-one-liners", "test-your-program"}
-"""By ``tests/cli/test_one_liners.py`` and ``tests/testing/test_testing_kit.py``."""
+TESTED_ELSEWHERE = {"shell-one-liners", "test-your-program", "call-a-web-service"}
+"""By ``tests/cli/test_one_liners.py``, ``tests/testing/test_testing_kit.py`` and
+``test_web_service_guide.py``."""
 
 LINK = re.compile(r"\]\((?![a-z]+:)([^)\s#]*)(#[^)\s]*)?\)")
 

@@ -31,14 +31,15 @@ def environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path}
 
 
-def run(command, folder, **options):
+def run(command, folder, timeout_s=100, **options):
     return subprocess.run(
         command,
         cwd=folder,
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=500 if os.name == "nt" else 100,  # under Wine, each worker takes seconds to start
+        # Under Wine, each worker takes seconds to start.
+        timeout=5 * timeout_s if os.name == "nt" else timeout_s,
         **options,
     )
 
@@ -60,7 +61,7 @@ def run_command(command: str, folder: Path, typed: str = "") -> str:
     return done.stdout
 
 
-def run_python_blocks(text: str, folder: Path) -> tuple[list[str], list[str]]:
+def run_python_blocks(text: str, folder: Path, **options) -> tuple[list[str], list[str]]:
     """Blocks that begin with a file's name are saved there; the others run as one script.
 
     Returns the lines that it has printed, and those that the page shows.
@@ -73,7 +74,7 @@ def run_python_blocks(text: str, folder: Path) -> tuple[list[str], list[str]]:
         elif not block.startswith(">>>"):
             script += block + "\n"
     (folder / "page.py").write_text(script, encoding="utf-8")
-    done = run([sys.executable, "page.py"], folder)
+    done = run([sys.executable, "page.py"], folder, **options)
     assert done.returncode == 0, done.stderr
     shown = [line[len(PRINTED) :] for line in script.splitlines() if line.startswith(PRINTED)]
     return done.stdout.splitlines(), shown

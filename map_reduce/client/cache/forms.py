@@ -36,6 +36,7 @@ FORMS: dict[type, str] = {
     plan.CallPlaced: "CallPlaced function method batch_size seeder",
     plan.CallOnce: "CallOnce function method batch_size seeder step_method",
     plan.DigestItems: "DigestItems",
+    plan.TakeAnswers: "TakeAnswers function rule",
     plan.NumberOccurrences: "NumberOccurrences",
     plan.TryBatches: "TryBatches function seeder is_retry",
     plan.KeyItems: "KeyItems key purpose",

@@ -51,18 +51,25 @@ class MapLoop:
 
     Args:
         start: is called when there is a first item.
+        default: the result of an item that is skipped, or ``...``.
     """
 
     _run: LoopRun
     _feeder: Feeder
 
     def __init__(
-        self, context: LoopContext, job: Job, items: LoopInput, start: Callable[[], StartedRun]
+        self,
+        context: LoopContext,
+        job: Job,
+        items: LoopInput,
+        start: Callable[[], StartedRun],
+        default: Any,
     ) -> None:
         self._context = context
         self._name = job.name
         self._input = items
         self._start = start
+        self._default = default
         self._bar = ProgressBar(job.name, context.show_progress)
         skip = job.options.skip
         self._skips = None if skip is None else SkipLimit(skip, items.length)
@@ -115,6 +122,7 @@ class MapLoop:
 
     def _yield_results(self, ordered: bool) -> Iterator[Any]:
         items, run, skips, waiting = self._input, self._run, self._skips, self._waiting
+        has_default = self._default is not ...
         wanted = 0
         while items.has_more or self._items_done < items.count:
             self._advance()
@@ -123,7 +131,7 @@ class MapLoop:
                 wanted = outcomes.end
                 self._note_taken(outcomes)
                 self._bar.make_room()
-                if skips is not None and (count := skips.count(outcomes)) is not None:
+                if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
                     yield from self._list_results(outcomes)[:count]
                     raise run.fail(skips.describe())
                 yield from self._list_results(outcomes)
@@ -147,7 +155,11 @@ class MapLoop:
     def _list_results(self, outcomes: Outcomes) -> list[Any]:
         if isinstance(outcomes, ReusedResults):
             return outcomes.values
-        return self._run.unpickle(outcomes)
+        results = self._run.unpickle(outcomes)
+        if self._default is not ...:
+            for number in outcomes.left_out:
+                results.insert(number - outcomes.first, self._default)
+        return results
 
     def _advance(self) -> None:
         """Add items, and wait for outcomes."""

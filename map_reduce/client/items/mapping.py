@@ -12,8 +12,10 @@ from functools import partial
 from itertools import chain, islice, repeat
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce import maps
-from map_reduce.calls import CallPolicy, is_async
+from map_reduce.calls import CallPolicy
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
 from map_reduce.client.inputs.items.lengths import count_items
 from map_reduce.client.inputs.items.snapshots import ItemSnapshot
@@ -33,7 +35,7 @@ from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
 from map_reduce.execution.pipeline import spreading
 from map_reduce.execution.step_failures import StepLabel
-from map_reduce.job import Job, Options
+from map_reduce.job import Job, Options, Skip
 from map_reduce.messages.calls import CallLimits
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
@@ -51,24 +53,29 @@ def map_items(
     options: Options | None,
     limits: Mapping[str, Any],
     *,
+    default: Any,
     read_in_thread: bool = False,
 ) -> Iterator[Any]:
     """Check the arguments at once, and return the results; see :meth:`ServerInterface.map`."""
     name = arguments.name_call("map", arguments.check_function("map", function, can_be_async=True))
     length = count_items(iterables)
     if len(iterables) > 1:
-        spread = spreading.await_with if is_async(function) else spreading.call_with
         iterables, arrays = _take_repeated_arrays(iterables)
-        function = partial(spread, function, arrays)
+        function = spreading.spread(function, arrays)
     options = arguments.check_pipeline_options(without_time_limit(options))
-    policy = arguments.choose_step_policy("map", function, **limits)
+    has_default = default is not ...
+    if has_default and options.skip is None:
+        options = replace(options, on_bad_record=Skip(share=1.0))
+    # Chunks in the cache would keep a failure, but the next run has to call that item again.
+    is_managed = has_default and bool(options.cache)
+    policy = arguments.choose_step_policy("map", function, **limits, is_managed=is_managed)
     has_calls_on_engine = policy is not None and context.session.uses_engine
     if has_calls_on_engine or (policy is None and (options.cache or maps.is_ready_made(function))):
         if read_in_thread:
             raise ConfigError(_describe_thread_refusal(name, function, has_calls_on_engine))
         from map_reduce.client.items import windows
 
-        step = windows.MapStep(name, function, limits, policy)
+        step = windows.MapStep(name, function, {**limits, "default": default}, policy)
         return windows.map_in_windows(
             context.pipelines(), step, iterables, length, options, ordered
         )
@@ -89,7 +96,7 @@ def map_items(
     )
     given.on_end = watch_for_loss(name, iterables)
     start = partial(_start, context.session, job, loop, policy, given)
-    return map_loop.MapLoop(context, job, given, start).results(ordered)
+    return map_loop.MapLoop(context, job, given, start, default).results(ordered)
 
 
 def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engine: bool) -> str:

@@ -30,7 +30,7 @@ class SkipLimit:
         self._items = self._skipped = self._equal_skipped = 0
         self._examples: list[BadRecord] = []
 
-    def count(self, outcomes: Outcomes) -> int | None:
+    def count(self, outcomes: Outcomes, has_default: bool) -> int | None:
         """Count outcomes. If an item is too many, return how many of their results precede it."""
         before, self._items = self._skipped, self._items + outcomes.end - outcomes.first
         if self._skip.share is not None and any(
@@ -43,7 +43,8 @@ class SkipLimit:
         if not self.is_exceeded:
             return None
         allowed = self._count_allowed() - before
-        return outcomes.left_out[allowed] - outcomes.first - allowed if allowed >= 0 else 0
+        absent = 0 if has_default else allowed
+        return outcomes.left_out[allowed] - outcomes.first - absent if allowed >= 0 else 0
 
     @property
     def is_exceeded(self) -> bool:

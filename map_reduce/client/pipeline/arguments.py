@@ -84,16 +84,29 @@ def choose_step_policy(
     version: object,
     dedupe: object,
     calls_max: object,
+    is_managed: bool = False,
 ) -> CallPolicy | None:
-    """Return how the function of a step is called. Raises FunctionError or ConfigError."""
+    """Return how the function of a step is called. Raises FunctionError or ConfigError.
+
+    Args:
+        is_managed: whether the step needs a stage of calls even without limits.
+    """
     check_function(method, function, can_be_async=True)
     policy = choose_policy(function, concurrency, rate, retry, version, dedupe, calls_max)
+    if policy is None and is_managed:
+        policy = CallPolicy()
     if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
             f"{name_call(method, function)}: a ready-made function never waits, so it takes none "
-            "of concurrency, rate, retry, version, dedupe and calls_max; remove these arguments"
+            "of concurrency, rate, retry, version, dedupe, calls_max and default; remove these "
+            "arguments"
         )
     return policy
+
+
+def as_default(default: Any) -> Callable[[], Any] | None:
+    """Return the argument ``default`` as a ``ResultRule`` holds it."""
+    return None if default is ... else partial(operator.getitem, (default,), 0)
 
 
 def check_key(method: str, key: Any) -> ItemKey:

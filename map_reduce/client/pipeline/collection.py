@@ -12,7 +12,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Any, Literal, Protocol, TypeVar, get_args, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar, get_args, overload
 
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from map_reduce.client.inputs.recognition import with_only_reading
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.actions import Actions, Columns, KeyOf
 from map_reduce.client.pipeline.arguments import (
+    as_default,
     check_count,
     check_function,
     check_key,
@@ -45,6 +46,13 @@ T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
 K = TypeVar("K")
 V = TypeVar("V")
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    D = typing_extensions.TypeVar("D", default=typing_extensions.Never)
+else:
+    D = TypeVar("D")
 
 ValueOf = Callable[[U], Any] | str | int
 """A function that returns a value of a row, or the column that has it."""
@@ -111,7 +119,8 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         version: str | int | None = None,
         dedupe: bool = False,
         calls_max: int | None = None,
-    ) -> Pipeline[U]: ...
+        default: D = ...,
+    ) -> Pipeline[U | D]: ...
 
     @overload
     def map(
@@ -124,7 +133,8 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         version: str | int | None = None,
         dedupe: bool = False,
         calls_max: int | None = None,
-    ) -> Pipeline[U]: ...
+        default: D = ...,
+    ) -> Pipeline[U | D]: ...
 
     @overload
     def map(self, function: maps.Fields) -> Pipeline[tuple[Any, Any]]: ...
@@ -139,6 +149,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         version: str | int | None = None,
         dedupe: bool = False,
         calls_max: int | None = None,
+        default: Any = ...,
     ) -> Pipeline[Any]:
         """Replace each item with ``function(item)``.
 
@@ -158,10 +169,13 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                 copy of the result.
             calls_max: the maximum number of calls in this run, including retries. If more are
                 needed, the run raises ``CallLimitError``.
+            default: the result for an item whose call fails. The item still counts as a bad record.
+                Unless ``on_bad_record`` sets a limit, any number of this step's calls can fail.
         """
         name = name_call("map", function)
+        rule = None if default is ... else plan.ResultRule(as_default(default))
         policy = choose_step_policy(
-            "map", function, concurrency, rate, retry, version, dedupe, calls_max
+            "map", function, concurrency, rate, retry, version, dedupe, calls_max, rule is not None
         )
         if isinstance(function, maps.Fields):
             return self._apply(name, plan.ApplyReadyMade(function))
@@ -171,7 +185,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                 f"write {name_call('flat_map', function)}"
             )
         if policy is not None:
-            return self._apply(name, plan.CallItems(function, policy, "map"))
+            return self._apply(name, plan.CallItems(function, policy, "map", rule=rule))
         return self._apply(name, plan.MapItems(function))
 
     def filter(
@@ -402,6 +416,52 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         from map_reduce.client.pipeline import row_steps
 
         return self._derive(row_steps.assign, columns)
+
+    def with_column(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        *columns: str,
+        batch_size: int | None = None,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        retry: Retry | int | None = None,
+        version: str | int | None = None,
+        dedupe: bool = False,
+        calls_max: int | None = None,
+        default: Any = ...,
+    ) -> Pipeline[dict[str, Any]]:
+        """Add or replace a column with the results of a slow or paid function, such as a model.
+
+        The cache and ``dedupe`` know a call only by the values that the function gets, so other
+        columns and the order of the rows can change. For a quick function, :meth:`assign` is
+        faster. For the other arguments, see :meth:`map`.
+
+        >>> server.read([{"id": 1, "text": "tea"}]).with_column("size", len, "text").collect()
+        [{'id': 1, 'text': 'tea', 'size': 3}]
+
+        Args:
+            name: the column that gets the results.
+            columns: the columns whose values are the function's arguments.
+            batch_size: if given, the function gets a list of up to this many values for each
+                column, and returns one result for each row, in order.
+        """
+        from map_reduce.client.pipeline import row_steps
+
+        policy = choose_step_policy(
+            "with_column",
+            function,
+            concurrency,
+            rate,
+            retry,
+            version,
+            dedupe,
+            calls_max,
+            is_managed=True,
+        )
+        return self._derive(
+            row_steps.with_column, name, function, columns, policy, batch_size, default
+        )
 
     def drop(self, *names: str) -> Pipeline[dict[str, Any]]:
         """Replace each row with a new dict without the given columns, which must be in every row.

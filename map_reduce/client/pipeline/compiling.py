@@ -141,7 +141,8 @@ def _run_passes(
         from map_reduce.client.pipeline.safe_steps import are_stored_rows_safe
 
         can_skip_late = not are_stored_rows_safe(last, None if operations else output)
-    whole_for = stable_for or (_BAD_RECORDS if can_skip_late else "")
+    has_default = any(plan.has_default(one.item_operation) for one in steps.in_running_order(last))
+    whole_for = stable_for or (_BAD_RECORDS if can_skip_late or has_default else "")
     shows_items = not isinstance(output, plan.CountItems)
     pruned = last
     if reads_table:

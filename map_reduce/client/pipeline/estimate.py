@@ -94,7 +94,7 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
         if missing := [one.name for n, one in found.items() if n in needs[number] and one.calls]:
             found[number] = StepEstimate(name, depends_on=tuple(missing))
             continue
-        output = plan.CountCalls(has_batches=method.endswith("map_batches"))
+        output = plan.CountCalls(has_batches=call.policy.per_item or method.endswith("map_batches"))
         dry = _plan_dry_run(runner, planned, needs[number], output)
         handle = runner.start(dry, options, f"estimate for {stage.name}")
         try:

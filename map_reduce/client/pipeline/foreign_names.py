@@ -45,7 +45,7 @@ _NAMES = {
     "remove": "filter(lambda item: not function(item))",
     "dropna": "filter(lambda row: None not in row.values())",
     "fillna": 'assign(amount=lambda row: 0 if row["amount"] is None else row["amount"])',
-    "withColumn withColumns with_column with_columns add_column": (
+    "withColumn withColumns with_columns add_column": (
         'assign(double=lambda row: 2 * row["amount"])'
     ),
     "astype cast_column": 'assign(amount=lambda row: float(row["amount"]))',

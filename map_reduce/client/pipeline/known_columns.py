@@ -72,6 +72,8 @@ def find_schema(
             return _unite([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
             return _unite([of_step(earlier, depth) for earlier in step.inputs])
+        if step.called_columns is not None:  # the step before it has declared the new column
+            return of_step(step.inputs[0], depth)
         if isinstance(function, MergeRows):
             left, right = (of_step(side, depth) for side in step.inputs[0].inputs)
             return _merge(left, right, function.shared) if left and right else UNKNOWN

@@ -271,7 +271,9 @@ class _Rewriter:
         batches: Step = _map(groups, placed_items.make_batch)
         batches = steps.SortStep(steps.HELPER, step.place, (batches,), 0, False)
         if isinstance(operation, plan.CallItems):
-            calls = plan.CallPlaced(operation.function, operation.policy, "flat_map", 0, seeder)
+            calls = plan.CallPlaced(
+                operation.function, operation.policy, "flat_map", 0, operation.rule, seeder
+            )
             return replace(step, inputs=(batches,), operation=calls)
         if not self._skips:
             whole = plan.FlatMapPlaced(operation.function, seeder)

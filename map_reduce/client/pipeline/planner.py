@@ -307,4 +307,4 @@ def _is_map(step: steps.Step) -> bool:
 
 
 def _has_calls(flow: Flow) -> bool:
-    return any(isinstance(operation, plan.CallItems) for operation in flow.feeds[0].operations)
+    return any(isinstance(op, plan.CallItems | plan.TakeAnswers) for op in flow.feeds[0].operations)

@@ -197,16 +197,17 @@ class _Preview:
 
     def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
         """Yield the items of a stage with ``dedupe``. A round calls only what none before has."""
-        from map_reduce.client.pipeline.dedupe import call_once
+        from map_reduce.client.pipeline.dedupe import call_once, take_answers
         from map_reduce.execution.pipeline import equal_items
 
         stage, once, size = self._stages[number], call_once(call), call.batch_size
         feed, take = Feed(stage.feeds[0].input, (once,)), equal_items.TakeAnswer(once.step_method)
         calling = replace(stage, feeds=(feed,), output=StoreItems())
+        digester = equal_items.make_digester(call.columns)
         answers: dict[str, bytes | None] = {}
         for taken, origins, items in self._read_earlier(number, feed.input.stage):
             origins = origins or [("", "", taken + at) for at in range(len(items))]
-            digests, questions, repeated = [*map(equal_items.digest_item, items)], [], []
+            digests, questions, repeated = [*map(digester, items)], [], []
             for digest, origin, item in zip(digests, origins, items, strict=True):
                 if digest in answers:
                     repeated.append((digest, origin, item))
@@ -231,7 +232,7 @@ class _Preview:
                 # A job makes bad records of them, so that they count and can be listed.
                 records = [equal_items.with_answer(item, None) for _, _, item in failed]
                 split = _as_split(taken, [origin for _, origin, _ in failed], records)
-                copies = Feed(feed.input, (FlatMapItems(take, label=call.label),))
+                copies = Feed(feed.input, (take_answers(once),))
                 handle = self._submit(
                     replace(calling, feeds=(copies,)), _Round(copies, (split,)), None
                 )
@@ -240,8 +241,8 @@ class _Preview:
                 handle.release()
             keeps_origins = stage.for_nodes().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
-                if (answer := answers[digest]) is not None:
-                    results = take(equal_items.with_answer(item, answer))
+                if (answer := answers[digest]) is not None or stage.has_default:
+                    results = take(equal_items.with_answer(item, answer), call.rule, answer is None)
                     yield from ((origin, one) if keeps_origins else one for one in results)
 
     def _list_rounds(self, number: int) -> Iterator[_Round]:

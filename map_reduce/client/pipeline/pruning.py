@@ -242,6 +242,8 @@ class _Pruner:
             return [step.key]
         if isinstance(step, _KEEPING_STEPS):
             return [None] if self._runs_earlier(step) else []
+        if step.called_columns is not None:
+            return [step.called_columns]
         operation = step.item_operation
         is_call = type(operation) is plan.CallItems and not operation.batch_size
         takes_items = type(operation) in (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
@@ -351,8 +353,9 @@ def _find_union(step: Step) -> RowUnion | None:
 
 
 def _keeps_items(step: Step) -> bool:
-    """Whether a step that is no join passes items on as they are."""
-    return isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS)) or step.is_filter
+    """Whether a step that is no join passes items on as they are, or with a declared column."""
+    is_keeping = isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
+    return is_keeping or step.is_filter or step.called_columns is not None
 
 
 def _is_table(source: steps.SourceFacts) -> bool:

@@ -3,6 +3,7 @@
 =================== ===========================================================================
 select, assign      a map
 drop, rename        a map
+with_column         a map that checks the rows, and a step with calls
 aggregate           a map to (key, values), a reduction, and a map to rows. Without a key, one
                     more pair makes sure that the group exists
 sort                a sort by a key whose descending parts are mirrored
@@ -15,9 +16,14 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from map_reduce import reducers
+from map_reduce.calls import CallPolicy
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import (
+    as_default,
+    check_count,
     check_function,
     check_key,
     find_user_line,
@@ -25,13 +31,23 @@ from map_reduce.client.pipeline.arguments import (
 )
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, OpenSource, as_rows
 from map_reduce.errors import ConfigError, FunctionError, shown
-from map_reduce.execution.pipeline import plan, rows
+from map_reduce.execution.pipeline import plan, rows, spreading
 from map_reduce.execution.pipeline.rows import ValueSource
 from map_reduce.reducers.dicts import check_reducer
 from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer, FigureWithNone
 from map_reduce.util.user_warnings import warn
 
 _EXAMPLE = 'total=("amount", reducers.sum)'
+
+_CALL_ARGUMENTS = (
+    "concurrency",
+    "retry",
+    "version",
+    "dedupe",
+    "calls_max",
+    "default",
+    "batch_size",
+)
 
 
 def select(
@@ -61,6 +77,37 @@ def assign(last: steps.Step, columns: Mapping[str, Any], open_source: OpenSource
     read = tuple(source for at, source in enumerate(sources) if source not in names[:at])
     last = as_rows(last, (*read, ANY_COLUMN), open_source)
     return _map(name_call("assign", names), last, rows.AssignColumns(names, sources))
+
+
+def with_column(
+    last: steps.Step,
+    name: str,
+    function: Callable[..., Any],
+    columns: tuple[str, ...],
+    policy: CallPolicy,
+    batch_size: int | None,
+    default: Any,
+    open_source: OpenSource,
+) -> steps.Step:
+    """Return the last step of ``with_column(name, function, *columns)``."""
+    if not columns or not all(isinstance(one, str) for one in (name, *columns)):
+        raise ConfigError(
+            "with_column needs the new column's name, a function, and the names of the columns "
+            'that it gets, as in with_column("label", classify, "title", "text"). For a function '
+            "of the whole row, write assign(label=function)"
+        )
+    step = name_call("with_column", function)
+    rule = plan.ResultRule(as_default(default), name, columns if len(columns) > 1 else columns[0])
+    if len(columns) > 1:
+        function = spreading.over_lists(function) if batch_size else spreading.spread(function, {})
+    call = plan.CallItems(function, policy, "map", rule=rule)
+    if batch_size is not None:
+        size = check_count("batch_size", batch_size, 1)
+        call = plan.CallItems(function, replace(policy, per_item=True), "flat_map", size, rule)
+    last = as_rows(last, (*columns, ANY_COLUMN), open_source)
+    source: Any = columns  # a single name would give its type to the new column
+    last = _map(step, last, rows.DeclareColumn((name,), (source,)))
+    return steps.ItemStep(step, last.place, (last,), call, is_part=True)
 
 
 def drop(last: steps.Step, names: Sequence[Any], open_source: OpenSource) -> steps.Step:
@@ -176,6 +223,12 @@ def _check_source(method: str, name: str, source: Any, takes_position: bool = Tr
         return source
     if callable(source):
         return check_function(method, source)
+    if method == "assign" and name in _CALL_ARGUMENTS:
+        raise FunctionError(
+            f"assign takes no {name}, since its keywords name columns; write "
+            f'with_column("label", function, "text", {name}={shown(source)}). For a column of that '
+            f"name with the same value in all rows, write lambda row: {shown(source)}"
+        )
     raise FunctionError(
         f"{name!r} in {method} needs a function of the row or the name of a column, not "
         f"{shown(source)}; for the same value in all rows, write lambda row: {shown(source)}"

@@ -95,6 +95,12 @@ class Step(_Numbered, frozen=True, eq=False):
         return isinstance(operation, plan.FilterItems)
 
     @property
+    def called_columns(self) -> ItemKey:
+        """The columns that the function of a ``with_column`` gets; None for other steps."""
+        operation = self.item_operation
+        return operation.columns if isinstance(operation, plan.CallItems) else None
+
+    @property
     def item_key(self) -> ItemKey:
         """The key by which it groups, counts, deduplicates or sorts; None for other steps."""
         if isinstance(self, GroupStep | CountStep | DistinctStep | SortStep):

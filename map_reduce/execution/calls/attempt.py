@@ -252,7 +252,7 @@ class AttemptCalls:
 
     def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
         kind = BatchCall if self._managed.per_item else RecordCall
-        call = kind(number, origin, without_place(record))
+        call = kind(number, origin, self._managed.pick(without_place(record)))
         if (seeder := self._managed.seeder) is not None:
             call.seed = seeder.name_call(record.place)
             if self._calls.limits.concurrency <= 1:

@@ -43,6 +43,7 @@ class ManagedFunction:
         dedupes: whether equal items are meant to share an answer.
         seeder: seeds the calls, if the job has a seed.
         is_dry: whether no call is made.
+        pick: returns the part of a record that the function gets.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class ManagedFunction:
         dedupes: bool = False,
         seeder: Seeder | None = None,
         is_dry: bool = False,
+        pick: Callable[[Any], Any] = lambda record: record,
     ) -> None:
         self.function = function
         self.retry = retry
@@ -65,6 +67,7 @@ class ManagedFunction:
         self.dedupes = dedupes
         self.seeder = seeder
         self.is_dry = is_dry
+        self.pick = pick
         self.take_result: Callable[[], Any] | None = None  # set while an attempt runs
         self.skip_item: Callable[[list[Any], BaseException], bool] = lambda *_: False
 
@@ -78,9 +81,6 @@ class ManagedFunction:
                 if type(own) is FailedItem and not self.skip_item([item], own.error):
                     raise own.error
         return result
-
-    def list_good_results(self, batch: list[Any]) -> list[Any]:
-        return [result for result in self(batch) if type(result) is not FailedItem]
 
     def needs_call(self, is_batch: bool, record: Any) -> bool:
         """Count the items of a record of a dry stage, and say whether it needs a call."""

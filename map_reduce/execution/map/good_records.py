@@ -120,6 +120,7 @@ class GoodRecords:
         self._bad_records = context.bad_records
         self._report = report
         self._length = 1
+        self._run = _Run(0)  # the one that takes the inputs
 
     @cached_property
     def _rereader(self) -> Rereader:
@@ -148,7 +149,13 @@ class GoodRecords:
         else:
             return True
         self._report(partial(bad_records.skip, "map", bad, cursor.task_input(), known))
+        if defaults := self._list_defaults(given):
+            self._run.items += defaults
+            self._run.start = len(self._run.items)
         return False
+
+    def _list_defaults(self, given: Any) -> list[Any]:
+        return [] if self._steps.defaults is None else [*self._steps.defaults([given])]
 
     def take(self, cursor: SplitCursor, inputs: Iterator[Any], enough: int | None) -> ItemLists:
         """Yield the items of some records. A bad one is the last; so is one that gives ``enough``.
@@ -159,6 +166,7 @@ class GoodRecords:
         bad_records, self.is_exhausted = self._bad_records, False
         is_alone = self._context.limit is not None or bad_records.caution is Caution.ALL
         run = _Run(1 if is_alone else min(self._length, enough or self._length))
+        self._run = run
         start_s, rehearses = time.perf_counter(), bad_records.caution > Caution.NONE
         failure = yield from self._map(cursor, inputs, run, rehearses)
         self.is_exhausted = run.is_exhausted
@@ -173,6 +181,7 @@ class GoodRecords:
             yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
         else:
             self._note(cursor, failure, is_repeated=False)
+            yield self._list_defaults(run.current)
 
     def _map(
         self, cursor: SplitCursor, inputs: Iterator[Any], run: _Run, rehearses: bool
@@ -271,6 +280,7 @@ class GoodRecords:
             for count, items_out in counted:  # the first try has counted these items
                 count.items_out = items_out
             self._note(cursor, failure, is_repeated=has_failed)
+            yield self._list_defaults(given)
 
     def _note_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
         for failure in run.bad_items:

@@ -12,12 +12,16 @@ from typing import Any, NamedTuple
 
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.pipeline import fusion, placed_items, plan
+from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed, without_place
 from map_reduce.execution.progress import RecordPlace
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.pickling import dumps
 
 EQUAL_ITEM_FAILED = "the call for an equal item failed, and dedupe is on"
+
+USE_DEFAULT = b""
+"""The answer of an item that is a bad record already, in a step with a default."""
 
 
 class EqualItemError(Exception):
@@ -37,12 +41,19 @@ def digest_item(item: Any) -> str:
     return fingerprint_items([without_place(item)]).digest.hex()
 
 
+def make_digester(columns: plan.ItemKey) -> Callable[[Any], str]:
+    """Return the function that digests these columns of an item, or all of it for None."""
+    pick = key_function(columns)
+    return lambda item: digest_item(pick(without_place(item)))
+
+
 def make_marker(
     operation: plan.DigestItems | plan.NumberOccurrences, locate: Callable[[], RecordPlace]
 ) -> fusion.ItemFunction:
     """Return the function of an operation that needs to know the record that is being mapped."""
     if isinstance(operation, plan.DigestItems):
-        return lambda item: (digest_item(item), locate(), item)
+        digest = make_digester(operation.columns)
+        return lambda item: (digest(item), locate(), item)
     return lambda digested: (digested[0], Occurrence(locate()[2], *digested))
 
 
@@ -71,7 +82,9 @@ def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes 
     return dumps(bool(result) if method == "filter" else result)
 
 
-def hand_out(group: tuple[str, Iterable[Any]]) -> Iterator[tuple[int, RecordPlace, Placed]]:
+def hand_out(
+    group: tuple[str, Iterable[Any]], has_default: bool = False
+) -> Iterator[tuple[int, RecordPlace, Placed]]:
     """Yield a record for each item of a group, which begins with its answer if there is one.
 
     Without one, the first item is a bad record already. The others become one in ``TakeAnswer``.
@@ -79,6 +92,8 @@ def hand_out(group: tuple[str, Iterable[Any]]) -> Iterator[tuple[int, RecordPlac
     values = iter(group[1])
     first = next(values)
     answer = None if isinstance(first, Occurrence) else first
+    if answer is None and has_default:
+        yield first.position, first.origin, with_answer(first.item, USE_DEFAULT)
     for position, _, origin, item in values:
         yield position, origin, with_answer(item, answer)
 
@@ -98,11 +113,16 @@ class TakeAnswer(plan.PlanFunction, frozen=True):
 
     method: str
 
-    def __call__(self, record: Any) -> list[Any]:
+    def __call__(
+        self, record: Any, rule: plan.ResultRule | None = None, has_failed: bool = False
+    ) -> list[Any]:
         (place, answer), item = record
-        if answer is None:
+        if rule and (has_failed or answer == USE_DEFAULT):
+            result = rule.with_default(item)
+        elif answer is None:
             raise EqualItemError(EQUAL_ITEM_FAILED)
-        result = pickle.loads(answer)
+        else:
+            result = rule(item, pickle.loads(answer)) if rule else pickle.loads(answer)
         if self.method == "flat_map":
             return result if place is None else [*placed_items.place_parts(place, result)]
         items = [result] if self.method != "filter" else [item] if result else []

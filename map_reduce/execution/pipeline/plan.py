@@ -120,12 +120,19 @@ class CallItems(ItemOperation, frozen=True):
     Attributes:
         method: says what becomes of the function's results.
         batch_size: if it is not 0, the stage before has stored lists of this many items.
+        rule: that of a ``with_column``, or of a ``map`` with a default.
     """
 
     function: Callable[[Any], Any]
     policy: CallPolicy
     method: Literal["map", "filter", "flat_map"]
     batch_size: int = 0
+    rule: ResultRule | None = None
+
+    @property
+    def columns(self) -> ItemKey:
+        """The columns that its function gets; None if it gets whole items."""
+        return None if self.rule is None else self.rule.columns
 
 
 class SampleItems(ItemOperation, frozen=True):
@@ -200,7 +207,15 @@ class CallOnce(CallPlaced, frozen=True):
 
 
 class DigestItems(ItemOperation, frozen=True):
-    """Makes (digest, origin, item) of each item."""
+    """Makes (digest, origin, item) of each item. The digest covers only ``columns``, if given."""
+
+    columns: ItemKey = None
+
+
+class TakeAnswers(FlatMapItems, frozen=True):
+    """Ends a step with ``dedupe`` that has a rule. Like a call, it is alone in its stage."""
+
+    rule: ResultRule
 
 
 class NumberOccurrences(ItemOperation, frozen=True):
@@ -226,6 +241,34 @@ class PlanFunction(msgspec.Struct, frozen=True):
         """The quickest way to call it."""
         method: Callable[[Any], Any] = self.__call__  # type: ignore[operator]
         return method
+
+
+class ResultRule(PlanFunction, frozen=True):
+    """Makes the step's item of a record and the result of its call.
+
+    Attributes:
+        default: returns the result for a call that has failed. It is a function, since the cache
+            knows other fields only by their ``repr``.
+        name: the column that gets the result; None if the result replaces the record.
+        columns: those that the function gets; None if it gets the record.
+    """
+
+    default: Callable[[], Any] | None
+    name: str | None = None
+    columns: ItemKey = None
+
+    def __call__(self, record: Any, result: Any) -> Any:
+        return result if self.name is None else {**record, self.name: result}
+
+    def with_default(self, record: Any) -> Any:
+        assert self.default is not None
+        return self(record, self.default())
+
+
+def has_default(operation: ItemOperation | None) -> bool:
+    """Whether an operation belongs to a step with ``default=``."""
+    rule = operation.rule if isinstance(operation, CallItems | TakeAnswers) else None
+    return rule is not None and rule.default is not None
 
 
 class OnFrames(PlanFunction, frozen=True):
@@ -512,6 +555,11 @@ class PlannedStage(msgspec.Struct, frozen=True):
         return next((op for op in self.feeds[0].operations if isinstance(op, CallItems)), None)
 
     @property
+    def has_default(self) -> bool:
+        """Whether it belongs to a step with ``default=``."""
+        return any(map(has_default, self.operations))
+
+    @property
     def recuts_batches(self) -> bool:
         return any(isinstance(operation, RecutBatches) for operation in self.operations)
 
@@ -537,6 +585,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
             records_at_a_time=self.batch_size if stores.limit is None else 0,
             calls=None if call is None else limits_of(call),
             joined_bytes=JOINED_BYTES if call is None and stores.limit is None else 0,
+            has_default=self.has_default,
             reduces_quickly=is_quick
             and not isinstance(output, JoinGroups),  # it can multiply items
         )

@@ -18,9 +18,11 @@ from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, s
 from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
+from map_reduce.execution.pipeline.result_rules import apply_rule, make_picker
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
 from map_reduce.execution.pipeline.task_borders import shows_borders
+from map_reduce.execution.placed import without_place
 from map_reduce.execution.record_steps import (
     Batcher,
     DividedMap,
@@ -113,8 +115,9 @@ def _function_to_replay(part: Any) -> Callable[..., Any]:
     if isinstance(part, plan.KeyItems):
         return key_function(part.key)
     function: Callable[..., Any] = part.function if hasattr(part, "function") else part.reduce
-    if isinstance(part, plan.CallPlaced):
-        return lambda placed: function(placed.item)
+    if isinstance(part, plan.CallItems):
+        pick = make_picker(part)
+        return lambda record: function(pick(without_place(record)))
     if isinstance(part, plan.PlacedOperation):
         from map_reduce.execution.pipeline import placed_items
 
@@ -177,6 +180,7 @@ class _StageProgram:
                 dedupes=call.policy.dedupe,
                 seeder=seeder,
                 is_dry=call.policy.is_dry,
+                pick=make_picker(call),
             )
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
@@ -408,6 +412,10 @@ class _StageProgram:
             )
         first = self._fuse(head, end, task, has_batches=False, skipper=skipper)
         ends = [first.end, *(chain.end for chain in reversed(chains.values()))]
+        defaults = None
+        # With dedupe, the items get their defaults later, where they take their answers.
+        if self._stage.has_default and not isinstance(self._stage.call, plan.CallOnce):
+            defaults = self._fuse(head, end, task, has_failed=True).many
         return DividedMap(
             first.many,
             task.is_keyed,
@@ -418,6 +426,7 @@ class _StageProgram:
             first.counts + (chains["batched"].counts if batched else ()),
             packs=bool(rest),
             skipper=skipper,
+            defaults=defaults,
         )
 
     def _fuse(
@@ -429,8 +438,14 @@ class _StageProgram:
         has_batches: bool = True,
         batchers: list[Batcher] | None = None,
         skipper: ItemSkipper | None = None,
+        has_failed: bool = False,
     ) -> ItemChain:
-        """Return the chain of some operations. ``batchers`` gets theirs, the last one first."""
+        """Return the chain of some operations.
+
+        Args:
+            batchers: gets theirs, the last one first.
+            has_failed: whether the chain is for bad records, which get their step's default.
+        """
         chain = end
         for at, operation in reversed([*enumerate(operations, 1)]):
             label = operation.label
@@ -453,7 +468,7 @@ class _StageProgram:
             elif isinstance(operation, plan.ProbeBroadcast):
                 chain = self._probe(operation, task, chain)
             else:
-                put_before, function = self._item_function(operation, task)
+                put_before, function = self._item_function(operation, task, has_failed)
                 if isinstance(operation, plan.PlacedOperation):
                     from map_reduce.execution.pipeline import placed_items
 
@@ -463,7 +478,7 @@ class _StageProgram:
         return _watched(chain, task)
 
     def _item_function(
-        self, operation: plan.ItemOperation, task: StageTask
+        self, operation: plan.ItemOperation, task: StageTask, has_failed: bool
     ) -> tuple[Callable[..., ItemChain], fusion.ItemFunction]:
         """Return how an operation is fused, and its function for one item."""
         match operation:
@@ -473,6 +488,9 @@ class _StageProgram:
                 return fusion.transform, operation.function
             case plan.FilterItems():
                 return fusion.select, operation.function
+            case plan.TakeAnswers(rule=rule):
+                take: Any = operation.function
+                return fusion.expand, partial(take, rule=rule, has_failed=has_failed)
             case plan.FlatMapItems() | plan.ApplyReadyMade():
                 return fusion.expand, operation.function
             case plan.CallOnce():
@@ -486,9 +504,8 @@ class _StageProgram:
                 return fusion.transform, make_marker(operation, task.locate)
             case plan.CallItems():
                 assert self._managed is not None
-                if operation.policy.per_item:
-                    return fusion.expand, self._managed.list_good_results
-                return _FUSION_OF_METHODS[operation.method], self._managed
+                function = apply_rule(operation, self._managed, has_failed)
+                return _FUSION_OF_METHODS[operation.method], function
             case plan.SampleItems():
                 return fusion.select, sampling.make_sampler(operation, task.locate)
             case plan.KeepFirst(count=count):

@@ -58,6 +58,19 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
         return list(zip(self.names, map(key_function, self.sources), strict=True))
 
 
+class DeclareColumn(AssignColumns, frozen=True, dict=True):
+    """Comes before the calls of ``with_column``, and tells the planner what they read and add.
+
+    It only checks each row, so a wrong name costs no call, and is not hidden by a default.
+    """
+
+    def __call__(self, row: Any) -> Any:
+        _row_type("with_column", row)
+        for _, get in self._getters:
+            get(row)
+        return row
+
+
 class KeyAndValues(PlanFunction, frozen=True, dict=True):
     """Makes a pair of a row: the key of its group, and a tuple of the values that aggregates need.
 

@@ -1,11 +1,23 @@
-"""Calls a function with the elements of an item as its arguments, for ``server.map``."""
+"""Calls a function with the elements of an item as its arguments."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any
 
+from map_reduce.calls import is_async
 from map_reduce.pickling.buffers import copy_on_write
+
+
+def spread(function: Callable[..., Any], arrays: Mapping[int, Any]) -> Callable[[Any], Any]:
+    """Return a function of tuples. ``server.map`` and ``with_column`` share its cache key."""
+    return partial(await_with if is_async(function) else call_with, function, arrays)
+
+
+def over_lists(function: Callable[..., Any]) -> Callable[[Any], Any]:
+    """Return a function of a batch of tuples, which passes one list for each column."""
+    return partial(await_with_lists if is_async(function) else call_with_lists, function)
 
 
 def call_with(
@@ -30,3 +42,11 @@ async def await_with(
     function: Callable[..., Awaitable[Any]], arrays: Mapping[int, Any], arguments: tuple[Any, ...]
 ) -> Any:
     return await call_with(function, arrays, arguments)
+
+
+def call_with_lists(function: Callable[..., Any], batch: list[tuple[Any, ...]]) -> Any:
+    return function(*map(list, zip(*batch, strict=True)))
+
+
+async def await_with_lists(function: Callable[..., Any], batch: list[tuple[Any, ...]]) -> Any:
+    return await call_with_lists(function, batch)

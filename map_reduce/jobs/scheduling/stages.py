@@ -218,6 +218,8 @@ class StageSequence:
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
             saved_items=self._saved_items,
         )
+        if stage.has_default and not spec.rules.skips:
+            spec = replace(spec, rules=replace(spec.rules, skips=True, skips_share_max=1.0))
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
         return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks

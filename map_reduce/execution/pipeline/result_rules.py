@@ -1,0 +1,32 @@
+"""Applies the ``ResultRule`` that ``with_column`` and ``default=`` give to a step with calls.
+
+The records of such a step are whole rows, but its function and the cache see only the values of
+some columns. So these calls are the same as those of a ``map`` over the values.
+"""
+
+from __future__ import annotations
+
+from map_reduce.execution.calls.function import FailedItem
+from map_reduce.execution.pipeline.fusion import ItemFunction
+from map_reduce.execution.pipeline.keys import key_function
+from map_reduce.execution.pipeline.plan import CallItems, ResultRule
+
+
+def make_picker(call: CallItems) -> ItemFunction:
+    """Return the function that gives the argument of a record's call."""
+    pick = key_function(call.columns)
+    return (lambda batch: [*map(pick, batch)]) if call.rule and call.policy.per_item else pick
+
+
+def apply_rule(call: CallItems, get_result: ItemFunction, has_failed: bool) -> ItemFunction:
+    """Return the step's function for a record, or for one that has failed."""
+    rule = call.rule or ResultRule(None)
+    if not call.policy.per_item:
+        return rule.with_default if has_failed else lambda row: rule(row, get_result(row))
+    if has_failed:
+        return lambda batch: [*map(rule.with_default, batch)]
+    return lambda batch: [
+        rule.with_default(row) if type(result) is FailedItem else rule(row, result)
+        for row, result in zip(batch, get_result(batch), strict=True)
+        if rule.default or type(result) is not FailedItem
+    ]

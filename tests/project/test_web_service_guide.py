@@ -1,0 +1,116 @@
+"""The programs of "Call a web service", with the real ``openai`` and a service on loopback."""
+
+import json
+import sqlite3
+import threading
+from collections import Counter
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from loopback_only import loopback_only
+from manual_pages import ROOT, like_a_clone, run_python_blocks
+
+GUIDE = (ROOT / "docs/guides/call-a-web-service.md").read_text(encoding="utf-8")
+VOTES = Counter({"Tea on the train": 5})
+
+
+def label_of(text):
+    return ("food", "travel", "other")[sum(text.encode()) % 3]
+
+
+class Completions(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_POST(self):
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        status, content = self.server.answer(request["messages"][0]["content"].partition("\n")[2])
+        body = json.dumps({"choices": [{"message": {"content": content}}]}).encode()
+        self.send_response(status)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        """Requests are counted instead."""
+
+
+class Service(ThreadingHTTPServer):
+    """It always fails for the ``refused`` texts, and once for those with a ``first_answer``."""
+
+    request_queue_size = 128
+    daemon_threads = False
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Completions)
+        self.asked = []
+        self.refused = set()
+        self.first_answer = {}
+
+    def answer(self, text):
+        self.asked.append(text)
+        if text in self.refused:
+            return 400, ""
+        return self.first_answer.pop(text, (200, json.dumps({"label": label_of(text)})))
+
+
+@pytest.fixture
+def service(monkeypatch, tmp_path):
+    pytest.importorskip("openai")
+    with loopback_only(), Service() as server:
+        monkeypatch.setenv("OPENAI_BASE_URL", f"http://127.0.0.1:{server.server_port}/v1")
+        monkeypatch.setenv("OPENAI_API_KEY", "a key for tests")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def run_guide(service, folder, rows):
+    """Check the labels in the file, the frame and the database. Returns the texts of all calls."""
+    (folder / "examples/sample.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    service.asked.clear()
+    save_frame = '```python\nframe.to_json("out/frame.jsonl", orient="records", lines=True)\n```'
+    run_python_blocks(GUIDE + save_frame, folder, timeout_s=600)
+    expected = [
+        {**row, "label": None if row["text"] in service.refused else label_of(row["text"])}
+        for row in rows
+    ]
+    for pattern in "out/labelled.jsonl/*.jsonl", "out/frame.jsonl":
+        saved = "".join(path.read_text() for path in sorted(folder.glob(pattern)))
+        assert [*map(json.loads, saved.splitlines())] == expected
+    with closing(sqlite3.connect(folder / "out/labels.db")) as database:
+        stored = database.execute("select id, label from labels order by id").fetchall()
+    assert stored == sorted((row["id"], row["label"]) for row in expected)
+    return Counter(service.asked)
+
+
+@pytest.mark.slow
+def test_the_guide_prints_what_it_shows(service, tmp_path):
+    printed, shown = run_python_blocks(GUIDE, like_a_clone(tmp_path))
+    assert printed == shown
+
+
+@pytest.mark.parametrize(
+    "count", [100, pytest.param(20_000, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
+)
+def test_a_second_run_pays_only_for_the_rows_that_failed(service, tmp_path, count):
+    folder = like_a_clone(tmp_path)
+    texts = [f"post {number}" for number in range(count)]
+    rows = [{"id": number, "text": text} for number, text in enumerate(texts)]
+    refused = texts[50::100]
+    faults = [(500, ""), (200, "Certainly! {"), (200, '{"label": "tea"}')]
+    retried = {text: fault for at, fault in enumerate(faults) for text in texts[at::300]}
+    service.refused.update(refused)
+    service.first_answer.update(retried)
+    # The frame finds the answers of the pipeline, and asks for the refused texts again.
+    assert run_guide(service, folder, rows) == Counter([*texts, *retried, *refused]) + VOTES
+
+    service.refused.clear()
+    changed = [{**row, "stars": 3} for row in reversed(rows)]
+    assert run_guide(service, folder, changed) == Counter(refused)
