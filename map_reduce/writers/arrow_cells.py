@@ -6,6 +6,7 @@ import enum
 from decimal import Decimal
 from typing import Any
 
+from map_reduce.util.library_values import tensor_to_array
 from map_reduce.writers.columns import fields_of
 from map_reduce.writers.values import frame_rows
 
@@ -27,6 +28,7 @@ def to_arrow_cell(value: Any, tuples_as_structs: bool) -> Any:
         return value if value in _INT64 else Decimal(value)
     if type(value).__name__ in ("NAType", "NaTType"):
         return None
+    value = tensor_to_array(value)
     if type(value).__name__ in _ARRAYS and type(value).__module__.startswith("numpy"):
         array = value.__array__()  # the rows of a matrix would be matrices
         if not array.ndim:

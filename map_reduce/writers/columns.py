@@ -27,6 +27,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Literal
 
+from map_reduce.util.library_values import is_model, record_fields
 from map_reduce.writers.text import valid_text
 from map_reduce.writers.unwritable import unwritable_item_error
 
@@ -96,7 +97,7 @@ PIPELINE = ColumnRule(
 
 
 def fields_of(value: Any) -> Mapping[Any, Any] | None:
-    """Return the fields of a mapping, a dataclass or a named tuple; None for other values."""
+    """Return the fields of a mapping, a named tuple or another record; None for other values."""
     kind = type(value)
     if kind in SCALARS or kind is tuple:
         return None
@@ -104,9 +105,7 @@ def fields_of(value: Any) -> Mapping[Any, Any] | None:
         return value  # type: ignore[no-any-return]
     if isinstance(value, tuple) and hasattr(value, "_fields"):
         return dict(zip(value._fields, value, strict=True))
-    if dataclasses.is_dataclass(kind):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
-    return None
+    return record_fields(value)
 
 
 def split(value: Any, side: str, name: str, divided: tuple[type, ...] = (tuple,)) -> ResultRow:
@@ -213,13 +212,17 @@ def split_all(
             column: [row[at] if at < len(row) else None for row in rows]
             for at, column in enumerate(columns)
         }
-    if kinds and all(issubclass(kind, Mapping) or dataclasses.is_dataclass(kind) for kind in kinds):
+    if kinds and all(map(_is_record_class, kinds)):
         records = [fields_of(value) or {} for value in values]
         fields = dict.fromkeys(chain.from_iterable(records))
         if len(set(map(str, fields))) == len(fields):
             cells = ([record.get(field) for record in records] for field in fields)
             return dict(zip(split(fields, side, side)[0], cells, strict=True))
     return {(side, side): values}
+
+
+def _is_record_class(kind: type) -> bool:
+    return issubclass(kind, Mapping) or dataclasses.is_dataclass(kind) or is_model(kind)
 
 
 def name_columns(columns: Iterable[ResultColumn], rule: ColumnRule) -> dict[ResultColumn, str]:

@@ -10,6 +10,7 @@ from itertools import chain, groupby, zip_longest
 from typing import Any
 
 from map_reduce.errors import OutputError
+from map_reduce.util.library_values import tensor_to_array
 from map_reduce.writers.arrow_rows import ArrowRows, add_to_union, with_all_columns
 from map_reduce.writers.arrow_table import BY_VALUES, TableTypes, is_converted, table_of_columns
 from map_reduce.writers.columns import (
@@ -107,6 +108,7 @@ def _copy_cell(cell: Any) -> Any:
         return bytes(cell)
     if (rows := frame_rows(cell)) is not None:
         return _copy_cell(rows)
+    cell = tensor_to_array(cell)
     return cell.copy() if hasattr(cell, "__array__") and hasattr(cell, "copy") else cell
 
 

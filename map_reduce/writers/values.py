@@ -5,7 +5,6 @@ Types of NumPy and pandas are recognized by name and methods, so neither library
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import decimal
 import enum
@@ -19,6 +18,8 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
+
+from map_reduce.util.library_values import is_model, record_fields
 
 UNKNOWN: Any = object()
 """Returned for values that cannot be converted."""
@@ -138,8 +139,8 @@ def _to_plain(value: Any, fallback: Callable[[Any], Any] | None) -> Any:
         return float(plain) if math.isfinite(plain) else None
     if plain is not UNKNOWN:
         return plain
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    is_list = is_model(type(value)) and _to_list(value) is not None  # by a method of its own
+    if not is_list and (fields := record_fields(value)) is not None:
         return _to_plain(fields, fallback)
     if (listed := _to_list(value)) is not None:
         return [_to_plain(item, fallback) for item in listed]

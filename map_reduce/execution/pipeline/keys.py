@@ -12,6 +12,7 @@ from map_reduce.execution.pipeline.getters import fuse_getters, write_tuple
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.execution.shuffle.keys import FLAT
 from map_reduce.util.column_names import find_name
+from map_reduce.util.library_values import is_model
 from map_reduce.util.nested import MISSING, find_nested
 
 KeyFunction = Callable[[Any], Any]
@@ -111,6 +112,8 @@ def frozen(value: Any) -> Any:
     if type(value).__hash__ is None and hasattr(value, "__dataclass_fields__"):
         fields = value.__dataclass_fields__.values()
         return (type(value), *(frozen(getattr(value, f.name)) for f in fields if f.compare))
+    if type(value).__hash__ is None and is_model(type(value)):
+        return type(value), frozen([vars(value), value.model_extra, value.__pydantic_private__])
     return value
 
 

@@ -1,0 +1,57 @@
+"""Records and tensors of other libraries are written like dataclasses and arrays."""
+
+import pytest
+from pydantic import BaseModel, Field, RootModel
+
+from map_reduce.errors import OutputError
+from map_reduce.execution.pipeline.keys import frozen
+from map_reduce.writers.arrow_table import array_of_cells
+from map_reduce.writers.columns import split_all
+from map_reduce.writers.items import items_to_table
+from map_reduce.writers.values import json_encoder
+
+
+class Label(BaseModel):
+    tags: list[str]
+    secret: str = Field("", exclude=True)
+
+
+def test_a_model_is_a_row_and_a_value():
+    label = Label(tags=["a"])
+    fields = {"tags": ["a"]}
+    assert items_to_table([label]).to_pylist() == [fields]
+    assert items_to_table([{"label": label}]).to_pylist() == [{"label": fields}]
+    assert split_all([label, None], "value") == {("value", "tags"): [["a"], None]}
+    assert json_encoder(compact=True)([label, RootModel(1)]) == '[{"tags":["a"]},{"root":1}]'
+
+
+def test_a_model_that_lists_itself_is_a_list_in_json():
+    class Tags(Label):
+        def to_list(self):
+            return self.tags
+
+    assert json_encoder()(Tags(tags=["a"])) == '["a"]'
+
+
+def test_only_equal_models_are_duplicates():
+    assert len({frozen(Label(tags=["a"], secret=secret)) for secret in "xxy"}) == 2
+
+
+@pytest.mark.parametrize("shape", [(), (2,), (2, 3)])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_a_torch_tensor_is_an_array(shape, dtype):
+    torch = pytest.importorskip("torch")
+    tensor = torch.ones(shape, dtype=getattr(torch, dtype), requires_grad=True)
+    assert items_to_table([{"v": tensor}]) == items_to_table([{"v": torch.ones(shape).numpy()}])
+    assert array_of_cells([tensor]).to_pylist() == [tensor.tolist()]
+
+
+def test_a_sqlalchemy_row_loses_no_column():
+    engine = pytest.importorskip("sqlalchemy").create_engine("sqlite://")
+    with engine.connect() as connection:
+        rows = connection.exec_driver_sql("select 1 a, 2 b").all()
+        ambiguous = connection.exec_driver_sql("select 1 a, 2 a").all()
+    engine.dispose()
+    assert items_to_table(rows).to_pylist() == [{"a": 1, "b": 2}]
+    with pytest.raises(OutputError):
+        items_to_table(ambiguous)
