@@ -63,3 +63,35 @@ def test_other_arguments_are_named_unless_one_script_goes_through_them(warnings_
     monkeypatch.setattr(calls, "_NOTED_HERE", set())
     [text] = warnings_of(partial(simulate, scale=3), retry=1)
     assert "the argument function 1 has changed" in text
+
+
+def add_prompt(number):
+    return f"{os.environ['SCRATCH_PROMPT']} {number}"
+
+
+def test_another_input_and_action_do_not_hide_a_change(server, monkeypatch):
+    options = Options(cache=True)
+    monkeypatch.setenv("SCRATCH_PROMPT", "first")
+    server.read([1], options=options).map(add_prompt, retry=1).collect()
+    monkeypatch.setenv("SCRATCH_PROMPT", "second")
+    with pytest.warns(MapReduceWarning, match="starts over.*SCRATCH_PROMPT"):
+        server.read([1, 2], options=options).map(add_prompt, retry=1).count()
+
+
+@pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+@pytest.mark.parametrize("form", ["loop", "pipeline"])
+def test_changed_columns_are_named_before_the_first_call(server, form):
+    options = Options(cache=True)
+
+    def run(row, calls_max=1):
+        limits = {"version": form, "calls_max": calls_max}
+        if form == "loop":
+            return list(server.map(other, [row], options=options, **limits))
+        return server.read([row], options=options).map(other, **limits).collect()
+
+    run({"id": 1, "text": "a"})
+    with pytest.raises(MapReduceWarning, match=r"changed: 'label'.*with_column"):
+        run({"id": 1, "text": "a", "label": 2}, calls_max=0)
+    with pytest.warns(MapReduceWarning, match="their order"):
+        run({"text": "a", "id": 1})
+    run({"id": 2, "text": "b"})

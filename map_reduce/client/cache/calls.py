@@ -6,7 +6,7 @@ not on its limits, on its input, or on other steps.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import FunctionType
 from typing import Any, NamedTuple
@@ -16,10 +16,10 @@ from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code import Fingerprinter
 from map_reduce.client.cache.code_warnings import CachedCode, list_changed_parts, warn_of_new_start
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
-from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
+from map_reduce.client.cache.last_run import FeedRun, load_last_run, load_note, save_note, save_run
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.namesakes import Namesake
-from map_reduce.errors import ConfigError
+from map_reduce.errors import ConfigError, shortened
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.step_failures import StepLabel
@@ -27,6 +27,8 @@ from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
 from map_reduce.fingerprints.names import FOLDER_PART
 from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
 from map_reduce.messages import derive_key
+from map_reduce.messages.entry_names import LAST_RUN_NOTE
+from map_reduce.util.user_warnings import warn
 
 STEP_NUMBERS = 64
 """How many step numbers are tried when looking up results."""
@@ -45,13 +47,15 @@ LOOP_STAGE = 2
 
 class CachedCalls(NamedTuple):
     """The calls of a stage. ``name`` is that of their step, or "map". ``versioned_step`` names
-    that step with its place, if it has a version of its own."""
+    that step with its place, if it has a version of its own. ``function_name`` identifies a named
+    function with its file and with the dependencies that the user has declared."""
 
     stage: int
     name: str
     fingerprint: Fingerprint
     key: str
     versioned_step: str = ""
+    function_name: str = ""
 
     @property
     def code(self) -> CachedCode:
@@ -60,6 +64,10 @@ class CachedCalls(NamedTuple):
     @property
     def feed(self) -> CachedFeed:
         return CachedFeed(self.stage, 0, self.fingerprint, (), ())
+
+    @property
+    def _function_key(self) -> str:
+        return derive_key(ENTRY_FORMAT, LAST_RUN_NOTE, self.function_name)
 
     def describe_change(self, store: CacheStore, job_name: str) -> str:
         """Say why the results of the job's last run are of no use; "" if they are."""
@@ -71,6 +79,8 @@ class CachedCalls(NamedTuple):
         """Warn if these calls have no stored answers, while those of the job's last run are still
         in the cache. Call this before :meth:`note_run`."""
         last = load_last_run(store, job_name, self.feed)
+        if last is None:  # a job's name changes with its action and the length of its input
+            last = load_note(store, self._function_key, FeedRun)
         if last is None or store.find([self.key]):
             return
         last_keys = last.keys or [self._derive_key(last)]
@@ -101,7 +111,28 @@ class CachedCalls(NamedTuple):
         """Remember the function, so that the next run can say what has changed."""
         owner = EntryOwner(job_id, job_name)
         _NOTED_HERE.add(self.key)
-        save_run(store, owner, self.feed, FeedRun.of(self.feed, [self.key]))
+        run = FeedRun.of(self.feed, [self.key])
+        save_run(store, owner, self.feed, run)
+        if self.function_name:
+            save_note(store, owner, self._function_key, LAST_RUN_NOTE, run)
+
+    def note_columns(self, store: CacheStore, owner: EntryOwner, columns: Iterable[Any]) -> None:
+        """Remember the columns of the rows that the function gets. Warn if it has answers, but has
+        never had these columns."""
+        key = derive_key(ENTRY_FORMAT, "columns", self.key)
+        names = [repr(name) for name in columns if type(name) is str]
+        earlier = load_note(store, key, list[list[str]]) or []
+        if not names or names in earlier:
+            return
+        if earlier and store.find([self.key]):
+            changed = ", ".join(sorted({*names} ^ {*earlier[-1]})) or "their order"
+            warn(
+                f"{self.name} calls these rows again, because its stored answers are for rows with "
+                f"other columns (changed: {shortened(changed)}). To use those answers, stop this "
+                "run and restore the columns. With a step such as "
+                'with_column("label", function, "text"), only the named columns count'
+            )
+        save_note(store, owner, key, LAST_RUN_NOTE, [*earlier, names])
 
 
 def _list_surprises(
@@ -127,8 +158,8 @@ def _advise(parts: Mapping[str, bytes]) -> str:
     if _VERSION_PART in parts:
         return "If the stored answers are still right, stop this run and undo the change"
     return (
-        "To use the stored answers, stop this run and undo the change. To keep answers across such "
-        'changes in the future, give the calls a version, such as version="1"'
+        "If you want new answers, let it run. Otherwise, stop it and undo the change. With a "
+        'version, such as version="1", answers outlast all edits, even those of a prompt'
     )
 
 
@@ -198,7 +229,11 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
             own = _key(fingerprint, label.number)
             key = own if has_namesake else _find_numbered_key(store, fingerprint, own)
         step = "" if version is None else label.text
-        described[number] = CachedCalls(number, name, fingerprint, key, step)
+        function_name = ""
+        if has_own_name:
+            file = function.__globals__.get("__file__")
+            function_name = ascii((file, function.__qualname__, fingerprinter.declared.digest))
+        described[number] = CachedCalls(number, name, fingerprint, key, step, function_name)
     return described
 
 

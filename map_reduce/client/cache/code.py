@@ -98,8 +98,8 @@ class Fingerprinter:
         self._names = lookup.names
         self._fingerprint = partial(fingerprint_code, is_inline=lookup.is_inline)
         self._version = cache.version
-        self._declared = fingerprint_code({}, cache)
-        self._known: dict[tuple[int, ...], Fingerprint] = {(): self._declared}  # by identities
+        self.declared = fingerprint_code({}, cache)
+        self._known: dict[tuple[int, ...], Fingerprint] = {(): self.declared}  # by identities
 
     def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
         """Return the fingerprint of some steps. ``end`` says what becomes of their items."""
@@ -136,7 +136,7 @@ class Fingerprinter:
         numbered = enumerate(map(_without_types, functions), 1)
         roles = {f"function {number}": function for number, function in numbered}
         if version is None:
-            code, declared = self._fingerprint(roles, Cache(version=self._version)), self._declared
+            code, declared = self._fingerprint(roles, Cache(version=self._version)), self.declared
         else:
             code = self._fingerprint(roles, replace(self._cache, version=version), is_of_step=True)
             declared = Fingerprint(b"", {}, ())

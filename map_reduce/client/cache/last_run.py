@@ -31,7 +31,7 @@ _READING_PART = "the way the input is read"
 STEPS_PART = "the series of steps"
 """The fingerprint of a pipeline's feed has this part, and that of managed calls does not."""
 
-Note = TypeVar("Note", bound=msgspec.Struct)
+Note = TypeVar("Note")
 
 
 class FeedRun(msgspec.Struct, frozen=True, array_like=True):
@@ -109,9 +109,7 @@ def read_note(store: CacheStore, entry: CacheEntry, kind: type[Note]) -> Note | 
     return None
 
 
-def save_note(
-    store: CacheStore, owner: EntryOwner, key: str, name: str, note: msgspec.Struct
-) -> None:
+def save_note(store: CacheStore, owner: EntryOwner, key: str, name: str, note: object) -> None:
     """Store facts about this run as an entry, without secrets."""
     try:
         with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:

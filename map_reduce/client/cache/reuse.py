@@ -23,6 +23,7 @@ from map_reduce.client.cache.restoring import restore_bad_records, restore_outpu
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
+from map_reduce.client.pipeline.planner import CallColumns
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.job import Options
 from map_reduce.messages import (
@@ -74,7 +75,9 @@ class PipelineCache:
         names: Sequence[str],
         options: Options,
         job_name: str,
+        call_columns: CallColumns = (),
     ) -> None:
+        self._call_columns = call_columns
         self._session = session
         self._plan = pipeline
         self._inputs = inputs
@@ -128,14 +131,19 @@ class PipelineCache:
         lineage = self._choose_stages(sources, restore)
         feeds = self._look_up(lineage, sources)
         use = CacheUse(tuple(feed.found for feed in feeds))
+        owner = EntryOwner(job_id, self._job_name)
         for feed in self._list_unanswered(use):
-            warn_of_changed_limits(self._lookup.store, EntryOwner(job_id, self._job_name), feed)
+            warn_of_changed_limits(self._lookup.store, owner, feed)
         self._lookup.note_run(use, job_id, self._list_code(lineage))
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
             calls.warn_if_starting_over(self._session.cache, self._job_name)
             calls.note_run(self._session.cache, self._job_name, job_id)
+            call = self._plan.stages[calls.stage - 1].call
+            for function, columns in self._call_columns:
+                if call is not None and call.function is function:
+                    calls.note_columns(self._session.cache, owner, columns)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
         return CachePlan(
             tuple(feed.cached for feed in feeds),

@@ -59,8 +59,10 @@ class LoopCache:
         self.evictions.check()
         self.key = calls.key
         self._loop = loop
+        owner = EntryOwner(run_id, job.name)
+        self._note_columns = partial(calls.note_columns, store, owner)
         self._before_first_call: Callable[[], None] | None = partial(
-            warn_of_changed_limits, store, EntryOwner(run_id, job.name), calls.feed
+            warn_of_changed_limits, store, owner, calls.feed
         )
         self._first_digests: set[bytes] = set()
         self._function_tokens = calls.fingerprint.tokens
@@ -83,6 +85,8 @@ class LoopCache:
 
     def ask(self, item: Any, number: int) -> Question:
         """Return the question for an item."""
+        if number == 0 and type(item) is dict:
+            self._note_columns(item)
         # With dedupe, the seed of a call follows from the worker's digest of its item.
         lacks_place = self._loop.dedupes and digest_builtin_item([item]) is None
         values = self._loop.list_key_values(number, item, "its digest" if lacks_place else "")

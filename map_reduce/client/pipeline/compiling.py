@@ -12,7 +12,12 @@ from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.changed_variables import warn_of_changed_variables
 from map_reduce.client.pipeline.flows import find_head
 from map_reduce.client.pipeline.frames import with_frame_types
-from map_reduce.client.pipeline.planner import Planned, plan_pipeline, with_stored_groups
+from map_reduce.client.pipeline.planner import (
+    CallColumns,
+    Planned,
+    plan_pipeline,
+    with_stored_groups,
+)
 from map_reduce.client.pipeline.runner import PipelineRunner, find_unknown_source
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options
@@ -177,7 +182,19 @@ def _run_passes(
 
         stages = later_steps.with_later_steps(stages, only_joins=skips)
     return planned._replace(
-        plan=stages, is_copied=lambda source: shows_items and _is_copied(source, pruned)
+        plan=stages,
+        is_copied=lambda source: shows_items and _is_copied(source, pruned),
+        call_columns=_list_call_columns(last) if is_cached else (),
+    )
+
+
+def _list_call_columns(last: steps.Step) -> CallColumns:
+    from map_reduce.client.pipeline.known_columns import find_columns
+
+    return tuple(
+        (call.function, find_columns(step.inputs[0]))
+        for step in steps.in_running_order(last)
+        if isinstance(call := step.item_operation, plan.CallItems) and call.columns is None
     )
 
 

@@ -52,6 +52,9 @@ BEST_ITEMS_MAX = 100_000
 STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
 """The steps whose first items do not depend on the rest of their input."""
 
+CallColumns = tuple[tuple[object, tuple[object, ...]], ...]
+"""The functions of steps with calls, each with the names of the columns that it gets."""
+
 
 class Planned(NamedTuple):
     """A plan, and the data that its feeds refer to by number. ``earlier_jobs`` were run to
@@ -70,6 +73,7 @@ class Planned(NamedTuple):
     is_awaited: bool = True  # as in ``PipelineStages``
     # Whether whole rows of a source can be in the result. Few runs ask, so it is found on demand.
     is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False
+    call_columns: CallColumns = ()
 
 
 def plan_pipeline(

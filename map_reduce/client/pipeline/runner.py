@@ -22,7 +22,7 @@ from map_reduce.client.pipeline.arguments import warn_of_unused_version
 from map_reduce.client.pipeline.flows import NAME_CHARACTERS_MAX
 from map_reduce.client.pipeline.frames import with_frames_as_records
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.planner import Planned
+from map_reduce.client.pipeline.planner import CallColumns, Planned
 from map_reduce.client.pipeline.recognition import recognise_plan
 from map_reduce.client.pipeline.small_start import can_begin_small, with_few_chunks
 from map_reduce.client.pipeline.sources import PipelineSource
@@ -141,6 +141,7 @@ class PipelineRunner:
                 is_for_table=planned.is_for_table,
                 shared_stages=shared_stages,
                 begins_small=begins_small,
+                call_columns=planned.call_columns,
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
@@ -193,6 +194,7 @@ class PipelineRunner:
         is_for_table: bool = False,
         shared_stages: int = 0,
         begins_small: bool = False,
+        call_columns: CallColumns = (),
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
@@ -229,7 +231,7 @@ class PipelineRunner:
                     from map_reduce.client.cache import reuse
 
                     cache = reuse.PipelineCache(
-                        self.session, plan, inputs, source_names, options, job.name
+                        self.session, plan, inputs, source_names, options, job.name, call_columns
                     )
                     keyed = tuple(cache.add_call_keys(stages.stages))
                     stages = stages._replace(stages=keyed, plan_cache=cache.prepare)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing, suppress
 from typing import Any
 
@@ -52,9 +52,9 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
     """
     if isinstance(data, list | tuple):
         return _untyped(data[0]) if data and isinstance(data[0], Mapping) else UNKNOWN
-    given = _untyped(
-        getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
-    )
+    names = getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
+    # In a class of the user, this attribute can be anything.
+    given = _untyped(names) if isinstance(names, Collection) else UNKNOWN
     if given and isinstance(data, Files) and not isinstance(data, Parquet):
         given = _untyped(dict.fromkeys([*given.names, *dict(data.partitions or ())]))
     if given and not with_types:
