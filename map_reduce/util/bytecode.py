@@ -203,6 +203,16 @@ def is_same_function(code: types.CodeType, other: types.CodeType) -> bool:
     return interface(code) == interface(other) and operations(code) == operations(other)
 
 
+def returns_only_none(code: types.CodeType) -> bool:
+    """Whether every way out of a function returns the constant None."""
+    for before, step in itertools.pairwise(_decode(code)):
+        if step.opname in (_RETURN, "RETURN_CONST"):
+            value = before if step.opname == _RETURN and not step.is_jump_target else step
+            if not value.opname.endswith("_CONST") or value.argval is not None:
+                return False
+    return True
+
+
 def is_raise(code: types.CodeType, offset: int) -> bool:
     """Whether the instruction at this offset is a ``raise`` statement."""
     return code.co_code[offset] == dis.opmap["RAISE_VARARGS"]

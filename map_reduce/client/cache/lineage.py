@@ -120,6 +120,8 @@ class Lineage:
 
     def _find(self, number: int, store: StageStore) -> tuple[str, StoredStage | None]:
         """Return the key of a stage, and its manifest. A release can have used another key."""
+        if (call := self._planned[number].call) and call.stand_in:
+            return _UNKNOWN, None  # its defaults must not serve a later run as answers
         code = self._codes[number]
         fingerprints = code.output, *(feed.fingerprint for feed in code.feeds)
         released = [one.released for one in fingerprints]

@@ -40,6 +40,7 @@ class CallFeeder:
     Args:
         cache: has the answers of earlier runs, if the loop uses the cache.
         equal_items: lets equal items share a call, if the loop has ``dedupe``.
+        stand_in: unless it is ``...``, an item gets this result instead of a call.
     """
 
     def __init__(
@@ -49,7 +50,9 @@ class CallFeeder:
         needs: ItemNeeds,
         cache: LoopCache | None,
         equal_items: EqualItems | None,
+        stand_in: Any,
     ) -> None:
+        self._stand_in = stand_in
         self._input = items
         self._run = run
         self._needs = needs
@@ -69,6 +72,7 @@ class CallFeeder:
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
         calls, reused, copies = [], [], []
+        uncalled = []
         handled = copied_bytes = 0
         for (number, item, first, question), answer in zip(group, found, strict=False):
             if copied_bytes > READ_BYTES_MAX:
@@ -80,6 +84,8 @@ class CallFeeder:
                     copied_bytes += len(copy.results)
             elif answer is not None:
                 reused.append((number, first, answer))
+            elif self._stand_in is not ...:
+                uncalled.append(ReusedResults(number, number + 1, [self._stand_in], 0))
             else:
                 if self._cache is not None and question is not None:
                     self._cache.note_call(number, question)
@@ -88,7 +94,7 @@ class CallFeeder:
                     self._equal_items.note_call(first, number)
         self._group, self._calls_saved = group[handled:], handled - len(calls)
         self._send(calls)
-        return *self._reuse(reused), *self._count_copies(copies)
+        return *self._reuse(reused), *self._count_copies(copies), *uncalled
 
     def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         if self._cache is not None:

@@ -95,7 +95,7 @@ def map_items(
         can_change=not all(map(keeps_its_items, iterables)),
     )
     given.on_end = watch_for_loss(name, iterables)
-    start = partial(_start, context.session, job, loop, policy, given)
+    start = partial(_start, context.session, job, loop, policy, given, default)
     return map_loop.MapLoop(context, job, given, start, default).results(ordered)
 
 
@@ -131,7 +131,12 @@ def _find_packages(item: Any) -> set[str]:
 
 
 def _start(
-    session: Session, job: Job, loop: LoopFunction, policy: CallPolicy | None, items: LoopInput
+    session: Session,
+    job: Job,
+    loop: LoopFunction,
+    policy: CallPolicy | None,
+    items: LoopInput,
+    default: Any,
 ) -> map_loop.StartedRun:
     session.check_usable()
     if not job.options.cache:  # with the cache, no item may need a worker
@@ -170,9 +175,10 @@ def _start(
     limits = CallLimits(
         policy.concurrency, policy.rate_per_s, key, policy.calls_max, step=loop.label.text
     )
+    stand_in = default if policy.calls_max == 0 else ...
     run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
     return map_loop.StartedRun(
-        run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items), warned
+        run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items, stand_in), warned
     )
 
 

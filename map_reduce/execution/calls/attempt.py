@@ -262,6 +262,9 @@ class AttemptCalls:
     def _needs_call(self, call: RecordCall) -> bool:
         if call.is_restored:
             return False
+        if (stand_in := self._managed.stand_in) is not None:
+            call.leave_uncalled(stand_in())
+            return False
         if self._managed.is_dry:
             call.result, call.is_restored = NotCalled(call.item), True
             return False

@@ -47,6 +47,11 @@ class BatchCall(RecordCall):
         if not all(type(part.result) is FailedItem for part in self.parts):
             self.ask_for([])
 
+    def leave_uncalled(self, result: Any) -> None:
+        for part in self.missing:
+            part.leave_uncalled(result)
+        self.is_restored = self.ask_for([])
+
     def split_result(self, whole: RecordCall) -> bool:
         """Take the result that a run without ``per_item`` has stored. Returns whether it fits."""
         self.counters, self.needs_origin = whole.counters, whole.needs_origin

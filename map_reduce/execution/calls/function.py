@@ -42,6 +42,7 @@ class ManagedFunction:
         has_version: whether its step has a version.
         dedupes: whether equal items are meant to share an answer.
         seeder: seeds the calls, if the job has a seed.
+        stand_in: if given, no call is made, and this returns the results that are not stored.
         is_dry: whether no call is made.
         pick: returns the part of a record that the function gets.
     """
@@ -56,6 +57,7 @@ class ManagedFunction:
         has_version: bool = False,
         dedupes: bool = False,
         seeder: Seeder | None = None,
+        stand_in: Callable[[], Any] | None = None,
         is_dry: bool = False,
         pick: Callable[[Any], Any] = lambda record: record,
     ) -> None:
@@ -66,6 +68,7 @@ class ManagedFunction:
         self.has_version = has_version
         self.dedupes = dedupes
         self.seeder = seeder
+        self.stand_in = stand_in
         self.is_dry = is_dry
         self.pick = pick
         self.take_result: Callable[[], Any] | None = None  # set while an attempt runs

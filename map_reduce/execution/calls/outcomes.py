@@ -69,6 +69,11 @@ class RecordCall:
         self.needs_origin = True
         return self.origin
 
+    def leave_uncalled(self, result: Any) -> None:
+        """Take a result that is no answer of the function, so no journal may keep it."""
+        self.result = result
+        self.is_restored = True
+
     def conclude(self, result: Any, error: BaseException | None) -> None:
         """Take what a call has returned or raised."""
         self.result, self.error = result, error

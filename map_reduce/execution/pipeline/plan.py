@@ -134,6 +134,12 @@ class CallItems(ItemOperation, frozen=True):
         """The columns that its function gets; None if it gets whole items."""
         return None if self.rule is None else self.rule.columns
 
+    @property
+    def stand_in(self) -> Callable[[], Any] | None:
+        """Returns the result for an item without a stored answer, if the step only looks answers
+        up. It does so with ``calls_max=0`` and a default."""
+        return self.rule.default if self.rule and self.policy.calls_max == 0 else None
+
 
 class SampleItems(ItemOperation, frozen=True):
     """``depth``: how many samples come before it, so that those with one seed are independent."""
@@ -598,7 +604,7 @@ def limits_of(call: CallItems) -> CallLimits:
     return CallLimits(
         policy.concurrency,
         policy.rate_per_s,
-        calls_max=policy.calls_max,
+        calls_max=None if call.stand_in else policy.calls_max,
         calls_spent=policy.calls_spent,
         step=call.label.text,
         items_stage=stage,

@@ -180,6 +180,7 @@ class _StageProgram:
                 dedupes=call.policy.dedupe,
                 seeder=seeder,
                 is_dry=call.policy.is_dry,
+                stand_in=call.stand_in,
                 pick=make_picker(call),
             )
 
@@ -456,6 +457,7 @@ class _StageProgram:
             if isinstance(operation, plan.MapBatches):
                 size = operation.size if has_batches else 1
                 function = _traced(operation.function, label, task, expands=True)
+                function = self._allow_none(function, operation)
                 chain = _choose_batching(operation)(function, size, label, chain)
                 if batchers is not None and chain.batcher is not None:
                     batchers.append(chain.batcher)
@@ -469,6 +471,8 @@ class _StageProgram:
                 chain = self._probe(operation, task, chain)
             else:
                 put_before, function = self._item_function(operation, task, has_failed)
+                if put_before is fusion.expand:
+                    function = self._allow_none(function, operation)
                 if isinstance(operation, plan.PlacedOperation):
                     from map_reduce.execution.pipeline import placed_items
 
@@ -476,6 +480,17 @@ class _StageProgram:
                 function = _traced(function, label, task, expands=put_before is fusion.expand)
                 chain = put_before(function, label, chain)
         return _watched(chain, task)
+
+    def _allow_none(
+        self, function: fusion.ItemFunction, operation: plan.ItemOperation
+    ) -> fusion.ItemFunction:
+        # With a seed, only the label distinguishes such a step from a flat_map.
+        method = operation.label.text.partition("(")[0]
+        if not (method.endswith("map_batches") or isinstance(operation, plan.TryBatches)):
+            return function
+        from map_reduce.execution.pipeline.empty_results import allow_none
+
+        return allow_none(function, operation, self._stages[-1].output)
 
     def _item_function(
         self, operation: plan.ItemOperation, task: StageTask, has_failed: bool
