@@ -113,6 +113,8 @@ def _prepare_process(bundle: CodeBundle) -> None:
 
 def _prepare_addition(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
     """Do the same for a further bundle, and return it without the parts that are here already."""
+    from map_reduce.pickling.log_settings import without_changed
+
     for source in bundle.sources:
         if source.name in kept:  # a module without a file has only the values that were needed
             namespace = vars(sys.modules[source.name])
@@ -122,7 +124,7 @@ def _prepare_addition(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
     PROCESS.files = {**PROCESS.files, **{source.name: source.file for source in sources}}
     # Imports must not undo the settings of the initializer, or add the script's handlers again.
     settings = {**bundle.settings, **process_settings.capture_settings()}
-    settings["logging"] = bundle.settings["logging"]
+    settings["logging"] = bundle.settings["logging"] and without_changed(bundle.settings["logging"])
     installed = dict(
         one for one in bundle.installed.items() if one not in PROCESS.installed_changes
     )
@@ -158,18 +160,19 @@ def _load_bundle(bundle: CodeBundle) -> None:
     if bundle.sources:
         if (added := bundle.installed.get("builtins")) is not None:  # modules can use these names
             changes.change_installed({"builtins": added})
-        namespaces = {name: vars(sys.modules[name]).copy() for name in kept}
+        names = [source.name for source in bundle.sources if source.is_loaded]
         PROCESS.is_importing = True
         with (
             process_settings.preserve_randomness(has_run_user_code=PROCESS.holds_values),
             process_settings.keeping_shared_files(bundle.settings),
         ):
-            for source in bundle.sources:
-                if source.is_loaded:
-                    importlib.import_module(source.name)
+            if bundle.state and (earlier := [n for n in names if n in PROCESS.earlier_modules]):
+                from map_reduce.pickling import restoring
+
+                restoring.Restorer(bundle.state).import_again(earlier, kept)
+            for name in names:
+                importlib.import_module(name)
         PROCESS.is_importing = False
-        for name, namespace in namespaces.items():  # their state is from after these imports
-            vars(sys.modules[name]).update(namespace)
     if bundle.sources or not PROCESS.adds_bundles:
         process_settings.apply_remaining_settings(bundle.settings)
     PROCESS.installed_changes += bundle.installed.items()

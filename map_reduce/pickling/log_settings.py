@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 _ADDED: list[logging.Handler] = []
 """The handlers that this worker has made for those of the script."""
 
+_CONFIGURED: dict[str, tuple[Any, ...]] = {}
+"""The state in which it has left each logger."""
+
 _STREAMS = ("stdout", "stderr")
 
 _FORMATTER = "a log formatter"
@@ -207,6 +210,22 @@ def set_logging(settings: Mapping[str, Any]) -> None:
             when_imported({package: partial(set_logger, name, *description)})
 
 
+def without_changed(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the script's settings, except for what a pool's initializer or calls have changed."""
+    import logging
+
+    loggers = {
+        name: description
+        for name, description in settings["loggers"].items()
+        if name not in _CONFIGURED or _CONFIGURED[name] == _get_state(logging.getLogger(name))
+    }
+    return {**settings, "loggers": loggers, "disabled": logging.root.manager.disable}
+
+
+def _get_state(logger: logging.Logger) -> tuple[Any, ...]:
+    return logger.level, logger.propagate, logger.disabled, *logger.handlers
+
+
 def _set_logger(
     forwards: bool,
     name: str,
@@ -240,6 +259,7 @@ def _set_logger(
     for handler in added:
         logger.addHandler(handler)
     _ADDED.extend(added)
+    _CONFIGURED[name] = _get_state(logger)
     return added
 
 

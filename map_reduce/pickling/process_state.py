@@ -67,6 +67,8 @@ class ProcessState:
         """Whether a ``per_worker`` function was called here."""
         self.adds_bundles = False
         """Whether a code bundle adds to the earlier ones, as in the workers of a ``Pool``."""
+        self.earlier_modules: Sequence[str] = ()
+        """The user's modules that the script had imported when it made that pool."""
         self.installed_changes: list[tuple[str, Mapping[str, Any]]] = []
         """The changes that the bundles have made to installed modules."""
         self.lines: dict[str, set[tuple[int, str]]] = {}

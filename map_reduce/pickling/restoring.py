@@ -14,6 +14,7 @@ import functools
 import importlib
 import io
 import marshal
+import os
 import pickle
 import sys
 import types
@@ -61,17 +62,46 @@ class Restorer:
     def restore(self, kept: Collection[str] = ()) -> None:
         """Change the imported modules, except for those in ``kept``."""
         self._installed = state.installed_globals()
-        modules = [n for n, node in enumerate(self._nodes) if node.form == state.MODULE]
-        self._keep_modules([number for number in modules if self._nodes[number].detail in kept])
-        self._pair(((number,), sys.modules.get(self._nodes[number].detail)) for number in modules)
+        self._keep_modules(kept)
+        self._pair_modules(sys.modules)
         self._fill_all()
         for number in self._objects:  # this frees the objects that were replaced
             self._paired.pop(number, None)
 
-    def _keep_modules(self, numbers: list[int]) -> None:
+    def import_again(self, names: Iterable[str], kept: Collection[str]) -> None:
+        """Import modules, and undo what that does to those in ``kept``. Their state is from after
+        the same imports in the script, so a list of plugins, for example, is complete already."""
+        self._pair_modules(kept)
+        saved = [
+            (node.form, value, state.get_entries(node.form, value))
+            for number, value in self._objects.items()
+            if (node := self._nodes[number]).form <= state.COLLECTION and not node.is_installed
+        ]
+        variables = os.environ.copy()
+        for name in names:
+            importlib.import_module(name)
+        os.environ.update(variables)
+        for form, value, entries in saved:
+            # Only the import can make what the script could not send, such as a connection.
+            made = dict(state.get_entries(form, value))
+            for place, (key, former) in enumerate(entries):
+                if type(former) is unsent.UnsentValue:
+                    entries[place] = key, made.get(key, former)
+            _update(form, value, entries)
+
+    def _pair_modules(self, names: Collection[str]) -> list[int]:
+        numbers = [
+            number
+            for number, node in enumerate(self._nodes)
+            if node.form == state.MODULE and node.detail in names
+        ]
+        self._pair(((number,), sys.modules[self._nodes[number].detail]) for number in numbers)
+        return numbers
+
+    def _keep_modules(self, names: Collection[str]) -> None:
         """Use the objects of these modules as they are. They only get the values that an earlier
         bundle has left out, because its functions did not need them."""
-        self._pair(((number,), sys.modules[self._nodes[number].detail]) for number in numbers)
+        numbers = self._pair_modules(names)
         self._unfilled.clear()
         for number in numbers:
             namespace = vars(self._objects[number])

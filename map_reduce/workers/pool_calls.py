@@ -36,10 +36,12 @@ def append_note(bundle: bytes, later: list[str], secrets: Secrets) -> bytes:
 class PoolCalls(PreparedCalls):
     """The function of a pool's loop."""
 
-    def __init__(self, preparation: Preparation) -> None:
+    def __init__(self, preparation: Preparation, modules: list[str]) -> None:
         super().__init__(_run_call, preparation)
+        self._modules = modules
 
     def __call__(self, call: PackedCall) -> CallOutcome:
+        PROCESS.earlier_modules = self._modules
         try:  # before the initializer, since imports could undo its work
             bundle = _load_bundle(next(iter(running_task().shared_files)))
         except FunctionError as error:  # the other functions of the pool can still run

@@ -225,6 +225,44 @@ def test_a_later_import_keeps_the_seed_of_the_initializer(run):
 
 
 @pytest.mark.long
+def test_a_later_import_undoes_nothing_and_repeats_nothing(run):
+    script = """
+        import logging, os, sys
+        import base, plugin
+        from map_reduce import Pool
+
+        logging.basicConfig(level="INFO", stream=sys.stdout)
+        base.Model.mode = base.options["a"]["mode"] = os.environ["MODE"] = "script"
+        with Pool(1, lambda: logging.root.setLevel("ERROR")) as pool:
+            print(*pool.apply(base.report))
+            print(*pool.apply(plugin.report))
+            import late
+            print(*pool.apply(late.report))
+            pool.close()
+            pool.join()
+    """
+    base = """
+        import logging, os
+        names, options, db = [], {"a": {}}, None
+        class Model: pass
+        def report():
+            return *names, Model.mode, options["a"]["mode"], os.environ["MODE"], logging.root.level
+    """
+    plugin = """
+        import base, os, sqlite3
+        base.db = sqlite3.connect(":memory:")
+        base.names.append(__name__)
+        base.Model.mode = base.options["a"]["mode"] = os.environ["MODE"] = __name__
+        def report(): return base.db.cursor() and base.report()
+    """
+    assert run(script, base=base, plugin=plugin, late=plugin) == [
+        "plugin script script script 40",
+        "plugin script script script 40",
+        "plugin late late late late 40",
+    ]
+
+
+@pytest.mark.long
 def test_all_functions_share_the_workers_and_the_globals_of_the_start(run):
     script = """
         import decimal, functools, sys

@@ -31,6 +31,7 @@ class LoopContext(NamedTuple):
     session: Session
     show_progress: bool | None
     pipelines: Callable[[], PipelineRunner]
+    report_level: int = logging.INFO
 
     def report_end(self, state: PastJob, warned: set[str]) -> None:
         """Raise the warnings of a loop that is done, except for the subjects in ``warned``. Show
@@ -42,14 +43,14 @@ class LoopContext(NamedTuple):
                 if subject not in warned:
                     warn(text, subject=subject)
         bar = ProgressBar(state.name, self.show_progress)
-        if (is_due := bar.is_due(state.progress.elapsed_s)) or log.isEnabledFor(logging.INFO):
+        if (is_due := bar.is_due(state.progress.elapsed_s)) or log.isEnabledFor(self.report_level):
             from map_reduce.client.explain import JobReport
 
             report = JobReport.of(state, replicas=self.session.cluster.replicas)
             if is_due:
                 bar.print_line(f"map-reduce: {report}")
             else:
-                log.info("job %s: %s", state.job_id, report)
+                log.log(self.report_level, "job %s: %s", state.job_id, report)
 
 
 def without_time_limit(options: Options | None) -> Options:

@@ -40,13 +40,14 @@ class PoolPacker(CallPacker):
         super().__init__(partial(pickle_definitions, session, wrap, PoolArguments()))
         self._call_pickler = _PoolPickler
         assert pool.preparation is not None
-        calls = PoolCalls(pool.preparation)
+        modules = list_own_modules()
+        calls = PoolCalls(pool.preparation, [module.__name__ for module in modules])
         self.job = create_loop_job("Pool", options, calls)
         # Workers must not watch their generators and advise ``seed=``, which a pool does not have.
         unwatched = create_loop_job("Pool", replace(options, seed=0), calls)
         self._code = pickle_definitions(session, lambda _: unwatched, pool, {}, None)
         self._main = vars(sys.modules["__main__"])
-        namespaces = (self._main, *map(vars, list_own_modules()))
+        namespaces = (self._main, *map(vars, modules))
         self._earlier = {id(namespace): _without_pools(namespace) for namespace in namespaces}
 
     def _find_needs(

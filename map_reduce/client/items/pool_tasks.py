@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import logging
 import multiprocessing.pool
 import threading
 import traceback
@@ -62,7 +63,7 @@ class PoolTasks:
                 "there are no more slots, so calls that wait for each other can hang. Omit the "
                 "number of processes to use all slots"
             )
-        context = context._replace(show_progress=False)
+        context = context._replace(show_progress=False, report_level=logging.DEBUG)
         options = check_call_options(options, "Pool")
         if session.inline is not None:  # the script's own functions and globals are used
             self._executor = ClusterExecutor(context, options, "Pool", pool)
