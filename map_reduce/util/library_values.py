@@ -30,7 +30,7 @@ def record_fields(value: Any) -> dict[str, Any] | None:
 def tensor_to_array(value: Any) -> Any:
     """Return a tensor of PyTorch as an array of NumPy, and any other value as it is."""
     torch: Any = sys.modules.get("torch")
-    if not isinstance(value, getattr(torch, "Tensor", ())):
+    if not (hasattr(torch, "Tensor") and isinstance(value, torch.Tensor)):
         return value
     # NumPy has no bfloat16. With ``force``, the tensor can have a gradient or be on a GPU.
     return (value.float() if value.dtype == torch.bfloat16 else value).numpy(force=True)
