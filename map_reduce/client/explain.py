@@ -1,6 +1,6 @@
 """Describes the cost of a job, for people and for programs.
 
-:class:`JobReport` is the summary that is shown when a job ends. :class:`Explanation` has the
+:class:`JobReport` has the metrics of a job as a whole. :class:`Explanation` has the
 details: how the job is split, and how evenly. It is estimated from a sample before the job runs,
 or measured afterwards.
 """
@@ -66,7 +66,7 @@ class JobReport(msgspec.Struct, frozen=True):
             no cache.
         records_reused: the input records whose output came from the cache.
         calls, calls_retried: the calls of functions with a concurrency, a rate or retries, and how
-            many of them were retries. Calls of attempts that were lost are not included.
+            many of them were retries. Calls of attempts that were lost can be missing.
         workers: the number of worker processes in the cluster.
         busy_workers: how many of them ran a task of the job, on average over ``time_s``. A task
             that waits, for example for a service, keeps its worker busy.
@@ -137,7 +137,7 @@ class JobReport(msgspec.Struct, frozen=True):
         )
 
     def __str__(self) -> str:
-        """Return the line that is shown at the end of a job."""
+        """Return the metrics as one line."""
         share_text = _format_shares(self) or "too short to measure the share of your functions"
         sizes = ", ".join(
             f"{what} {format_size(size)}"

@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
@@ -21,7 +21,6 @@ from map_reduce.client.failures import to_exception
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.monitor import STOP_S_MAX, JobMonitor
 from map_reduce.client.progress import JobProgress
-from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.results.fetch import fetch_result
 from map_reduce.client.results.reader import ResultReader
 from map_reduce.client.submission import SubmittedJob
@@ -95,7 +94,6 @@ class JobControl(StoredInput):
         )
         self._reader = ResultReader(access, self.id, self._monitor)
         self._keeper = keeper
-        self._show_progress = show_progress
         self._combines = combines
         self._inferred_types = submitted.inferred_types
         self._outlives = outlives
@@ -105,6 +103,8 @@ class JobControl(StoredInput):
         self._bad_records: BadRecords | MapReduceError | None = None  # once they were fetched
         self._earlier_jobs: Sequence[EarlierJob] = ()  # those that the same action has run
         self._has_shown_report = False
+        # A job that is only a part of a run has another function here.
+        self._summarize: Callable[[JobStatus, float], None] | None = None
         self._told = {subject for subject, _ in warnings_so_far()}  # while it was submitted
 
     def __repr__(self) -> str:
@@ -433,6 +433,9 @@ class JobControl(StoredInput):
         told |= self._told
         self._told = told
 
+    def _hide_summary(self) -> None:
+        self._summarize = lambda status, time_s: None
+
     def _take_over_left_out(self) -> Tally:
         """Wait for the end, and return the tally. The caller warns of what was skipped."""
         from map_reduce.client import job_warnings
@@ -492,13 +495,13 @@ class JobControl(StoredInput):
         self._show_report()
 
     def _show_report(self) -> None:
-        """Show the job's report once: where the progress bar was, or in the log."""
+        """Show the job's summary once, where the progress bar was, or else log its report."""
         if self._has_shown_report:
             return
         self._has_shown_report = True
-        bar = ProgressBar(self.name, self._show_progress)
-        progress = self._monitor.status(tally=True).progress
-        if bar.is_due(self._monitor.timer.duration_s(progress)):
-            bar.print_line(f"map-reduce: {self.report}")
-        elif log.isEnabledFor(logging.INFO):
+        status = self._monitor.status(tally=True)
+        time_s = self._monitor.timer.duration_s(status.progress)
+        bar = self._monitor.new_bar()
+        (self._summarize or bar.summarize)(status, time_s)
+        if log.isEnabledFor(logging.INFO) and not bar.is_due(time_s):
             log.info("job %s: %s", self.id, self.report)

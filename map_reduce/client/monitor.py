@@ -19,7 +19,7 @@ from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.outage import Blockage, Outage
 from map_reduce.client.formatting import format_missing_nodes, short_id
 from map_reduce.client.inputs.dataset import StoredInput
-from map_reduce.client.progress import JobProgress, JobTimer
+from map_reduce.client.progress import JobTimer
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import (
@@ -74,6 +74,7 @@ class JobMonitor:
         self._job_id = submitted.job_id
         self._name = name
         self._show_progress = show_progress
+        self._failures_told: set[str] = set()
         self._inputs = list(inputs)
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
@@ -150,7 +151,7 @@ class JobMonitor:
             return self.wait_for_news(start_s, timeout_s, bar, stop=stop)
 
     def new_bar(self) -> ProgressBar:
-        return ProgressBar(self._name, self._show_progress)
+        return ProgressBar(self._name, self._show_progress, self._failures_told)
 
     def wait_for_news(
         self,
@@ -198,7 +199,7 @@ class JobMonitor:
                     if status.progress.phase in ENDED:
                         return status
                     if position is not None and _is_beyond(status, position):
-                        bar.show(JobProgress.of(status.progress))
+                        bar.show(status.progress)
                         return status
                     if not status.waiting_for:
                         blockage = None
@@ -206,7 +207,7 @@ class JobMonitor:
                         blockage = Blockage(self._session, partial(_warn, bar))
                     elif blockage.finds_nodes_lost(status.waiting_for):
                         self._warn_of_missing_nodes(status, bar)
-                    bar.show(JobProgress.of(status.progress))
+                    bar.show(status.progress)
                     self._session.follow_members()
                 now_s = time.monotonic()
                 if now_s >= deadline_s:

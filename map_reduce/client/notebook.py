@@ -89,7 +89,7 @@ class JobCard:
             return f"<div>{name}: {escape(str(error))}</div>", False
         progress = JobProgress.of(status.progress)
         if progress.phase not in ENDED:
-            return bar_html(self._name, progress) + _stages_html(progress.stages), True
+            return bar_html(self._name, status.progress) + _stages_html(progress.stages), True
         records = format_count(progress.records, "record")
         summary = f"{progress.phase} after {progress.elapsed_s:,.1f} s, {records}"
         html = f"<div>{name}: {summary}</div>{_stages_html(progress.stages)}"

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from map_reduce.messages import ENDED, CallProgress, Progress
+from map_reduce.messages import ENDED, CallProgress, Progress, TimeLeft
+from map_reduce.messages.jobs import ItemProgress
 
 GAP_S_MAX = 0.5
 """If a client neither asked nor waited for an answer for longer than this, it has not seen when the
@@ -130,10 +131,30 @@ def format_share_done(
     text = f"{int(fraction * 100)} % done"
     if remaining_s is None:
         return text
+    return f"{text}, about {format_time(round(remaining_s))} left"
+
+
+def format_time(time_s: float) -> str:
+    """Return "0.8 s", "78 s", "3 min" or "5 h"."""
     for unit, length_s in (("h", 3600), ("min", 60)):
-        if remaining_s >= 2 * length_s:
-            return f"{text}, about {remaining_s / length_s:.0f} {unit} left"
-    return f"{text}, about {remaining_s:.0f} s left"
+        if time_s >= 2 * length_s:
+            return f"{time_s / length_s:.0f} {unit}"
+    return f"{format_roughly(time_s)} s"
+
+
+def format_roughly(number: float) -> str:
+    """Return two digits of a small number, and no decimals of a larger one."""
+    return f"{number:.2g}" if number < 10 else f"{number:,.0f}"
+
+
+def at_even_pace(items: ItemProgress, elapsed_s: float, item_s: float | None = None) -> Progress:
+    """Return the progress of a run whose other items take ``item_s`` each, or as long as those that
+    are done."""
+    left = None
+    if items.done and items.total:
+        left_s = (items.total - items.done) * (item_s or elapsed_s / items.done)
+        left = TimeLeft(left_s, left_s, left_s)
+    return Progress("map", elapsed_s=elapsed_s, left=left, items=items)
 
 
 def _remaining_s(progress: Progress) -> float | None:

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Callable
 from typing import Any
 
-from map_reduce.client.progress import JobProgress, format_calls, format_position
-from map_reduce.util.plurals import format_count
+from map_reduce.client.formatting import printable
+from map_reduce.client.progress import current_stage, format_roughly, format_time, list_stages
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 
 BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
 
 REDRAW_S_MIN = 0.05
+
+COLUMNS = 79
+"""The length of a line if standard error is no terminal."""
+
+LINE_FORMAT = "{desc:<42} |{bar:12}| {unit}"
+"""The counts, the bar and the step's name. tqdm cuts a long line, so the counts come first."""
 
 
 class ProgressBar:
@@ -21,9 +30,11 @@ class ProgressBar:
 
     Args:
         shown: None shows it on terminals and in notebooks.
+        told: the kinds of failures that earlier bars of the run have shown. It adds to them.
     """
 
-    def __init__(self, name: str, shown: bool | None) -> None:
+    def __init__(self, name: str, shown: bool | None, told: set[str] | None = None) -> None:
+        self._told = set() if told is None else told
         self._name = name
         out = sys.stderr  # None if it was closed
         self._display = get_notebook_display()
@@ -41,31 +52,52 @@ class ProgressBar:
         """Whether a job that has taken this long has a bar."""
         return self._shown and elapsed_s >= BAR_DELAY_S
 
-    def show(self, progress: JobProgress) -> None:
+    def show(self, progress: Progress) -> None:
         if self._bar is None and not self.is_due(progress.elapsed_s):
+            return
+        if progress.items is None and progress.records:  # it is between two stages
             return
         if (now_s := time.monotonic()) - self._drawn_s < REDRAW_S_MIN:
             return
         self._drawn_s = now_s
+        if progress.items is not None:
+            self._tell_once("First retry", progress.items.failures.first_retried)
+            self._tell_once("First failure", progress.items.failures.first)
         if self._display is not None:
             self._bar = self._bar or NotebookBar(self._name, self._display)
             self._bar.show(progress)
             return
+        text, fraction, name = _describe(self._name, progress)
         if self._bar is None:
             from tqdm import tqdm  # most jobs in scripts and services show no bar
 
             self._bar = tqdm(
-                total=100,
-                desc=self._name,
-                unit="%",
+                total=1,
+                desc=text,
                 file=sys.stderr,
                 leave=False,
-                bar_format="{desc}: |{bar}| {percentage:3.0f}%{postfix}",
+                ncols=COLUMNS,
+                dynamic_ncols=sys.stderr.isatty(),
+                unit=name,
+                bar_format=LINE_FORMAT,
             )
         bar = self._bar
-        bar.set_postfix_str(_format_details(progress), refresh=False)
-        bar.n = max(bar.n, round(progress.fraction * 100))
+        bar.desc = text
+        bar.n = fraction
+        bar.unit = name
         bar.refresh()
+
+    def _tell_once(self, kind: str, error: str) -> None:
+        if error and kind not in self._told:
+            self._told.add(kind)
+            self.print_line(f"{kind}: {printable(error)}")
+
+    def summarize(self, job: JobStatus | PastJob, time_s: float, noun: str = "row") -> None:
+        """Print the summary of a run that has ended, if it had a bar or has made calls."""
+        if self.is_due(time_s) or (self._shown and job.figures.calls_started):
+            from map_reduce.client.summary import RunSummary
+
+            self.print_line(RunSummary.of(job, time_s).describe(noun, is_done=job.failure is None))
 
     def make_room(self) -> None:
         """Erase the bar from the terminal until it is shown again, since the script may print."""
@@ -73,9 +105,13 @@ class ProgressBar:
             self._bar.clear()
 
     def print_line(self, text: str) -> None:
-        """Print a line that stays when the bar is removed."""
+        """Print a line that stays when the bar is removed, unless it is empty."""
+        if not text:
+            return
         if self._display is None:
-            print(text, file=sys.stderr)
+            from tqdm import tqdm
+
+            tqdm.write(text, file=sys.stderr)  # it goes above all bars, also those of the user
         else:
             self._display({"text/plain": text}, raw=True)
 
@@ -85,6 +121,7 @@ class ProgressBar:
     def __exit__(self, *_: object) -> None:
         if self._bar is not None:
             self._bar.close()
+            self._bar = None
 
 
 def get_notebook_display() -> Callable[..., Any] | None:
@@ -105,7 +142,7 @@ class NotebookBar:
         self._display = display
         self._output: Any = None
 
-    def show(self, progress: JobProgress) -> None:
+    def show(self, progress: Progress) -> None:
         bundle = {"text/html": bar_html(self._name, progress), "text/plain": self._name}
         if self._output is None:
             self._output = self._display(bundle, raw=True, display_id=True)
@@ -124,28 +161,47 @@ def escape(text: str) -> str:
     return html.escape(text)
 
 
-def bar_html(name: str, progress: JobProgress) -> str:
-    """Return the bar as HTML, with the phase, the records and the time."""
-    return (
-        f"<div><b>{escape(name)}</b> "
-        f'<progress max="1" value="{progress.fraction:.3f}"></progress> '
-        f"{progress.fraction:.0%}, {_format_details(progress)}</div>"
-    )
+def bar_html(name: str, progress: Progress) -> str:
+    """Return the bar as HTML."""
+    text, fraction, name = _describe(name, progress)
+    return f'<div>{text} <progress max="1" value="{fraction:.3f}"></progress> {escape(name)}</div>'
 
 
-def _format_details(progress: JobProgress) -> str:
-    details = [
-        progress.phase,
-        format_count(progress.records, "record"),
-        f"{progress.elapsed_s:.0f} s",
-    ]
-    stage = progress.stage
-    if len(progress.stages) > 1:
-        details.insert(0, format_position(progress.stages))
-    if progress.calls is not None:
-        details.append(format_calls(progress.calls))
-    if progress.remaining_s is not None:
-        details.append(f"about {progress.remaining_s:.0f} s left")
-    elif stage is not None and stage.remaining_s is not None:
-        details.append(f"about {stage.remaining_s:.0f} s left in this stage")
-    return ", ".join(details)
+def format_counts(progress: Progress) -> str:
+    """Return "103/200, 11 failed", or "103 done" if the total is unknown."""
+    items = _find_items(progress)
+    text = f"{items.done:,}/{items.total:,}" if items.total else f"{items.done:,} done"
+    if items.failures.count:
+        text += f", {items.failures.count:,} failed"
+    if progress.calls is not None and progress.calls.retried:
+        text += f", {progress.calls.retried:,} retried"
+    return text
+
+
+def _find_items(progress: Progress) -> ItemProgress:
+    return progress.items or ItemProgress(progress.records)
+
+
+def _describe(name: str, progress: Progress) -> tuple[str, float, str]:
+    """Return the text, the share that is done and the name, all for the stage that runs. Its pace
+    says nothing about the next one."""
+    items = _find_items(progress)
+    stage = current_stage(list_stages(progress))
+    fraction = (stage or progress).fraction
+    elapsed_s = (stage or progress).elapsed_s
+    left_s = None if progress.left is None else progress.left.likely_s
+    parts = [format_counts(progress)]
+    if progress.phase == "reduce":
+        parts.append("grouping")
+    elif items.total:
+        fraction = items.done / items.total
+    if progress.phase == "map" and items.done and elapsed_s:
+        per_s = items.done / elapsed_s
+        if left_s and items.done < items.total:  # in this pace, the cache's answers do not count
+            per_s = (items.total - items.done) / left_s
+        parts.append(f"{format_roughly(per_s)}/s")
+    if left_s is None:
+        parts.append(f"{format_time(round(progress.elapsed_s))} so far")
+    else:
+        parts.append(f"{format_time(math.ceil(left_s))} left")
+    return ", ".join(parts), min(1.0, fraction), printable(stage.name if stage else name)

@@ -450,6 +450,7 @@ class _Attempt:
             doubts=self._doubts,
             on_unsettled=self._tracker.window.end_piece if is_cached else return_none,
             on_failure=None if self._calls is None else self._calls.note_failure,
+            on_skip=self._tracker.note_skipped,
         )
         return self._run()
 

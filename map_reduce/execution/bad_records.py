@@ -85,6 +85,7 @@ class BadRecordFilter:
         doubts: those of the attempt, which can have several filters, one after another.
         on_unsettled: called for a record that has failed for a reason that can pass.
         on_failure: sees each failure of a record first, and can mark it as final or raise.
+        on_skip: gets the number of skipped records and keys, and the latest one.
 
     Attributes:
         settled: the tally as it was before the last such record, without counters.
@@ -105,6 +106,7 @@ class BadRecordFilter:
         doubts: DoubtfulRecords | None = None,
         on_unsettled: Callable[[], None] = lambda: None,
         on_failure: Callable[[UserCodeFailure], None] | None = None,
+        on_skip: Callable[[int, BadRecord], None] = lambda count, bad: None,
     ) -> None:
         self.caution = caution
         self.singly_from = singly_from
@@ -116,6 +118,7 @@ class BadRecordFilter:
         self.doubts = doubts or DoubtfulRecords(skipping)
         self._on_unsettled = on_unsettled
         self._on_failure = on_failure
+        self._on_skip = on_skip
         self._skips_left = skipping.left
         self._known = {(known.phase, known.position): known for known in skipping.known}
         self._file = file
@@ -177,7 +180,9 @@ class BadRecordFilter:
             self._positions.append(given.origin.number or 0)
         if len(self._reported) < BAD_RECORDS_KEPT_MAX:
             self._reported.append(replace(bad, kind=kind))
-        counted = sum(self._skipped.values()) - self._unconfirmed - self._further_items
+        skipped = sum(self._skipped.values())
+        self._on_skip(skipped, bad)
+        counted = skipped - self._unconfirmed - self._further_items
         if 0 <= self._skips_left < counted:
             listing = "".join(
                 f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"

@@ -20,6 +20,7 @@ from map_reduce.counters import Origin, OriginSource
 from map_reduce.execution.reduce.partition_window import SPLIT_REDUCE_S_MIN, PartitionWindow
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, RecordWindow
 from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.messages.tally import BadRecord, Failures
 from map_reduce.messages.work import Rest
 from map_reduce.system.files import delete_file
 
@@ -102,6 +103,7 @@ class ProgressTracker:
         has_told_origin: whether the job's functions have asked where a record comes from.
         partitions: those that a reduce task has; the watcher can give some back.
         is_alive: whether the job's functions have given a sign of life since the last report.
+        failures: the records and keys that it has skipped.
         steps: measures the steps, if the task is one of a pipeline.
     """
 
@@ -126,6 +128,8 @@ class ProgressTracker:
         self.has_told_origin = False
         self.partitions = PartitionWindow([], 0)
         self.is_alive = False
+        self.failures = Failures()
+        self._earlier_failures = Failures()  # those of the pieces that have ended
         self.steps: StepMeter | None = None
         self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
         self._batch = _NO_BATCH
@@ -136,8 +140,13 @@ class ProgressTracker:
         """Start a new batch."""
         self._batch = batch
 
+    def note_skipped(self, count: int, bad: BadRecord) -> None:
+        """Note that the current piece has skipped so many records and keys, this one last."""
+        self.failures = self._earlier_failures + Failures(count, self.failures.first or bad.line)
+
     def begin_piece(self, records: int, bytes_in: int) -> None:
         """Count the following batches in addition to ``records`` and ``bytes_in``."""
+        self._earlier_failures = self.failures
         self._batch, self._earlier = _NO_BATCH, (records, bytes_in)
 
     def allow(self, allowance: Allowance) -> None:

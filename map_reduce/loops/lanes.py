@@ -54,7 +54,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.lanes import FeedLane, LaneAnswers, LaneItem
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopEvent
 from map_reduce.messages.orders import AllowCalls
-from map_reduce.messages.tally import Suspect, Tally
+from map_reduce.messages.tally import Failures, Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
 
 CRASHES_UNTRACED = 2
@@ -174,6 +174,10 @@ class LaneScheduler(LoopScheduler):
             started=self.metrics.calls_started,
             retried=self.metrics.calls_retried,
         )
+
+    @property
+    def failures(self) -> Failures:
+        return sum((lane.status.failures for lane in self._lanes.values()), super().failures)
 
     @property
     def has_cache(self) -> bool:

@@ -23,7 +23,7 @@ from map_reduce.messages.calls import CallProgress
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.loops import LoopCapacity, LoopEvent, LoopOrder
 from map_reduce.messages.orders import StopAttempt
-from map_reduce.messages.tally import Skipping
+from map_reduce.messages.tally import Failures, Skipping
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
 from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt, TaskRules, Work
 
@@ -95,6 +95,10 @@ class LoopScheduler:
     def batches_wanted(self) -> int:
         """How many batches without outcomes keep all workers busy."""
         raise NotImplementedError
+
+    @property
+    def failures(self) -> Failures:
+        return self._retries.failures
 
     @property
     def calls(self) -> CallProgress | None:

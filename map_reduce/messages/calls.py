@@ -9,6 +9,7 @@ import math
 import msgspec
 
 from map_reduce.messages.base import Count, ObjectTokens
+from map_reduce.messages.tally import Failures
 
 OUTAGE_RECORDS = 100
 """This many consecutive failures end the job if they look like an outage."""
@@ -99,6 +100,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
         in_flight, waiting: those of them whose call runs, and that wait for the rate.
         wanted: how many it could admit, including those that it has.
         started, retried: all its calls so far, and those that were not the first for their record.
+        finished, failures: its records that have an outcome, even if earlier ones have none.
         beats: grows while the attempt waits for calls, whose time limits it watches itself.
         refused, refused_retries: those of ``started`` and of ``retried`` that got the status 429.
     """
@@ -114,6 +116,8 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     streak: FailureStreak = FailureStreak()
     refused: Count = 0
     refused_retries: Count = 0
+    finished: Count = 0
+    failures: Failures = Failures()
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):

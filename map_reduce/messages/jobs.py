@@ -16,7 +16,7 @@ from map_reduce.messages.calls import CallProgress
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, Split
 from map_reduce.messages.stages import StagePlan, StageProgress
-from map_reduce.messages.tally import Tally
+from map_reduce.messages.tally import Failures, Tally
 from map_reduce.messages.work import Failure, Functions, OutputPart, TaskRules, WrittenLine
 
 SPEC_BYTES_MAX = 80 << 20
@@ -209,6 +209,15 @@ class TimeLeft(msgspec.Struct, frozen=True, array_like=True):
     high_s: float
 
 
+class ItemProgress(msgspec.Struct, frozen=True, array_like=True):
+    """The items of the stage that runs, and the failures of all stages so far. ``done`` includes
+    those that have failed, and ``total`` is 0 if it is unknown."""
+
+    done: int = 0
+    total: int = 0
+    failures: Failures = Failures()
+
+
 class Progress(msgspec.Struct, frozen=True, array_like=True):
     """The progress of a job. ``*_total`` is 0 while unknown; no number ever decreases."""
 
@@ -225,6 +234,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     stages: tuple[StageProgress, ...] = ()  # of a pipeline
     calls: CallProgress | None = None  # while a stage with limits for calls runs; these can fall
     left: TimeLeft | None = None  # of a pipeline: in its current stage; None if it is unknown
+    items: ItemProgress | None = None  # while it runs; these can fall
 
     @property
     def fraction(self) -> float:

@@ -4,6 +4,7 @@ from collections import Counter
 
 import msgspec
 
+from map_reduce.errors import shortened
 from map_reduce.messages.splits import BlockRef
 
 COUNTERS_MAX = 100
@@ -20,6 +21,9 @@ STEPS_MAX = 100
 
 BAD_RECORDS_KEPT_MAX = 100
 """Records skipped that an attempt or a job keeps for inspection; all are counted."""
+
+LINE_CHARACTERS_MAX = 160
+"""Most characters of an error that is shown while its run goes on."""
 
 ERROR_KINDS_MAX = 10
 """Most classes of errors that a tally counts."""
@@ -45,6 +49,34 @@ class BadRecord(msgspec.Struct, frozen=True, array_like=True):
     error: str
     call: bytes = b""
     kind: str = ""
+
+    @property
+    def line(self) -> str:
+        """The error and the record, in one short line."""
+        error = shortened(" ".join(self.error.split()), LINE_CHARACTERS_MAX)
+        item = f"item: {shortened(self.record)}" if self.record else self.where
+        return f"{error} ({item})"
+
+
+class Failures(msgspec.Struct, frozen=True, array_like=True):
+    """What has failed so far in work that still runs. It is only shown, and never stored.
+
+    Attributes:
+        count: the items that have failed for good.
+        first: the error of the first of them, in one line.
+        first_retried: the first error that led to another try.
+    """
+
+    count: int = 0
+    first: str = ""
+    first_retried: str = ""
+
+    def __add__(self, later: "Failures") -> "Failures":
+        return Failures(
+            self.count + later.count,
+            self.first or later.first,
+            self.first_retried or later.first_retried,
+        )
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True):

@@ -10,7 +10,7 @@ from map_reduce.messages.cache import CacheWork
 from map_reduce.messages.calls import CallStatus, CallWork, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems, Split
-from map_reduce.messages.tally import Skipping, Suspect, Tally
+from map_reduce.messages.tally import Failures, Skipping, Suspect, Tally
 
 HEAVY_S = 0.001
 """A record that takes less than this on average is not heavy."""
@@ -558,3 +558,4 @@ class Running(msgspec.Struct, frozen=True, array_like=True):
     bytes_in: int
     memory_bytes: Count = 0  # of its worker process; 0 if unknown
     calls: CallStatus | None = None
+    failures: Failures = Failures()

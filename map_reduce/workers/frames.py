@@ -22,6 +22,7 @@ from map_reduce.messages.cache import EntryName
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
+from map_reduce.messages.tally import Failures
 from map_reduce.messages.work import Outcome, Rest, StartAttempt
 
 T = TypeVar("T")
@@ -125,6 +126,7 @@ class Report(_Frame, frozen=True):
     written: int = 0  # the process's output up to here is from this attempt or earlier ones
     calls: CallStatus | None = None
     is_alive: bool = False  # its functions have given a sign of life since the last report
+    failures: Failures = Failures()
 
 
 class GaveBack(_Frame, frozen=True):

@@ -15,6 +15,7 @@ import msgspec
 
 from map_reduce.messages import names
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.tally import Failures
 from map_reduce.messages.work import (
     AttemptId,
     CheckWork,
@@ -128,6 +129,7 @@ class Assignment(msgspec.Struct, eq=False):
     is_preempted: bool = False  # another job needs its slot
     records: int = 0
     bytes_in: int = 0
+    failures: Failures = Failures()
     current: str = ""
     last_lines: deque[str] = msgspec.field(default_factory=lambda: deque(maxlen=LAST_LINES))
     rest: Rest | None = None  # the records that it has given back

@@ -392,7 +392,7 @@ class SchedulerCheck:
         self._shown = shown
         assert PROGRESS_OF_PHASE[before.phase] <= PROGRESS_OF_PHASE[shown.phase]
         for name in shown.__struct_fields__:
-            if name not in ("phase", "calls", "left"):
+            if name not in ("phase", "calls", "left", "items"):
                 assert getattr(before, name) <= getattr(shown, name), f"{name} went back"
         if (left := shown.left) is not None:
             assert 0 <= left.low_s <= left.likely_s <= left.high_s, f"{left} is no span"

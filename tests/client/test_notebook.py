@@ -13,9 +13,10 @@ import pytest
 from waiting import eventually
 
 from map_reduce import ServerInterface
-from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress import at_even_pace
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import MapError
+from map_reduce.messages.jobs import ItemProgress
 
 WAIT_S = 60.0
 
@@ -115,7 +116,7 @@ def test_a_job_that_runs_is_kept_up_to_date_until_it_fails(
 def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
     notebook: Notebook,
 ) -> None:
-    half = JobProgress("map", 1, 2, 10, 1, 2, 5.0, 0.5, 5.0)
+    half = at_even_pace(ItemProgress(10, 20), 5.0)
     with ProgressBar("words", None) as bar:
         assert bar.is_shown
         bar.show(half)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.client.progress import GAP_S_MAX, JobProgress, JobTimer, keep_counts
-from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.messages import Progress, TimeLeft
 
 
@@ -68,20 +67,3 @@ def test_a_client_that_was_away_shows_the_time_that_the_master_reports():
     time.record_reply(True, 101.0 + GAP_S_MAX, 190.0)
     assert time.duration_s(TOLD) == 7.0
     assert JobTimer(None).duration_s(TOLD) == 7.0
-
-
-def test_no_bar_where_the_output_is_no_terminal(capsys):
-    with ProgressBar("job", None) as bar:
-        bar.show(of(phase="map", map_tasks_total=2, map_tasks_done=1, elapsed_s=9.0))
-    assert capsys.readouterr().err == ""
-
-
-def test_a_bar_for_jobs_that_take_a_while(capsys):
-    with ProgressBar("counting", True) as bar:
-        bar.show(of(phase="map", map_tasks_total=2, elapsed_s=0.1))
-        assert capsys.readouterr().err == ""
-        bar.show(of(phase="map", map_tasks_total=2, map_tasks_done=1, records=12345, elapsed_s=2.0))
-        text = capsys.readouterr().err
-    assert "counting" in text
-    assert "12,345 records" in text
-    assert "38%" in text

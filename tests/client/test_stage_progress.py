@@ -56,10 +56,7 @@ def test_the_time_left_is_that_of_the_current_stage():
     last, earlier = joining(0.2), joining(0.2, StageProgress("sort"))
     assert JobProgress.of(last).remaining_s == pytest.approx(400)
     assert JobProgress.of(earlier).remaining_s is None
-    assert "stage 2 of 2, map, 0 records, 100 s, about 400 s left<" in bar_html(
-        "", JobProgress.of(last)
-    )
-    assert "about 400 s left in this stage" in bar_html("", JobProgress.of(earlier))
+    assert "7 min left" in bar_html("", earlier)
 
 
 def test_a_job_without_a_master_is_not_said_to_be_in_its_first_stage():

@@ -9,9 +9,9 @@ import pytest
 from map_reduce import Options, origin
 from map_reduce.calls import choose_policy
 from map_reduce.client.items import windows
-from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import BadRecordsError, MapError
+from map_reduce.messages.jobs import ItemProgress, Progress, TimeLeft
 
 pytestmark = pytest.mark.long
 
@@ -131,5 +131,5 @@ def test_the_bar_counts_the_items_of_all_windows(monkeypatch):
     monkeypatch.setattr(ProgressBar, "show", lambda _, progress: shown.append(progress))
     bar = windows.WindowBar("map", True, 1000)
     bar.window = range(100, 400)
-    bar.show(JobProgress("map", 0, 0, 150, 0, 0, 1.0, 0.5, 3.0))
-    assert (shown[0].records, shown[0].fraction, shown[0].remaining_s) == (250, 0.25, 15.0)
+    bar.show(Progress("map", records=150, left=TimeLeft(2.0, 3.0, 4.0)))
+    assert (shown[0].items, shown[0].left.likely_s) == (ItemProgress(250, 1000), 15.0)

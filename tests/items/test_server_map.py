@@ -8,7 +8,6 @@ import math
 import os
 import pickle
 import random
-import sys
 import threading
 import weakref
 from collections.abc import Sized
@@ -19,7 +18,6 @@ from tqdm import tqdm
 from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client import progress_bar
 from map_reduce.client.inputs.items.chunking import find_length
 from map_reduce.client.items import map_loop, mapping
 from map_reduce.errors import (
@@ -218,16 +216,6 @@ def test_calls_have_no_time_limit_unless_the_options_set_one(monkeypatch):
         assert unlimited.map(take_time).collect() == [None]
         with pytest.raises(TaskTimeoutError):
             list(server.map(lambda _: hang(), [0], options=Options(timeout_s=0.1)))
-
-
-def test_the_progress_bar_counts_items_and_shows_the_time_left(monkeypatch):
-    monkeypatch.setattr(progress_bar, "BAR_DELAY_S", 0.0)
-    monkeypatch.setattr(progress_bar, "REDRAW_S_MIN", 0.0)
-    monkeypatch.setattr(sys, "stderr", shown := io.StringIO())
-    with ServerInterface(slots=1, quiet=True, progress=True) as server:
-        list(server.map(abs, range(50)))
-    assert "100%, map, 50 records" in shown.getvalue()
-    assert "s left" in shown.getvalue()
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ class LoopContext(NamedTuple):
 
     def report_end(self, state: PastJob, warned: set[str]) -> None:
         """Raise the warnings of a loop that is done, except for the subjects in ``warned``. Show
-        its report where the progress bar was, or in the log."""
+        its summary where the progress bar was, or else log its report."""
         if state.tally.warnings or state.skipped:
             from map_reduce.client.job_warnings import list_warnings
 
@@ -43,14 +43,12 @@ class LoopContext(NamedTuple):
                 if subject not in warned:
                     warn(text, subject=subject)
         bar = ProgressBar(state.name, self.show_progress)
-        if (is_due := bar.is_due(state.progress.elapsed_s)) or log.isEnabledFor(self.report_level):
+        bar.summarize(state, state.progress.elapsed_s, "item")
+        if log.isEnabledFor(self.report_level) and not bar.is_due(state.progress.elapsed_s):
             from map_reduce.client.explain import JobReport
 
             report = JobReport.of(state, replicas=self.session.cluster.replicas)
-            if is_due:
-                bar.print_line(f"map-reduce: {report}")
-            else:
-                log.log(self.report_level, "job %s: %s", state.job_id, report)
+            log.log(self.report_level, "job %s: %s", state.job_id, report)
 
 
 def without_time_limit(options: Options | None) -> Options:

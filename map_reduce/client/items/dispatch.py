@@ -38,12 +38,13 @@ from map_reduce.client.items.pool_arguments import PoolArguments
 from map_reduce.client.items.queued_calls import BaseDispatcher, CallRange
 from map_reduce.client.items.run import LoopRun
 from map_reduce.client.job_warnings import left_out_subject
-from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress import at_even_pace
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.errors import FunctionError, JobCancelledError, JobLostError, TaskTimeoutError
 from map_reduce.execution.loops.submitted_calls import count_call_bytes
 from map_reduce.job import Job
 from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.messages.jobs import ItemProgress
 from map_reduce.messages.tally import BadRecord
 from map_reduce.session.cluster import Session
 from map_reduce.system import processes
@@ -198,7 +199,8 @@ class CallDispatcher(BaseDispatcher):
                 for thread in self._threads:
                     while thread.is_alive():
                         elapsed_s = time.monotonic() - self._start_s
-                        bar.show(JobProgress.of_items(self._ended, self._added, elapsed_s))
+                        items = ItemProgress(self._ended, self._added)
+                        bar.show(at_even_pace(items, elapsed_s))
                         thread.join(TURN_S)
         except KeyboardInterrupt:
             self.abort()

@@ -25,13 +25,14 @@ from msgspec.structs import replace
 
 from map_reduce.client.items.links import LinkIsCleared, LocalLink, LoopIsOver, NodeLink, RemoteLink
 from map_reduce.client.items.needs import SharedBytes
-from map_reduce.client.items.state import LoopIdentity, describe_loop
+from map_reduce.client.items.state import LoopIdentity, describe_loop, describe_progress
 from map_reduce.errors import ClusterError, JobCancelledError, MapReduceError
 from map_reduce.jobs.history.entries import without_secrets
 from map_reduce.loops.ledger import ItemOutcomes
 from map_reduce.loops.scheduler import LoopScheduler
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member, distance, identifier_of
+from map_reduce.messages.jobs import Progress
 from map_reduce.messages.loops import LinesPrinted, LoopCapacity, LoopEvent
 from map_reduce.messages.work import Failure
 from map_reduce.session.cluster import Session
@@ -84,6 +85,7 @@ class LoopDriver:
         on_tick: is called in this thread at each tick.
         last_state: gets the loop's entry for the history, when it is closed.
         reached_s: the latest ``reached_s`` of all its links.
+        progress: as it was at the last tick.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class LoopDriver:
         self.last_state: SimpleQueue[PastJob | None] = SimpleQueue()
         self.is_closing = False
         self.reached_s = 0.0
+        self.progress = Progress()
         self._session = session
         self._identity = identity
         self._scheduler = scheduler
@@ -208,6 +211,7 @@ class LoopDriver:
         scheduler.tick()
         self.on_tick()
         scheduler.metrics.mark(now_s, scheduler.ledger, len(scheduler.attempts), scheduler.slots)
+        self.progress = describe_progress(self._identity, scheduler, "map", scheduler.failures)
         for link in self._links.values():
             link.drop_unused_data()
         if len(self._members) > self._links_max and len(scheduler.attempts) >= scheduler.slots:

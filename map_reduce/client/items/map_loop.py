@@ -15,7 +15,6 @@ from map_reduce.client.items.feeding import Feeder, LoopInput, Outcomes, ReusedR
 from map_reduce.client.items.pacing import BATCH_S_MIN
 from map_reduce.client.items.run import LoopRun
 from map_reduce.client.items.skips import SkipLimit
-from map_reduce.client.progress import JobProgress
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.job import Job
 from map_reduce.system import signals
@@ -78,20 +77,20 @@ class MapLoop:
         self._taken: list[int] = []  # the first items of outcomes that the run still counts
         self._taken_bytes = self._items_fed = 0
         self._warn_of_input: Callable[[], None] | None = None
-        self._start_s = 0.0
-        self._before_first_call = 0.0, 0  # the time, and the items that were done by then
 
     def results(self, ordered: bool) -> Iterator[Any]:
         """Yield the results. An error of the input is raised after those of the items before it."""
-        self._start_s = time.monotonic()
-        self._before_first_call = self._start_s, 0
         with closing(self._input):
             if not self._input.is_empty():
                 self._run, self._feeder, warned = self._start()
                 with closing(self._feeder), closing(self._run):
                     self._watch_input()
-                    with self._bar:
-                        yield from self._yield_results(ordered)
+                    try:
+                        with self._bar:
+                            yield from self._yield_results(ordered)
+                    finally:
+                        if (failed := self._run.last_state) is not None:
+                            self._bar.summarize(failed, failed.progress.elapsed_s, "item")
                     state = self._run.finish()
                     self._feeder.finish()
                 if state is not None:
@@ -171,8 +170,7 @@ class MapLoop:
             for outcomes in run.receive(timeout_s):
                 self._keep([outcomes])
                 self._keep(self._feeder.note(outcomes))
-        if self._bar.is_shown:
-            self._show_progress()
+        self._bar.show(run.progress)
 
     def _feed(self) -> float | None:
         """Add items while there is capacity. Returns the timeout for the next outcomes."""
@@ -198,15 +196,3 @@ class MapLoop:
             self._waiting[outcomes.first] = outcomes
             self._items_done += outcomes.end - outcomes.first
             self._waiting_bytes += outcomes.memory_bytes
-
-    def _show_progress(self) -> None:
-        """The answers that a resumed loop finds at its start say nothing about its pace."""
-        now_s, done, length = time.monotonic(), self._items_done, self._input.length
-        progress = JobProgress.of_items(done, length, now_s - self._start_s)
-        if not self._run.items_added:
-            self._before_first_call = now_s, done
-        elif length is not None:
-            since_s, reused = self._before_first_call
-            rest = JobProgress.of_items(done - reused, length - reused, now_s - since_s)
-            progress = progress._replace(remaining_s=rest.remaining_s)
-        self._bar.show(progress)

@@ -31,6 +31,7 @@ from map_reduce.messages.blocks import LARGE_BYTES_MIN
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.jobs import Progress
 from map_reduce.messages.splits import BlockItems, InlineItems
 from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
 from map_reduce.messages.work import Failure
@@ -79,6 +80,7 @@ class LoopRun:
 
     Attributes:
         latest: the latest update from the loop's scheduler.
+        last_state: its state at the end, after :meth:`finish` or :meth:`fail`.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class LoopRun:
         check_placement(session, job.options)
         self.id = os.urandom(ID_BYTES).hex()
         self.items_added = 0
+        self.last_state: PastJob | None = None
         self._session = session
         self._job = job
         self._batches_added = self._bytes_added = self._outcomes_received = 0
@@ -137,6 +140,10 @@ class LoopRun:
     def is_inline(self) -> bool:
         """Whether the thread that receives makes the calls."""
         return self._session.inline is not None
+
+    @property
+    def progress(self) -> Progress:
+        return self._driver.progress
 
     @property
     def batches_in_flight(self) -> int:
@@ -307,6 +314,7 @@ class LoopRun:
             return None
         self._driver.close(phase, failure)
         state = self._driver.last_state.get()
+        self.last_state = state
         if state is not None and (state.failure is not None or state.tally.skipped):
             from map_reduce.client.history import replay
 

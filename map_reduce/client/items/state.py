@@ -13,10 +13,10 @@ from map_reduce.jobs.scheduling.tasks import Attempt
 from map_reduce.loops.ledger import LoopLedger
 from map_reduce.loops.scheduler import LoopScheduler
 from map_reduce.messages.history import PastJob
-from map_reduce.messages.jobs import ENDED, Progress
+from map_reduce.messages.jobs import ENDED, ItemProgress, Progress
 from map_reduce.messages.loops import ShowLoop
 from map_reduce.messages.stages import StageProgress
-from map_reduce.messages.tally import StepFigures
+from map_reduce.messages.tally import Failures, StepFigures
 from map_reduce.messages.timeline import SLOW_TASKS_MAX, JobTasks, SlowTask
 from map_reduce.messages.work import Failure
 
@@ -47,7 +47,8 @@ def describe_loop(
 ) -> ShowLoop:
     """Return the state of a loop that ``hosts`` nodes have shown. A failure overrides ``phase``."""
     ledger, timeline, now_s = scheduler.ledger, scheduler.metrics.timeline, time.monotonic()
-    progress = _describe_progress(identity, scheduler, "failed" if failure else phase, now_s)
+    failures = Failures(scheduler.failures.count)  # a node can store this, so it gets no texts
+    progress = describe_progress(identity, scheduler, "failed" if failure else phase, failures)
     metrics = scheduler.metrics.summarise(len(scheduler.nodes), scheduler.slots)
     if scheduler.has_cache:
         needed, reused = ledger.items_done - ledger.items_copied, ledger.items_reused
@@ -103,12 +104,13 @@ def _list_steps(
     )
 
 
-def _describe_progress(
-    identity: LoopIdentity, scheduler: LoopScheduler, phase: str, now_s: float
+def describe_progress(
+    identity: LoopIdentity, scheduler: LoopScheduler, phase: str, failures: Failures
 ) -> Progress:
+    """Return the progress of a loop, as that of a job with one stage."""
     ledger, metrics = scheduler.ledger, scheduler.metrics
     tasks_total = ledger.tasks_done + len(ledger) + ledger.is_failing
-    elapsed_s, is_done = now_s - metrics.timeline.began_s, phase == "done"
+    elapsed_s, is_done = time.monotonic() - metrics.timeline.began_s, phase == "done"
     stage = StageProgress(
         identity.name,
         phase,
@@ -121,6 +123,7 @@ def _describe_progress(
         has_calls=scheduler.calls is not None,
         is_open=identity.length is None and not is_done,
     )
+    items = ItemProgress(ledger.items_done, identity.length or 0, failures)
     return Progress(
         phase,
         map_tasks_done=ledger.tasks_done,
@@ -131,6 +134,7 @@ def _describe_progress(
         stages=(stage,),
         calls=None if phase in ENDED else scheduler.calls,
         left=None if phase in ENDED else metrics.time_left.estimate(),
+        items=None if phase in ENDED else items,
     )
 
 

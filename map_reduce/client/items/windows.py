@@ -27,11 +27,14 @@ from map_reduce.client.inputs.stable.item_parts import stable_chunks
 from map_reduce.client.pipeline import collection
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.client.progress import JobProgress
+from map_reduce.client.progress import at_even_pace
 from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.summary import RunSummary
 from map_reduce.errors import BadRecordsError, ConfigError
 from map_reduce.job import Options, Skip
 from map_reduce.messages import InlineItems
+from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
+from map_reduce.messages.tally import Failures
 from map_reduce.util.plurals import format_count
 
 WHOLE_ITEMS_MAX = 100_000
@@ -89,23 +92,34 @@ def map_in_windows(
 
 
 class WindowBar(ProgressBar):
-    """Shows the progress of a window's job as that of all items."""
+    """Shows the progress of a window's job as that of all items, and one summary for all jobs."""
 
     def __init__(self, name: str, shown: bool | None, length: int | None) -> None:
         super().__init__(name, shown)
         self.window = range(0)
         self._length = length
         self._start_s = time.monotonic()
+        self._summary = RunSummary()
 
-    def show(self, progress: JobProgress) -> None:
-        elapsed_s, window = time.monotonic() - self._start_s, self.window
+    def show(self, progress: Progress) -> None:
+        window, own = self.window, progress.items or ItemProgress()
         done = window.start + min(len(window), (progress.stages or [progress])[-1].records)
-        overall = JobProgress.of_items(done, self._length, elapsed_s)
-        if self._length and progress.remaining_s is not None and done < window.stop:
+        items = ItemProgress(done, self._length or 0, Failures(self._summary.failed) + own.failures)
+        item_s = None
+        if progress.left is not None and done < window.stop:
             # The job knows its recent pace, in which items from the cache do not count.
-            item_s = progress.remaining_s / (window.stop - done)
-            overall = overall._replace(remaining_s=item_s * (self._length - done))
-        super().show(overall)
+            item_s = progress.left.likely_s / (window.stop - done)
+        super().show(at_even_pace(items, time.monotonic() - self._start_s, item_s))
+
+    def add_job(self, job: JobStatus, time_s: float) -> None:
+        """Count the job of a window, which has ended."""
+        self._summary = self._summary.plus(RunSummary.of(job, time_s))
+        if job.failure is not None:
+            self.summarize_all(is_done=False)
+
+    def summarize_all(self, *, is_done: bool) -> None:
+        if self.is_due(time_s := time.monotonic() - self._start_s):
+            self.print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
 
 
 class WindowLoop:
@@ -156,6 +170,7 @@ class WindowLoop:
                 ended_s = time.monotonic()
         if self._input_error is not None:
             raise self._input_error
+        bar.summarize_all(is_done=True)
 
     def _cut(
         self, iterables: Sequence[Iterable[Any]], items_per_chunk: int
@@ -203,6 +218,7 @@ class WindowLoop:
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
         handle = self._start(data, options)
         handle._share_warnings(self._warned)
+        handle._summarize = bar.add_job
         try:
             yield from handle._stream(handle._stream_parts(None, ordered, bar))
             self._skipped += handle.skipped_total

@@ -177,6 +177,7 @@ class Actions(Generic[T_co]):
         """
         handle = self._run_for_script("count()", plan.CountItems())
         count = handle.count()
+        handle._show_report()
         handle.release()
         return count
 
@@ -569,6 +570,8 @@ class Actions(Generic[T_co]):
             rows = as_rows(last, key, self._runner.open_source)
             planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
             handle = self._start(planned._replace(is_for_script=True))
+            if isinstance(action, steps.SortStep):  # a preview of sorted items
+                handle._hide_summary()
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
             best = [*islice(pairs, text_traps.KEYS_MAX)]
             text_traps.check_best(best, as_written(key), where)  # each task can have had too few

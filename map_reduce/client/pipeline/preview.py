@@ -83,6 +83,7 @@ def take_first(
     head = find_head(stages)
     if head is None:
         handle = start(planned)
+        handle._hide_summary()
         if finished is not None:
             handle.wait()
             finished.append(handle._as_earlier_job())
@@ -138,6 +139,7 @@ class _Preview:
 
     def _finish_round(self, stage: int, index: int, handle: JobControl) -> None:
         """Wait for a round. If it repeats an earlier one, it counts in place of that."""
+        handle._hide_summary()
         self._tallies[stage, index] = handle.id, handle._take_over_left_out()
         if self._keeps_jobs:
             self._jobs[stage, index] = handle._as_earlier_job()

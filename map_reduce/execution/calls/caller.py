@@ -28,6 +28,7 @@ from map_reduce.execution.calls.pacing import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.messages.tally import Failures
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.retry_after import read_http_status
 
@@ -58,6 +59,8 @@ class CallRunner:
         self._allowance = allowance, time.monotonic()
         self._admitted: dict[RecordCall, asyncio.Task[None]] = {}
         self._in_flight = self._waiting = self._started = self._retried = 0
+        self._finished = 0
+        self._failures = Failures()
         self._refused = 0
         self._refused_retries = 0
         self._paced = PacedQueue(random.SystemRandom().random())  # users seed the shared generator
@@ -79,6 +82,8 @@ class CallRunner:
             started=started,
             retried=self._retried,
             beats=self.beats,
+            finished=self._finished,
+            failures=self._failures,
             refused=self._refused,
             refused_retries=self._refused_retries,
         )
@@ -183,6 +188,8 @@ class CallRunner:
                 self._refused_retries += number > 1
             if (wait_s := self._retry_wait_s(call.error, number)) is None:
                 break
+            if not self._failures.first_retried:
+                self._failures += Failures(first_retried=call.describe_error())
             await asyncio.sleep(wait_s)
         return True
 

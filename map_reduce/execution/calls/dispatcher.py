@@ -26,6 +26,7 @@ from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.calls import Allowance
+from map_reduce.messages.tally import Failures
 
 JOURNAL_BYTES_MAX = 16 << 20
 
@@ -178,4 +179,7 @@ class Dispatcher(CallRunner):
             self._journal.add(row)
         if call.error is not None and (self._rules.stops_at_error or is_about_the_job(call.error)):
             self._is_admitting = False
+        self._finished += 1
+        if call.error is not None:
+            self._failures += Failures(1, self._failures.first or call.describe_error())
         self._buffer.put(call)

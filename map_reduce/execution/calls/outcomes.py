@@ -13,9 +13,15 @@ from map_reduce.counters import Origin
 from map_reduce.errors import CounterError, FunctionError
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.execution.calls.printing import Printed
-from map_reduce.execution.error_text import exception_chain
+from map_reduce.execution.error_text import (
+    exception_chain,
+    format_error,
+    format_value,
+    sanitize_text,
+)
 from map_reduce.execution.faults import Fault, classify, interrupts_script
 from map_reduce.messages.identifiers import digest_of
+from map_reduce.messages.tally import BadRecord
 from map_reduce.pickling import dumps
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.util.environment import known_secrets
@@ -77,6 +83,11 @@ class RecordCall:
     def conclude(self, result: Any, error: BaseException | None) -> None:
         """Take what a call has returned or raised."""
         self.result, self.error = result, error
+
+    def describe_error(self) -> str:
+        """Return its error and its item in one line, without secrets."""
+        item, error = format_value(self.item), format_error(self.error)
+        return BadRecord("", sanitize_text(item), sanitize_text(error)).line
 
     def list_answer_ids(self) -> list[int]:
         """Return the ids of the stored answers that its result consists of."""

@@ -171,6 +171,11 @@ class CallStage:
         if output.streak is not None:
             self.breaker.note(attempt.id, output.streak, now_s)
 
+    def note_failure(self, attempt: Attempt, started: int | None) -> None:
+        """Count the calls that an attempt has begun before it failed, if they are known."""
+        self._count(attempt.id, started or 0, 0)
+        self.settle(attempt, started)
+
     def settle(self, attempt: Attempt, started: int | None) -> None:
         """Note how many calls an attempt that is over has begun, if that is known."""
         if self.budget is not None and started is not None:

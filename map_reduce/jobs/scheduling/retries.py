@@ -40,7 +40,7 @@ from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.jobs.scheduling.tasks import Attempt, NodeState, Task
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.tally import DOUBTFUL_MAX, furthest
+from map_reduce.messages.tally import DOUBTFUL_MAX, Failures, furthest
 from map_reduce.messages.work import Probed
 
 if TYPE_CHECKING:
@@ -77,6 +77,12 @@ class RetryPolicy:
         self._rules = rules
         self._attempts_max = attempts_max
         self._ledger = ledger
+        self._first_retried = ""
+
+    @property
+    def failures(self) -> Failures:
+        """Those of the attempts that have ended."""
+        return self._ledger.tally.failures + Failures(first_retried=self._first_retried)
 
     def verdict(self, attempt: Attempt, failed: Failed) -> Failure | None:
         """Note an attempt's failure. Returns the job's failure, or None to try again."""
@@ -102,6 +108,8 @@ class RetryPolicy:
         task.avoid |= {node}
         if len(task.endings) >= self._attempts_max:
             return with_unfit_nodes(task, gave_up(task, failed.failure))
+        if suspect is not None:
+            self._first_retried = self._first_retried or suspect.bad.line
         return None
 
     def _fit_nodes(self, task: Task) -> list[Member]:

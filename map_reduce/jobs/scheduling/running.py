@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from map_reduce.jobs.scheduling.placement import NodeTable
 from map_reduce.jobs.scheduling.progress import ProgressCounter
 from map_reduce.jobs.scheduling.states import TaskStep
@@ -17,6 +19,8 @@ from map_reduce.jobs.scheduling.tasks import (
 )
 from map_reduce.messages import AttemptId, Counts, Running
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.jobs import ItemProgress
+from map_reduce.messages.tally import Failures
 
 TAKEN_S = 1.0
 """How long to assume that other jobs have all slots of a node that said so."""
@@ -62,6 +66,7 @@ class RunningAttempts:
     def note(self, attempt: Attempt, running: Running, now_s: float) -> None:
         """Note an attempt's progress, as its node reports it."""
         attempt.taken = True
+        attempt.report = running
         attempt.heard_s = now_s
         if attempt.behind_others_s:
             if running.records or running.bytes_in or running.memory_bytes:
@@ -77,6 +82,24 @@ class RunningAttempts:
                 max(attempt.counts.records_in, running.records - piece_records),
                 max(attempt.counts.bytes_in, running.bytes_in - attempt.piece_bytes),
             )
+
+    def count_items(self, total: int, failures: Failures) -> ItemProgress:
+        """Return the stage's items, given the failures of the attempts that have ended."""
+        done = self._progress.records
+        for attempt in self.attempts.values():
+            if (report := attempt.report) is None:
+                continue
+            if attempt is not attempt.task.attempts[0]:  # a backup has the same records
+                done -= attempt.counts.records_in
+                continue
+            own = report.failures
+            if (calls := report.calls) is not None:
+                # A slow call keeps the map loop from seeing the outcomes of later records.
+                piece_records = attempt.task.place[1] - attempt.id.first
+                done += max(0, calls.finished - piece_records) - attempt.counts.records_in
+                own = replace(calls.failures + own, count=max(calls.failures.count, own.count))
+            failures += replace(own, count=max(0, own.count - attempt.piece_skips))
+        return ItemProgress(done, total, failures)
 
     def _count(self, attempt: Attempt, records: int, bytes_in: int) -> None:
         self._progress.take_back(attempt.counts)

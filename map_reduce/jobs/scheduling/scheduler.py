@@ -264,11 +264,14 @@ class JobScheduler:
         on = limits.backups if spec.rules.backups is None else spec.rules.backups
         self.backups = BackupPolicy(self.timeout_s, on and stage.calls is None)
         self.ledger.reduces_per_slot = 0 if on or stage.reduces_quickly else REDUCE_TASKS_PER_SLOT
-        records = (
-            sum(count_split_records(split) or 0 for split in spec.splits) if stage.calls else 0
-        )
+        counts = [*map(count_split_records, spec.splits)]
+        records = sum(filter(None, counts))
+        self._records_total = 0 if None in counts else records
         self._progress = ProgressCounter(
-            spec.input_bytes, now_s - elapsed_s, records, not stage.is_map_only
+            spec.input_bytes,
+            now_s - elapsed_s,
+            records if stage.calls else 0,
+            not stage.is_map_only,
         )
         self._running = RunningAttempts(self.nodes, self._progress)
         self._losses = LossTracker(
@@ -362,9 +365,10 @@ class JobScheduler:
     def progress(self, now_s: float) -> Progress:
         """The job's progress. It never goes down."""
         progress = self._progress.show(self.phase, self.ledger, now_s)
-        if self.calls is None or self.ending is not None:
+        if self.ending is not None:
             return progress
-        return replace(progress, calls=self.calls.progress())
+        items = self._running.count_items(self._records_total, self.retry_policy.failures)
+        return replace(progress, items=items, calls=self.calls and self.calls.progress())
 
     @property
     def parts_ready(self) -> int:
@@ -488,6 +492,9 @@ class JobScheduler:
         progress = self._progress.show(phase, self.ledger, self._real_s)
         figures = self.figures()
         if failure is not None:
+            if self.calls is not None:  # the calls of unfinished tasks were paid too
+                started = max(figures.calls_started, self.calls.progress().started)
+                figures = replace(figures, calls_started=started)
             needed_bytes = estimate_room(self.spec, figures, progress, self.limits.replicas)
             failure = job_failures.with_needed_room(failure, needed_bytes, figures.nodes)
         self.ending = JobEnd(
@@ -779,7 +786,7 @@ class JobScheduler:
         if self.calls is not None and isinstance(outcome, MapOutput):
             self.calls.note_output(attempt, outcome, event.pieces, self._now_s)
         elif self.calls is not None and isinstance(outcome, Failed):
-            self.calls.settle(attempt, outcome.calls_started)
+            self.calls.note_failure(attempt, outcome.calls_started)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
         self._drop(attempt, kind=kind, is_over=True)
         self.nodes.wake(attempt.node)
@@ -862,6 +869,7 @@ class JobScheduler:
                 self._lose(attempt, "a piece of its output does not fit", stop=True)
                 return None
             self._running.move_on(attempt, rest, piece.counts)
+            attempt.piece_skips += piece.tally.records_skipped
             self._accept(task, attempt, piece)
             if self.ending is not None:
                 return None

@@ -69,6 +69,7 @@ def add_progress(
         elapsed_s=earlier.elapsed_s + current.elapsed_s,
         calls=current.calls,
         left=current.left,
+        items=current.items,
     )
 
 

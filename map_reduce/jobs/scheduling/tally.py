@@ -21,7 +21,7 @@ from map_reduce.messages import (
     BlockRef,
     Tally,
 )
-from map_reduce.messages.tally import AnswerIds, rank_errors
+from map_reduce.messages.tally import AnswerIds, Failures, rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
 
 if TYPE_CHECKING:
@@ -81,6 +81,12 @@ class JobTally:
     def skipped(self) -> int:
         """The records and keys that count against a limit."""
         return self.records_skipped - self.further_items + self.keys_skipped
+
+    @property
+    def failures(self) -> Failures:
+        """What was skipped, with the first record that has arrived."""
+        first = next((kept[0].line for kept in self._kept.values()), "")
+        return Failures(self.records_skipped + self.keys_skipped, first)
 
     def add(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """Add a task's tally. Returns what to subtract if its output is lost.

@@ -30,6 +30,7 @@ from map_reduce.messages import (
     MapOutput,
     OutputPart,
     ReduceOutput,
+    Running,
     SideInput,
     Source,
     Suspect,
@@ -106,6 +107,8 @@ class Attempt(msgspec.Struct, eq=False):
     bytes_done: int = 0
     progressed_s: float = 0.0  # when bytes_done last grew
     piece_bytes: int = 0  # of the input of its committed pieces
+    piece_skips: int = 0  # the records that these have skipped
+    report: Running | None = None  # the latest one
     slots_offered: int = 0  # how many can share its records; 0 until it is told of idle slots
 
     @property

@@ -475,7 +475,16 @@ def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
         tracker.is_alive = False
     if tracker.steps is not None:
         is_alive |= tracker.steps.has_moved(run.order.rules.timeout_s)
-    return Report(run.number, tracker.records, tracker.bytes_in, current, written, calls, is_alive)
+    return Report(
+        run.number,
+        tracker.records,
+        tracker.bytes_in,
+        current,
+        written,
+        calls,
+        is_alive,
+        tracker.failures,
+    )
 
 
 def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:

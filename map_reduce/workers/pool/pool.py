@@ -233,13 +233,19 @@ class ProcessWorkerPool:
         """The tasks' attempts in slots, with their last reported progress."""
         with self._lock:
             running = [
-                (slot.task.order.attempt, slot.task.records, slot.task.bytes_in, slot.pid)
+                (slot.task, slot.pid)
                 for slot in self._tasks.slots
                 if slot.task is not None and not slot.task.stopped
             ]
         return tuple(
-            Running(attempt, records, bytes_in, 0 if pid is None else read_process_memory(pid))
-            for attempt, records, bytes_in, pid in running
+            Running(
+                task.order.attempt,
+                task.records,
+                task.bytes_in,
+                0 if pid is None else read_process_memory(pid),
+                failures=task.failures,
+            )
+            for task, pid in running
         )
 
     def busy(self) -> int:

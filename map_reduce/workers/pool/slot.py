@@ -475,6 +475,7 @@ class Slot:
             moved = report.is_alive or report.records != task.records
             task.records, task.bytes_in = report.records, report.bytes_in
             task.current = report.current
+            task.failures = report.failures
         if task.calls is not None and report.calls is not None:
             moved |= task.calls.note(report.calls)
         return moved

@@ -4,6 +4,7 @@ import json
 import logging
 import math
 import os
+import re
 
 import pytest
 from waiting import eventually, take_time
@@ -59,11 +60,10 @@ def test_the_closing_line_is_in_the_log_or_where_the_bar_was(server, monkeypatch
     job = server.startup(["a"] * 16, slow, count, name="slow")
     job.result()
     last_line = capsys.readouterr().err.splitlines()[-1]
-    assert last_line.endswith(f"map-reduce: {job.report}")
-    assert " busy on average (" in last_line
+    assert re.fullmatch(r"16 rows in [\d.]+ s", last_line)
     monkeypatch.setattr(progress_bar, "BAR_DELAY_S", math.inf)
     server.startup(["a"], words, count).result()
-    assert "map-reduce" not in capsys.readouterr().err, "a job too short for a bar"
+    assert not capsys.readouterr().err, "a job too short for a bar"
 
 
 def test_the_share_of_user_code_is_seen(server, tmp_path):
