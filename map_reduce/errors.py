@@ -61,6 +61,8 @@ from typing import Any, TypeVar
 OF_PYTHON = 1 << 9
 """Py_TPFLAGS_HEAPTYPE: the flag of a class that is written in Python, not built in."""
 
+_PLAIN_DATA = (str, int, float, bool, type(None), tuple, list, dict)
+
 
 class MapReduceError(Exception):
     """The base class of all exceptions that this library raises deliberately."""
@@ -73,18 +75,15 @@ class UserCodeError(MapReduceError):
 
 
 class MapError(UserCodeError):
-    """The map function raised an exception.
-
-    The message names the input, record, node and attempt.
-    """
+    """The map function raised an exception. The message names the input and the record."""
 
 
 class ReduceError(UserCodeError):
-    """The reduce function raised an exception. The message names the key, node and attempt."""
+    """The reduce function raised an exception. The message names the key."""
 
 
 class CombineError(UserCodeError):
-    """The combine function raised an exception. The message names the key, node and attempt."""
+    """The combine function raised an exception. The message names the key."""
 
 
 class BadPairError(UserCodeError):
@@ -275,13 +274,13 @@ def did_you_mean(given: str, known: Iterable[str]) -> str:
     return f" (did you mean {by_letters[matches[0]]!r}?)" if matches else ""
 
 
-def shown(value: Any, length_max: int = 60) -> str:
+def shown(value: Any, length_max: int = 60, *, calls_repr: bool = True) -> str:
     """Return the start of a value's repr: quick for large values, and safe if ``__repr__``
-    fails."""
+    fails. Without ``calls_repr``, objects other than plain data and paths show only their type."""
     if type(value) in (str, bytes):
         return repr(value[:length_max]) + ("…" if len(value) > length_max else "")
     try:
-        return shortened(_Repr(length_max).repr(value), length_max)
+        return shortened(_Repr(length_max, calls_repr).repr(value), length_max)
     except Exception:  # noqa: BLE001  also for an int with too many digits
         return f"<a value of type {type(value).__qualname__}>"
 
@@ -289,8 +288,9 @@ def shown(value: Any, length_max: int = 60) -> str:
 class _Repr(reprlib.Repr):
     """Reads only as many items of a container as it shows."""
 
-    def __init__(self, length_max: int) -> None:
+    def __init__(self, length_max: int, calls_repr: bool) -> None:
         super().__init__()
+        self._calls_repr = calls_repr
         self.maxlist = self.maxtuple = self.maxset = self.maxfrozenset = self.maxdict = 10
         self.maxstring = self.maxother = self.maxlong = length_max
         self._left = length_max  # values to read: each takes at least one character
@@ -299,6 +299,9 @@ class _Repr(reprlib.Repr):
         self._left -= 1
         if self._left < 0:
             return "…"
+        kind = type(x)
+        if not (self._calls_repr or kind in _PLAIN_DATA or kind.__module__.startswith("pathlib")):
+            return f"<{kind.__name__}>"
         if isinstance(x, list) and type(x).__name__.endswith("Values"):  # read from disk
             return self.repr_list(x, level)
         return super().repr1(x, level)

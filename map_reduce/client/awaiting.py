@@ -11,6 +11,7 @@ import contextvars
 import threading
 from typing import Protocol, TypeVar
 
+from map_reduce.client.tracebacks import ShortTraceback
 from map_reduce.errors import UserCodeError, without_stop_iteration
 from map_reduce.util.user_warnings import logged_warnings, warn
 
@@ -59,7 +60,8 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
     for subject, text in warnings.as_tuple():
         warn(text, subject=subject)
     try:
-        return outcome.result()
+        with ShortTraceback():
+            return outcome.result()
     except UserCodeError as error:
         if not isinstance(error, StopIteration):
             raise

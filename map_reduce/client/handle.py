@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.results.fetch import ResultPairs, saved_format
+from map_reduce.client.tracebacks import with_short_tracebacks
 from map_reduce.errors import ConfigError, JobError, UserCodeError
 from map_reduce.messages import JobStatus, parts_to_splits
 from map_reduce.pickling.broadcast import Broadcast
@@ -27,6 +28,7 @@ else:
     K, V = TypeVar("K"), TypeVar("V")
 
 
+@with_short_tracebacks
 class JobHandle(JobControl, Generic[K, V]):
     """The handle of a job, as returned by :meth:`ServerInterface.startup`.
 

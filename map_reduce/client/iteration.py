@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
+from map_reduce.client.tracebacks import ShortTraceback
 from map_reduce.errors import (
     ClusterError,
     JobError,
@@ -22,7 +23,8 @@ T = TypeVar("T")
 def while_open(session: Session, results: Iterator[T]) -> Generator[T, None, None]:
     """Yield the results of a run that ends with the server, and say so if it has."""
     try:
-        yield from results
+        with ShortTraceback():
+            yield from results
     except (JobError, ClusterError):
         if not session.is_closed:
             raise

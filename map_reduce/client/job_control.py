@@ -25,6 +25,7 @@ from map_reduce.client.results.fetch import fetch_result
 from map_reduce.client.results.reader import ResultReader
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.client.task_output import tell_of_kept_lines
+from map_reduce.client.tracebacks import with_short_tracebacks
 from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
@@ -55,6 +56,7 @@ class EarlierJob(NamedTuple):
     bad_records: BadRecords | MapReduceError  # an error if they could not be fetched
 
 
+@with_short_tracebacks
 class JobControl(StoredInput):
     """Follows, cancels and releases a submitted job. Subclasses return its results."""
 

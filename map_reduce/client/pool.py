@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.items.pool import ServerPool, check_standard_arguments
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.client.tracebacks import ShortTraceback
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
@@ -50,7 +51,7 @@ class Pool(ServerPool):
         arguments = check_standard_arguments(
             processes, initializer, initargs, maxtasksperchild, context
         )
-        with contextlib.ExitStack() as owned:
+        with ShortTraceback(), contextlib.ExitStack() as owned:
             server = ServerInterface(slots=arguments.workers_max, quiet=True)
             owned.callback(server.close)
             if not server.is_embedded:

@@ -19,6 +19,7 @@ from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
 from map_reduce.client.bootstrap import can_open_later, is_import_in_worker, open_session
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.iteration import while_open
+from map_reduce.client.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
 from map_reduce.util.user_warnings import one_run, warn
 
@@ -83,6 +84,7 @@ def _advising_on_keywords(method: _Method) -> _Method:
     return cast("_Method", call)
 
 
+@with_short_tracebacks
 class ServerInterface:
     """Run functions in parallel, on this machine or on a cluster.
 

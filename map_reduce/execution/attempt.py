@@ -221,7 +221,10 @@ def run_attempt(
         failed = too_large.failed(attempt, node, advice)
     except OSError as error:
         text = (
-            f"cannot read or write a file of the task: {error}\n  {format_attempt(node, attempt)}"
+            f"cannot read or write a file of the task: {error}\n"
+            f"  the task writes to {output.parent}. If that disk is full, free some space there, "
+            "or choose another folder with TMPDIR (or MR_DATA_FOLDER on a cluster node)\n"
+            f"  {format_attempt(node, attempt)}"
         )
         failed = Failed(Failure(ClusterError.__name__, text), retry=True, is_local=True)
     PROCESS.write_memmaps()

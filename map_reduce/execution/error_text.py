@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import linecache
 import os
-import pickle
 import re
-import sys
 from collections.abc import Iterator
-from types import CodeType, FrameType, TracebackType
+from types import CodeType, TracebackType
 from typing import Any
 
 from map_reduce import errors
@@ -38,10 +36,14 @@ _GROUP_MEMBERS_MAX = 5
 _EXECUTION_FOLDER = os.path.join(os.path.dirname(__file__), "")
 _FUSION_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "fusion.py")
 _FOLDING_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "folding.py")
-_LIBRARY_PATHS = (
-    PACKAGE_FOLDER,
-    pickle.__file__,
+_HELPING_MODULES = (
+    "pickle",
+    "cloudpickle.cloudpickle",
+    "contextlib",
+    "concurrent.futures._base",
+    "multiprocessing.pool",
 )
+"""Their frames only pass calls and data between the library and the user's code."""
 _TWO_VALUES = r"a b|x y|left right|acc \w+|(\w+)1 \1[2]"
 _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
     MapError: "map is called with two arguments, as in def map(number, item). For a list these "
@@ -71,7 +73,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
             "MAP_REDUCE_ADDRESS=inline they run in your own process, where breakpoint() works. "
             "job.replay() repeats only the call that failed"
         )
-    codes = [frame.f_code for frame, _ in _walk_traceback(error.__traceback__)]
+    codes = [entry.tb_frame.f_code for entry in _walk_traceback(error.__traceback__)]
     files = [code.co_filename for code in codes]
     is_step = (_FUSION_FILE if kind is MapError else _FOLDING_FILE) in files  # other arguments
     if kind not in _SIGNATURE_HINTS or not files or is_step:
@@ -154,35 +156,35 @@ def sanitize_text(text: str) -> str:
     return redact(text).encode("utf-8", "backslashreplace").decode()
 
 
-def user_frames(traceback: TracebackType | None) -> list[tuple[FrameType, int]]:
-    """The frames that are not this library's, outermost first, each with its line."""
-    cloudpickle = getattr(sys.modules.get("cloudpickle.cloudpickle"), "__file__", "")
+def user_frames(traceback: TracebackType | None) -> list[TracebackType]:
+    """The entries of a traceback that are not this library's, outermost first."""
     return [
-        (frame, line)
-        for frame, line in _walk_traceback(traceback)
-        if not frame.f_code.co_filename.startswith(_LIBRARY_PATHS)
-        and frame.f_code.co_filename != cloudpickle
+        entry
+        for entry in _walk_traceback(traceback)
+        if not entry.tb_frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
+        and entry.tb_frame.f_globals.get("__name__") not in _HELPING_MODULES
     ]
 
 
 def format_frames(traceback: TracebackType | None) -> Iterator[str]:
     """Yield the lines of a traceback of user code. Of a long one, the middle is left out."""
     frames = user_frames(traceback)
-    for index, (frame, line) in enumerate(frames):
+    for index, entry in enumerate(frames):
         if FRAMES_MAX // 2 <= index < len(frames) - FRAMES_MAX // 2:
             if index == FRAMES_MAX // 2:
                 yield f"  … {len(frames) - FRAMES_MAX} more frames …"
             continue
-        code = frame.f_code
+        code = entry.tb_frame.f_code
+        line = entry.tb_lineno
         yield f'  File "{code.co_filename}", line {line}, in {code.co_name}'
-        source = linecache.getline(code.co_filename, line, frame.f_globals).strip()
+        source = linecache.getline(code.co_filename, line, entry.tb_frame.f_globals).strip()
         if source:
             yield f"    {shortened(source, RECORD_CHARACTERS_MAX)}"
 
 
-def _walk_traceback(traceback: TracebackType | None) -> Iterator[tuple[FrameType, int]]:
+def _walk_traceback(traceback: TracebackType | None) -> Iterator[TracebackType]:
     while traceback is not None:
-        yield traceback.tb_frame, traceback.tb_lineno
+        yield traceback
         traceback = traceback.tb_next
 
 

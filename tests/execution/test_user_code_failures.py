@@ -442,3 +442,13 @@ def test_which_exceptions_are_worth_another_attempt(
     assert wrapped.retry
     assert wrapped.suspect is not None
     assert wrapped.suspect.cause == ("LookupError" if cause else "")
+
+
+def test_an_output_that_cannot_be_written_names_its_folder(tmp_path: Path) -> None:
+    path = tmp_path / "a.txt"
+    path.write_text("a\n")
+    functions = LoadedFunctions(lambda *pair: [pair], lambda key, values: values, None)
+    outcome, _ = attempt(MapWork(file_split(path), 2), functions, tmp_path / "gone" / "out")
+    assert isinstance(outcome, Failed)
+    assert outcome.failure.kind == "ClusterError"
+    assert f"the task writes to {tmp_path / 'gone'}." in outcome.failure.message

@@ -85,7 +85,8 @@ def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
 
 
 @pytest.mark.long
-def test_stages_have_the_same_numbers_in_plans_progress_and_errors(read):
+def test_stages_have_the_same_numbers_in_plans_progress_and_errors(read, monkeypatch):
+    monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
     joined = read([(1, 0)] * 9).join(read([(1, 2)]), on=0).count_by(lambda pair: 1 / pair[0][1])
     headings = [line for line in joined.explain().splitlines() if line.startswith("stage")]
     assert headings == ["stage 1", "stage 2"]

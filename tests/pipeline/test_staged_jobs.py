@@ -71,6 +71,7 @@ def test_its_user_sees_no_stages_and_each_record_once(server):
 
 @pytest.mark.long
 def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
+    monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
 
     def fail(key, line):
@@ -131,7 +132,7 @@ def test_errors_name_their_record(server, letters, result, kind, says):
     with pytest.raises(kind) as raised:
         job.result()
     assert says in str(raised.value)
-    assert f"in map, at line 2 of {letters}: 'b'\n" in str(raised.value)
+    assert f"in map, at line 2 of {letters}: 'b'" in str(raised.value)
 
 
 @pytest.mark.long
@@ -161,7 +162,7 @@ def test_bad_records_have_their_own_keys_and_values(server):
 @pytest.mark.long
 def test_a_failed_reduce_can_be_replayed(server):
     job = server.startup(LINES, async_words, lambda key, values: 1 / 0)
-    with pytest.raises(ReduceError, match=r"(?s)in reduce.*on node \S+ reduce task 0"):
+    with pytest.raises(ReduceError, match="in reduce, at key"):
         job.result()
     with pytest.raises(ZeroDivisionError):
         job.replay()

@@ -59,6 +59,7 @@ OTHER_VARIABLES = [
     "MAP_REDUCE_CLUSTER_FILE",
     "MAP_REDUCE_COMPILED",
     "MAP_REDUCE_TOKEN_FILE",
+    "MAP_REDUCE_TRACEBACK",
 ]
 """Environment variables that are not settings of nodes."""
 

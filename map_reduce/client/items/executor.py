@@ -19,6 +19,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
+from map_reduce.client.failures import check_picklable
 from map_reduce.client.inputs.items.chunking import keeps_its_items
 from map_reduce.client.items import interrupts
 from map_reduce.client.items.code import pickle_code
@@ -115,7 +116,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         try:
             call, needs = self._packer.pack((fn, args, kwargs))
         except MapReduceError as error:
-            future.set_exception(error)
+            FutureRecipient(future).take(0, [error])
         else:
             self._dispatcher.add(CallRange(FutureRecipient(future), 0, [call]), needs, kind_of(fn))
         return future
@@ -295,18 +296,12 @@ def pickle_definitions(
         return pickle_code(session, create_job(definitions), function)[0]
     except FunctionError:
         for value in filter(callable, definitions.values()):
-            _check_picklable(value, getattr(value, "__name__", "the function"))
+            check_picklable(partial(value), getattr(value, "__name__", "the function"))
         if pool.preparation is not None and pool.preparation.initializer is not None:
-            _check_picklable(pool.preparation.initializer, "the initializer with its initargs")
+            check_picklable(
+                partial(pool.preparation.initializer), "the initializer with its initargs"
+            )
         raise
-
-
-def _check_picklable(function: Callable[..., Any], name: str) -> None:
-    """Raise FunctionError if a function or class cannot be sent."""
-    try:
-        pickle_functions(Job(partial(function), max))
-    except FunctionError as error:
-        raise FunctionError(f"{name}{str(error).removeprefix('map')}") from error.__cause__
 
 
 def kind_of(function: Any) -> str:

@@ -12,6 +12,7 @@ from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.needs import ItemNeeds
 from map_reduce.client.items.queued_calls import BaseDispatcher, CallRange
 from map_reduce.client.items.run import LoopRun
+from map_reduce.client.tracebacks import remove_library_frames
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall
 from map_reduce.job import Job
@@ -39,6 +40,7 @@ class InlineDispatcher(BaseDispatcher):
             if isinstance(outcome, BrokenExecutor):  # see workers/preparation.py
                 self._broken = outcome
             elif type(outcome) is tuple and (own := take_error(outcome[0])) is not None:
+                remove_library_frames(own)
                 outcome = own
             calls.recipient.take(number, [outcome])
 

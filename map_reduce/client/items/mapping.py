@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from map_reduce import maps
 from map_reduce.calls import CallPolicy
+from map_reduce.client.failures import check_picklable
 from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
 from map_reduce.client.inputs.items.lengths import count_items
 from map_reduce.client.inputs.items.snapshots import ItemSnapshot
@@ -38,7 +39,6 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options, Skip
 from map_reduce.messages.calls import CallLimits
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.user_warnings import one_run, warnings_so_far
 
 REPEATED_BYTES_MIN = 1 << 20
@@ -147,7 +147,7 @@ def _start(
         try:
             code, avoided = pickle_code(session, job, loop.function, _find_packages(items.peek()))
         except FunctionError:
-            _name_unpicklable(loop)
+            check_picklable(partial(loop.function), f"the function of {loop.label.text}")
             raise
         cache = None
         if policy is not None and job.options.cache:
@@ -180,15 +180,6 @@ def _start(
     return map_loop.StartedRun(
         run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items, stand_in), warned
     )
-
-
-def _name_unpicklable(loop: LoopFunction) -> None:
-    """Raise FunctionError if it is the user's function that cannot be sent."""
-    try:
-        pickle_functions(Job(partial(loop.function), max))
-    except FunctionError as error:
-        text = f"the function of {loop.label.text}{str(error).removeprefix('map')}"
-        raise FunctionError(text) from error.__cause__
 
 
 def _take_repeated_arrays(

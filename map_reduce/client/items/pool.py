@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.items.pool_arguments import PoolArguments, check_pool_arguments
+from map_reduce.client.tracebacks import with_short_traceback
 
 if TYPE_CHECKING:
     from map_reduce.client.items.context import LoopContext
@@ -49,6 +50,10 @@ class ServerPool(multiprocessing.pool.Pool):
     """A pool on the workers of a server. Create one with :meth:`ServerInterface.pool`."""
 
     _state = INIT
+
+    apply = with_short_traceback(multiprocessing.pool.Pool.apply)
+    map = with_short_traceback(multiprocessing.pool.Pool.map)
+    starmap = with_short_traceback(multiprocessing.pool.Pool.starmap)
 
     def __init__(
         self, context: LoopContext, arguments: PoolArguments, options: Options | None

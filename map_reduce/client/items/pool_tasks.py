@@ -27,6 +27,7 @@ from map_reduce.execution.loops.submitted_calls import (
     UNPICKLABLE_RESULT,
     CallOutcome,
     count_call_bytes,
+    run_chunk,
 )
 from map_reduce.job import Options
 from map_reduce.util.user_warnings import warn
@@ -153,12 +154,16 @@ class PoolTasks:
         key, number, function, arguments, keywords = task
         recipient.key = key
         recipient.waits_for_all = isinstance(self.results.get(key), _standard.MapResult)
-        is_chunk = function is _standard.mapstar or function is _standard.starmapstar
+        spreads = function is _standard.starmapstar
+        if spreads or function is _standard.mapstar:
+            [(function, items)] = arguments
+            arguments = function, [*items], spreads
+            function = run_chunk
         try:
             if function is _standard._helper_reraises_exception:  # reading the input has failed
                 function(*arguments)
             call, needs = self._packer.pack((function, tuple(arguments), dict(keywords)))
-            kind = kind_of(arguments[0][0] if is_chunk else function)
+            kind = kind_of(arguments[0] if function is run_chunk else function)
             self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
         except Exception as error:  # noqa: BLE001  it belongs to the task's result
             recipient.refusal = error

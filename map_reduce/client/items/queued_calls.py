@@ -8,6 +8,12 @@ from collections.abc import Iterator, Sequence
 from concurrent import futures
 from typing import Any, NamedTuple, Protocol
 
+from map_reduce.client.tracebacks import (
+    USER_ERRORS,
+    ShortTraceback,
+    name_cells,
+    remove_library_frames,
+)
 from map_reduce.errors import UserCodeError
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
 from map_reduce.shipping.items import unpickle
@@ -138,8 +144,9 @@ class MapRecipient:
                 if PLAIN_TYPES.issuperset(map(type, outcomes)):
                     yield from outcomes
                     continue
-                for outcome in outcomes:
-                    yield _get_result(outcome)  # no variable keeps it alive
+                with ShortTraceback():
+                    for outcome in outcomes:
+                        yield _get_result(outcome)  # no variable keeps it alive
         finally:
             with self._changed:
                 self._is_abandoned, self._outcomes = True, {}
@@ -164,6 +171,8 @@ def _get_result(outcome: CallOutcome | BaseException) -> Any:
 def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
     """Return the result or the exception of a call, and whether it is an exception."""
     if type(outcome) is not tuple:
+        if isinstance(outcome, USER_ERRORS):
+            remove_library_frames(outcome)
         return outcome, isinstance(outcome, BaseException)
     data, traceback = outcome
     try:
@@ -172,5 +181,5 @@ def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
         value = UserCodeError(f"the outcome of the call cannot be unpickled here: {error!r}")
         value.__cause__, is_error = error, True
     if traceback:
-        object.__setattr__(value, "__cause__", WorkerTraceback(f"\n{traceback.rstrip()}"))
+        object.__setattr__(value, "__cause__", WorkerTraceback(name_cells(traceback.rstrip())))
     return value, is_error

@@ -16,6 +16,7 @@ from types import GeneratorType
 from typing import Any, TypeVar, cast
 
 from map_reduce.client.inputs.items.lengths import count_items, has_exact_length
+from map_reduce.client.tracebacks import ShortTraceback
 from map_reduce.util.user_warnings import prepare_warning
 
 T = TypeVar("T")
@@ -57,7 +58,8 @@ def _warn_if_unread(find_results: Callable[[], Any], warn: Callable[[], None]) -
 def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:
     """Yield the results. A variable that still holds them must not keep the input in memory."""
     unread.clear()
-    yield from results
+    with ShortTraceback():
+        yield from results
 
 
 class _PassesForGenerator(type):

@@ -29,6 +29,7 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
 from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, Planned
 from map_reduce.client.pipeline.runner import PipelineRunner
+from map_reduce.client.tracebacks import with_short_tracebacks
 from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.keys import as_written
@@ -64,6 +65,7 @@ class _NoValue:
 _NO_VALUE: Any = _NoValue()
 
 
+@with_short_tracebacks
 class Actions(Generic[T_co]):
     """The base of :class:`Pipeline`: its last step, and the methods that run it."""
 

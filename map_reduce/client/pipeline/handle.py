@@ -15,6 +15,7 @@ from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.results.fetch import fetch_ahead, read_part_lists, saved_format
 from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
+from map_reduce.client.tracebacks import ShortTraceback, with_short_tracebacks
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.shipping.items import unpickle_next
@@ -28,6 +29,7 @@ T = TypeVar("T")
 PREVIEW_ITEMS_MAX = 100
 
 
+@with_short_tracebacks
 class PipelineHandle(JobControl, Generic[T]):
     """The handle of a running pipeline, as returned by :meth:`Pipeline.start`.
 
@@ -265,8 +267,9 @@ class PipelineHandle(JobControl, Generic[T]):
         return status
 
     def _stream(self, parts: Iterable[OutputPart]) -> Iterator[T]:
-        for batch in self._read_batches(parts):
-            yield from batch
+        with ShortTraceback():
+            for batch in self._read_batches(parts):
+                yield from batch
         self._finish()
 
     def _stream_parts(

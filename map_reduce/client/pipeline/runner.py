@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
+from map_reduce.client.failures import check_picklable
 from map_reduce.client.formatting import printable
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.kinds import FileInput, ItemInput
@@ -39,7 +40,6 @@ from map_reduce.messages.stages import STAGES_MAX
 from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.function_state import keeps_state
-from map_reduce.shipping.functions import pickle_functions
 from map_reduce.util.redaction import redact_links
 
 if TYPE_CHECKING:
@@ -315,11 +315,7 @@ def _name_unpicklable_step(plan: PipelinePlan) -> None:
     """Raise FunctionError for the first step whose function cannot be sent, if there is one."""
     for part in list_parts(plan):
         for function in filter(callable, (getattr(part, name, None) for name in _USER_FIELDS)):
-            try:
-                pickle_functions(Job(function, max))
-            except FunctionError as error:
-                text = f"the function of {part.label.text}{str(error).removeprefix('map')}"
-                raise FunctionError(text) from error.__cause__
+            check_picklable(function, f"the function of {part.label.text}")
 
 
 def release_in_a_thread(inputs: Sequence[StoredInput]) -> None:

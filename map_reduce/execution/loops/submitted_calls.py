@@ -12,12 +12,20 @@ import math
 import pickle
 import time
 import traceback
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from itertools import starmap
+from operator import length_hint
 from typing import Any
 
 from map_reduce import pickling
-from map_reduce.errors import UserCodeError
-from map_reduce.execution.error_text import explain_limit, format_error
+from map_reduce.errors import UserCodeError, shown
+from map_reduce.execution.error_text import (
+    RECORD_CHARACTERS_MAX,
+    explain_limit,
+    format_error,
+    sanitize_text,
+    user_frames,
+)
 from map_reduce.execution.faults import interrupts_script
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.call_results import CallResultPickler
@@ -84,6 +92,16 @@ def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutco
         return _make_call(definitions, call)
 
 
+def run_chunk(function: Callable[..., Any], items: list[Any], spreads: bool) -> list[Any]:
+    """Make the calls of a chunk of ``Pool.map``. If one fails, only its item stays in the list."""
+    rest = iter(items)
+    try:
+        return list(starmap(function, rest) if spreads else map(function, rest))
+    except BaseException:
+        items[:] = [items[-1 - length_hint(rest)]]
+        raise
+
+
 def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
     packed, arguments = call
     function = _reusable.get(packed[0]) if packed[2] else None
@@ -99,7 +117,7 @@ def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOut
     except BaseException as error:  # it belongs to the call's future
         if interrupts_script(error):
             raise
-        return _failed(error)
+        return _failed(error, arguments=arguments[1] if function is run_chunk else arguments)
     if type(result) in PLAIN_TYPES:
         return result
     try:
@@ -155,10 +173,13 @@ def _open_buffer(buffer: bytes | str) -> Any:
     return map_file(running_task().shared_files[buffer])
 
 
-def _failed(error: BaseException, problem: str = "") -> CallOutcome:
+def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = ()) -> CallOutcome:
     """``problem``: what has gone wrong, unless the function itself has raised the error."""
-    assert error.__traceback__ is not None
-    text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next))
+    # Programs catch these errors and go on, so no ``__repr__`` of theirs may run.
+    given = shown([*arguments], RECORD_CHARACTERS_MAX, calls_repr=False)[1:].removesuffix("]")
+    text = sanitize_text(f"in the call with {given}\n") if given else "\n"
+    frames = next(iter(user_frames(error.__traceback__)), None)
+    text += "".join(traceback.format_exception(type(error), error, frames))
     text += explain_limit(error)
     if problem:
         data = pickle.dumps(UserCodeError(f"{problem} ({format_error(error)})"))

@@ -40,7 +40,8 @@ class KeyMethodFailure(UserCodeFailure):
 
 def find_key_method(error: BaseException) -> KeyMethod | None:
     """The key's method that raised ``error``, or None."""
-    for frame, _ in user_frames(error.__traceback__):
+    for entry in user_frames(error.__traceback__):
+        frame = entry.tb_frame
         code = frame.f_code
         if code.co_filename == functools.__file__:  # of functools.total_ordering
             continue

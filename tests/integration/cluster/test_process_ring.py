@@ -174,7 +174,8 @@ def test_progress_never_goes_back(ring):
     assert job.result(WAIT_S) == dict.fromkeys(range(5), 80)
 
 
-def test_an_error_names_the_node(ring, local_cluster):
+def test_a_full_error_names_the_node(ring, local_cluster, monkeypatch):
+    monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
     with pytest.raises(MapError) as caught:
         ring.startup(TEXT, lambda n, line: [(1 // (n - 1500), 1)], total).result(WAIT_S)
     assert "item 1500" in str(caught.value)

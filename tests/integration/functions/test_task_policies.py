@@ -222,9 +222,8 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
             file.write(f"{os.getpid()}\n")
         raise KeyError(item)
 
-    with pytest.raises(KeyError) as caught:
+    with pytest.raises(KeyError):
         server.startup(["a"], broken, sum_of).result(WAIT_S)
-    assert "The same happened in attempt 1" in str(caught.value)
     assert len(set(attempts.read_text().split())) == 2
 
 

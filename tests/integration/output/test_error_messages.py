@@ -136,8 +136,8 @@ def test_an_exception_in_map_names_file_and_line(server, tmp_path):
     assert "division by zero" in text
     assert f"line 3 of {path}" in text
     assert "'0'" in text
-    assert "node embedded" in text
-    assert "attempt 1" in text
+    assert "node embedded" not in text
+    assert "attempt 1" not in text
     assert "in invert" in text
     assert "map_reduce/execution" not in text
 

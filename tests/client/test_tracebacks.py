@@ -1,0 +1,132 @@
+"""The user's errors show the user's frames, and faults of the library show all."""
+
+import linecache
+import re
+import sqlite3
+import sys
+import traceback
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.client.failures import to_exception
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.errors import FunctionError, InputTypeError
+from map_reduce.messages import Failure
+from map_reduce.util.environment import PACKAGE_FOLDER
+
+
+@pytest.fixture(scope="module")
+def server():
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        yield server
+
+
+def invert(number):
+    return 1 / number
+
+
+def loop(server, function, items):
+    list(server.map(function, items))
+
+
+def action(server, function, items):
+    server.read(items).map(function).collect()
+
+
+def stream(server, function, items):
+    list(server.read(items).map(function))
+
+
+def job(server, function, items):
+    server.startup(items, lambda key, item: [(key, function(item))], lambda _, all: all).result()
+
+
+def executor(server, function, items):
+    with server.executor() as executor:
+        list(executor.map(function, items))
+
+
+def pool(server, function, items):
+    with server.pool() as pool:
+        pool.map(function, items, chunksize=3)
+
+
+WAYS = [loop, action, stream, job, executor, pool]
+
+
+def shown(error):
+    """The traceback, without the parts that depend on the machine or on the version of Python."""
+    text = "".join(traceback.format_exception(error)).replace(__file__, "script.py")
+    if sys.version_info < (3, 11):  # it shows where the error is raised again
+        text = re.sub(rf'  File "{re.escape(PACKAGE_FOLDER)}.*\n.*\n', "", text, count=2)
+    return re.sub(r"(?m)^ +[~^]+\n|, line \d+|(?<=\.py):\d+", "", text)
+
+
+@pytest.mark.long
+def test_an_error_shows_the_line_the_item_and_the_exception(server):
+    texts = []
+    for run in WAYS:
+        with pytest.raises(ZeroDivisionError) as caught:
+            run(server, invert, [1, 0, 2])
+        texts.append(f"# {run.__name__}\n{shown(caught.value.with_traceback(caught.tb.tb_next))}")
+    assert "\n".join(texts) == Path(__file__).with_name("tracebacks.txt").read_text("utf-8")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("run", WAYS)
+def test_an_object_that_cannot_be_sent_is_reported_once(server, run):
+    with closing(sqlite3.connect(":memory:")) as database:
+        for function, item in ((database.execute, "select 1"), (str, database)):
+            with pytest.raises((FunctionError, InputTypeError)) as caught:
+                run(server, function, [item])
+            text = shown(caught.value)
+            assert isinstance(caught.value.__cause__, TypeError)
+            assert text.count("cannot be sent") == 1
+            assert PACKAGE_FOLDER not in text
+
+
+def test_inline_the_last_frame_is_that_of_the_function():
+    inline = ServerInterface("inline", quiet=True)
+    with inline, pytest.raises(ZeroDivisionError) as caught:
+        loop(inline, invert, [0])
+    assert caught.traceback[-1].locals == {"number": 0}
+    assert PACKAGE_FOLDER not in shown(caught.value)
+
+
+def test_one_setting_shows_everything(monkeypatch):
+    monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
+    inline = ServerInterface("inline", quiet=True)
+    with inline, pytest.raises(ZeroDivisionError, match=r"on node .*attempt") as caught:
+        action(inline, invert, [0])
+    assert "collect" in [entry.name for entry in caught.traceback]
+
+
+def test_a_fault_of_the_library_keeps_its_frames(server, monkeypatch):
+    monkeypatch.setattr(PipelineHandle, "_read_list", None)
+    with pytest.raises(TypeError) as caught:
+        action(server, invert, [1])
+    assert {"collect", "result"} <= {entry.name for entry in caught.traceback}
+
+
+def test_the_node_is_named_if_it_lacks_a_file(server):
+    with pytest.raises(FileNotFoundError, match="on node"):
+        loop(server, open, ["no such file"])
+
+
+def test_a_failed_call_does_not_run_the_repr_of_its_arguments(server):
+    with server.executor() as executor:
+        error = executor.submit(divmod, {"a": SimpleNamespace()}, 0.5).exception()
+    assert str(error.__cause__).startswith("in the call with {'a': <SimpleNamespace>}, 0.5\n")
+
+
+def test_cells_have_their_own_names(monkeypatch):
+    compiler = SimpleNamespace(format_code_name={"/kernel/39.py": ("Cell", "In[8]")}.get)
+    ipython = SimpleNamespace(get_ipython=lambda: SimpleNamespace(compile=compiler))
+    monkeypatch.setitem(sys.modules, "IPython", ipython)
+    monkeypatch.setitem(linecache.cache, "/kernel/39.py", (0, None, [], "/kernel/39.py"))
+    failure = Failure("MapError", 'map(f) at 39.py:3\n  File "/kernel/39.py", line 2')
+    assert str(to_exception(failure)) == "map(f) at In[8]:3\n  Cell In[8], line 2"
