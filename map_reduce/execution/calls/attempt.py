@@ -29,7 +29,7 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.calls.answer_channel import AnswerChannel
 from map_reduce.execution.calls.batch_calls import BatchCall
-from map_reduce.execution.calls.batch_search import BatchSearch
+from map_reduce.execution.calls.batch_search import BadItemSearch
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
 from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction, NotCalled
@@ -85,7 +85,7 @@ class _StageState(threading.local):
             self.stage = stage
             self.invoker = Invoker(is_serial=is_serial)
             self.pacer = Pacer()
-            self.search = BatchSearch(retry)
+            self.search = BadItemSearch(retry)
 
 
 _state = _StageState()

@@ -22,7 +22,7 @@ FAILED_PROBES_MAX = 8
 """After this many without a successful call, only every fourth batch gets a probe."""
 
 
-class BatchSearch:
+class BadItemSearch:
     """Chooses the calls of one worker's searches.
 
     Attributes:

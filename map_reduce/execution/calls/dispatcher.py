@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from map_reduce.errors import JobCancelledError
 from map_reduce.execution.calls.batch_calls import BatchCall
-from map_reduce.execution.calls.batch_search import BatchSearch
+from map_reduce.execution.calls.batch_search import BadItemSearch
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.in_script import ScriptInvoker
@@ -62,7 +62,7 @@ class Dispatcher(CallRunner):
         pacer: Pacer,
         journal: JournalWriter,
         buffer: ReorderBuffer,
-        search: BatchSearch,
+        search: BadItemSearch,
     ) -> None:
         super().__init__(managed, rules.allowance, rules.timeout_s, tracker, invoker, pacer)
         self._rules = rules
