@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from map_reduce._version import PYTHON
 from map_reduce.session import embedded
 from map_reduce.system import refuse_frozen_program, refuse_on_windows
-from map_reduce.util.user_folders import ADDRESS_VARIABLE, INLINE, may_know_a_cluster
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, EMBEDDED, INLINE, may_know_a_cluster
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,8 +23,11 @@ if TYPE_CHECKING:
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.session.cluster import Session
 
-EMBEDDED = "embedded"
-"""Used instead of an address: a node in this process, even if a cluster is known."""
+
+def asks_for(word: str, address: Any) -> bool:
+    """Whether the address is this word. Without an address, the environment variable decides."""
+    given = os.environ.get(ADDRESS_VARIABLE) if address is None else address
+    return isinstance(given, str) and given == word
 
 
 def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Session, str]:
@@ -34,7 +37,7 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
         from map_reduce.engines.opening import open_engine  # few scripts need it
 
         return open_engine(address)
-    if (os.environ.get(ADDRESS_VARIABLE) if address is None else address) == INLINE:
+    if asks_for(INLINE, address):
         return _start_inline(), "inline: this process calls the functions itself, one at a time"
     found, ignored = _discover(address), ""
     if found is not None:
@@ -83,9 +86,11 @@ def can_open_later(address: Any) -> bool:
     be unreachable, because the module may catch that error and choose another address."""
     from map_reduce.pickling.process_state import PROCESS
 
+    if asks_for(EMBEDDED, address):
+        return True
     if address is None:  # a job that runs on a cluster shows that the script has reached it
         return not (PROCESS.is_private and os.environ.get(ADDRESS_VARIABLE))
-    return isinstance(address, str) and address in (EMBEDDED, INLINE)
+    return asks_for(INLINE, address)
 
 
 def _describe_other_python(found: ClusterLocation, python: str) -> str:
@@ -165,7 +170,7 @@ def is_of_an_engine(address: str) -> bool:
 
 
 def _discover(address: str | None) -> ClusterLocation | None:
-    if address == EMBEDDED or (address is None and not may_know_a_cluster()):
+    if asks_for(EMBEDDED, address) or (address is None and not may_know_a_cluster()):
         return None
     if address is None and _is_a_task():
         return None  # a task would wait for a slot, and can hold the last one itself

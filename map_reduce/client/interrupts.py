@@ -11,7 +11,6 @@ is handled. So another thread handles it.
 from __future__ import annotations
 
 import contextlib
-import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -20,6 +19,7 @@ from typing import Protocol
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import list_cluster_jobs
 from map_reduce.client.formatting import printable, short_id
+from map_reduce.client.progress_bar import print_notice
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob
 from map_reduce.session.cluster import Session
@@ -113,11 +113,6 @@ def _format_jobs(jobs: Sequence[NamedJob]) -> str:
     names = [f"{short_id(job.id)} ({printable(job.name)})" for job in jobs[:LISTED_JOBS_MAX]]
     names += [f"{len(jobs) - LISTED_JOBS_MAX} more"] if len(jobs) > LISTED_JOBS_MAX else []
     return f"job{'s' if len(jobs) > 1 else ''} {', '.join(names)}"
-
-
-def print_notice(text: str) -> None:
-    if sys.stderr is not None:
-        print(f"map-reduce: {text}", file=sys.stderr, flush=True)
 
 
 def find_unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:

@@ -14,12 +14,11 @@ from typing import Any
 
 from map_reduce.client.failures import to_exception
 from map_reduce.client.job_warnings import list_warnings
-from map_reduce.client.progress import JobProgress, StageInfo, list_shown
 from map_reduce.client.progress_bar import bar_html, escape, get_notebook_display
-from map_reduce.client.stage_table import COLUMNS, format_stage_cells
+from map_reduce.client.summary import RunSummary
 from map_reduce.errors import MapReduceError, shortened, shown
 from map_reduce.messages import ENDED, JobStatus
-from map_reduce.util.plurals import format_count
+from map_reduce.writers.columns import PIPELINE, ColumnUnion, name_columns, split_item
 
 ROWS_MAX = 10
 """Results in the table of a job."""
@@ -37,8 +36,8 @@ class JobCard:
     Args:
         text: shown if there is no HTML.
         get_status: returns the job's status. Raises MapReduceError.
-        results: returns the first results of an ended job, as rows. Raises MapReduceError.
-        columns: the headings of these rows.
+        results: returns the first results of an ended job. Raises MapReduceError.
+        columns: the headings, if the results are tuples. Without any, the results name them.
     """
 
     def __init__(
@@ -46,7 +45,7 @@ class JobCard:
         name: str,
         text: str,
         get_status: Callable[[], JobStatus],
-        results: Callable[[JobStatus], Iterable[tuple[Any, ...]]],
+        results: Callable[[JobStatus], Iterable[Any]],
         columns: Sequence[str],
     ) -> None:
         self._name = name
@@ -87,12 +86,13 @@ class JobCard:
             status = self._get_status()
         except MapReduceError as error:  # the job was released, or no node answers
             return f"<div>{name}: {escape(str(error))}</div>", False
-        progress = JobProgress.of(status.progress)
+        progress = status.progress
         if progress.phase not in ENDED:
-            return bar_html(self._name, status.progress) + _stages_html(progress.stages), True
-        records = format_count(progress.records, "record")
-        summary = f"{progress.phase} after {progress.elapsed_s:,.1f} s, {records}"
-        html = f"<div>{name}: {summary}</div>{_stages_html(progress.stages)}"
+            return bar_html(self._name, progress), True
+        summary = progress.phase
+        if progress.phase == "done":
+            summary = RunSummary.of(status, progress.elapsed_s).describe()
+        html = f"<div>{name}: {summary}</div>"
         if status.failure is not None:
             html += f"<pre>{escape(str(to_exception(status.failure)))}</pre>"
             if status.failure.output:
@@ -107,14 +107,19 @@ class JobCard:
     def _table(self, status: JobStatus) -> str:
         try:
             rows = [*islice(self._results(status), ROWS_MAX + 1)]
-        except MapReduceError:  # the job was released just now
+            columns, rows = (self._columns, rows) if self._columns else split_into_columns(rows)
+        except MapReduceError:  # the job was released just now, or its items make no table
             return ""
         more = "<div>… and more</div>" if len(rows) > ROWS_MAX else ""
-        return table_html(self._columns, rows[:ROWS_MAX]) + more
+        return table_html(columns, rows[:ROWS_MAX]) + more
 
 
-def _stages_html(stages: Sequence[StageInfo]) -> str:
-    return table_html(COLUMNS, [*map(format_stage_cells, list_shown(stages))])
+def split_into_columns(items: Iterable[Any]) -> tuple[Sequence[str], list[Any]]:
+    """Return the names of the columns that a saved table would have, and its rows."""
+    union = ColumnUnion()
+    rows = [union.add(split_item(item)) for item in items]
+    named = name_columns(union.columns, PIPELINE)
+    return [*named.values()], [*map(union.selector(named), rows)]
 
 
 def table_html(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:

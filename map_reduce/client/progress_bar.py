@@ -1,4 +1,4 @@
-"""Draws a job's progress bar, on a terminal or below a notebook's cell."""
+"""Shows a job's progress bar and notices, on a terminal or below a notebook's cell."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from map_reduce.client.formatting import printable
@@ -122,6 +123,16 @@ class ProgressBar:
         if self._bar is not None:
             self._bar.close()
             self._bar = None
+
+
+def print_notice(text: str) -> None:
+    """Tell the user something that needs no warning."""
+    text = f"map-reduce: {text}"
+    if (display := get_notebook_display()) is not None:  # a notebook shows standard error in red
+        display({"text/plain": text}, raw=True)
+    elif sys.stderr is not None:
+        with suppress(OSError, ValueError):  # a closed stream must not end the run
+            print(text, file=sys.stderr, flush=True)
 
 
 def get_notebook_display() -> Callable[..., Any] | None:

@@ -15,12 +15,12 @@ from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, 
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NoReturn, TextIO, TypeVar, cast, overload
 
-from map_reduce.client.bootstrap import EMBEDDED as EMBEDDED
-from map_reduce.client.bootstrap import can_open_later, is_import_in_worker, open_session
+from map_reduce.client.bootstrap import asks_for, can_open_later, is_import_in_worker, open_session
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
 from map_reduce.client.iteration import while_open
 from map_reduce.client.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
+from map_reduce.util.user_folders import EMBEDDED as EMBEDDED
 from map_reduce.util.user_warnings import one_run, warn
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class ServerInterface:
     variable ``MAP_REDUCE_ADDRESS`` and then the current user's cluster file, which is written by
     ``map-reduce cluster``, ``map-reduce use`` and ``scripts/batch_run``. If no cluster is
     configured, it starts an *embedded* node in this process. It reports its choice in one line on
-    standard error.
+    standard error, unless you ask for "embedded".
 
     Several jobs can run at the same time, and can be started from different threads. Calling
     :meth:`close` or leaving a ``with`` block stops an embedded node and its jobs. Jobs on a cluster
@@ -162,18 +162,19 @@ class ServerInterface:
             self._open_later = partial(open_session, address, certs, slots)
             return
         self._adopt(*open_session(address, certs, slots))
-        if not quiet and not is_imported:
+        if not quiet and not is_imported and not asks_for(EMBEDDED, address):
             self._announce()
 
     def _announce(self) -> None:
         """Say where the work runs, and which problems the cluster has."""
-        self._session.is_quiet = False
-        if sys.stderr is not None:
-            print(f"map-reduce: {self.where}", file=sys.stderr)
-            if not self._session.is_embedded:
-                from map_reduce.client import health_notice
+        from map_reduce.client.progress_bar import print_notice
 
-                health_notice.tell_first_problems(self._session)
+        self._session.is_quiet = False
+        print_notice(self.where)
+        if not self._session.is_embedded:
+            from map_reduce.client import health_notice
+
+            health_notice.tell_first_problems(self._session)
 
     def _adopt(self, session: Session, where: str) -> None:
         """Use this session, and see to it that it is closed in the end."""

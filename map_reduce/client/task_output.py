@@ -22,7 +22,7 @@ from contextlib import nullcontext, suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, TextIO
 
-from map_reduce.client.progress_bar import get_notebook_display
+from map_reduce.client.progress_bar import get_notebook_display, print_notice
 from map_reduce.messages import WrittenLine
 
 if TYPE_CHECKING:
@@ -39,6 +39,8 @@ TASKS_MAX = 10_000
 
 COMPARED_LINES_MAX = 10_000
 """Lines of a task that are compared with those of its later attempts."""
+
+_CURSOR_UP = "\x1b[A"
 
 _DIGITS = re.compile(r"\d+")
 
@@ -109,11 +111,10 @@ def tell_of_kept_lines(session: Session, job_id: str) -> None:
         from map_reduce.client.formatting import short_id  # late: only clusters keep lines
 
         session.notices.add("kept lines")
-        with suppress(AttributeError, OSError, ValueError):  # no stream, or a closed one
-            sys.stderr.write(
-                "map-reduce: your functions have printed lines, which stay on the nodes. To see "
-                f"them: map-reduce logs {short_id(job_id)}{session.flags}\n"
-            )
+        print_notice(
+            "your functions have printed lines, which stay on the nodes. To see "
+            f"them: map-reduce logs {short_id(job_id)}{session.flags}"
+        )
 
 
 class LiveOutput:
@@ -173,7 +174,8 @@ class LiveOutput:
             new = self._unchanged.of(job_id, lines)
             write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
             return
-        new = self._labelled.of(job_id, lines)
+        # Such a line is one state of a task's own bar, which the next state would overwrite.
+        new = [one for one in self._labelled.of(job_id, lines) if not one.text.endswith(_CURSOR_UP)]
         # A progress bar is removed for the output, and redrawn below it.
         bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
         with nullcontext() if bars is None else bars.external_write_mode(file=stream):

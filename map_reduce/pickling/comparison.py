@@ -10,6 +10,7 @@ import enum
 import importlib
 import inspect
 import itertools
+import re
 import types
 import zlib
 from collections.abc import Iterator, Mapping
@@ -42,6 +43,13 @@ def digest_state(value: Any, package: str) -> int:
     package; of other objects, only their type."""
     parts = itertools.islice(_describe(value, package, _LEVELS_MAX), ENTRIES_MAX)
     return zlib.crc32("\0".join(parts).encode("utf-8", "surrogatepass"))
+
+
+def digest_variable(value: Any, package: str) -> int:
+    """Return the digest that a worker compares with the script's. It only decides on a warning."""
+    if type(value) is re.Pattern:  # one that is joined from a set has another order in each process
+        value = value.flags, sorted(value.pattern)
+    return digest_state(value, package)
 
 
 def _describe(value: Any, package: str, levels: int) -> Iterator[str]:
@@ -91,7 +99,7 @@ def _compare(variables: Mapping[tuple[str, ...], int], module: types.ModuleType)
         value: Any = module
         for name in path:
             value = inspect.getattr_static(value, name, NotImplemented)
-        if digest_state(value, package) != digest:
+        if digest_variable(value, package) != digest:
             warn_of_difference((module.__name__, *path))
 
 

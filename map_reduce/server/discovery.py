@@ -23,6 +23,7 @@ from map_reduce.util.advice import ClusterOrigin
 from map_reduce.util.user_folders import (
     ADDRESS_VARIABLE,
     CERTS_VARIABLE,
+    EMBEDDED,
     FILE_VARIABLE,
     INLINE,
     cluster_file_path,
@@ -166,7 +167,7 @@ def find_cluster(
         return _with_credentials(
             ClusterLocation((Address.parse(address),), "the address given", True), environ
         )
-    if environ.get(ADDRESS_VARIABLE) == INLINE:
+    if environ.get(ADDRESS_VARIABLE) in (EMBEDDED, INLINE):
         return None
     if configured := environ.get(ADDRESS_VARIABLE):
         addresses = tuple(Address.parse(part.strip()) for part in configured.split(","))

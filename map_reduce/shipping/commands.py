@@ -31,7 +31,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from map_reduce.pickling.comparison import ENTRIES_MAX, digest_state, warn_of_difference
+from map_reduce.pickling.comparison import (
+    ENTRIES_MAX,
+    digest_state,
+    digest_variable,
+    warn_of_difference,
+)
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.pickling.pickler import Pickler
 from map_reduce.shipping.fresh_import import call_in_new_process
@@ -116,7 +121,7 @@ class Command:
     def digest_variables(self, names: Iterable[str]) -> dict[AttributePath, int]:
         """Return digests of the data that code with these names can reach."""
         return {
-            path: digest_state(value, self._package)
+            path: digest_variable(value, self._package)
             for path, value in self._reach(names)[0].items()
             if not issubclass(type(value), types.ModuleType)
         }

@@ -52,6 +52,9 @@ _EMPTY = frozenset(("",))
 _NUMERAL = r"\s*[-+]?(?!0\d)[\d.,]*\d([eE][-+]?\d+)?\s*"
 """A code with a leading zero, such as 007, is no numeral."""
 
+_ID_PAIR = r"\d+,\d+"
+"""Programs join two ids to such a key. Only in a named column does it count as a numeral."""
+
 _CURRENCY = r"[^-+\d\s.,()'eE]"
 """What distinguishes an amount from a code or a telephone number."""
 
@@ -237,6 +240,8 @@ def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
         return ()
     for at, cells in enumerate(_as_columns(map(as_given, values))):
         numbers = _read_numerals(cells)
+        if not isinstance(key, str | tuple) and all(re.fullmatch(_ID_PAIR, one) for one in numbers):
+            continue
         for lower, higher in pairwise(sorted(numbers)):
             if numbers[lower] > numbers[higher]:
                 is_whole = all(type(number) is int for number in numbers.values())

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
 ADDRESS_VARIABLE = "MAP_REDUCE_ADDRESS"
 
+EMBEDDED = "embedded"
+"""Used instead of an address: a node in this process, even if a cluster is known."""
+
 INLINE = "inline"
 """Used instead of an address: the script calls the functions itself, and starts no process."""
 

@@ -61,9 +61,9 @@ def total(key: str, values: list[int]) -> int:
     return sum(values)
 
 
-def test_a_pipeline_shows_its_stages_and_its_items(notebook: Notebook) -> None:
+def test_a_pipeline_shows_its_rows_as_a_table(notebook: Notebook) -> None:
     with ServerInterface(slots=1, quiet=True, progress=False) as server:
-        job = server.read([{"<i>": "a"}] * 3).count_by("<i>").sort().start()
+        job = server.read([{"<i>": "a", "n": n} for n in range(12)]).map(dict, retry=1).start()
         job.wait(WAIT_S)
         job._ipython_display_()
         job.result(WAIT_S)
@@ -71,9 +71,21 @@ def test_a_pipeline_shows_its_stages_and_its_items(notebook: Notebook) -> None:
     assert len(notebook.outputs) == 2
     for output in notebook.outputs:
         html = output["text/html"]
-        assert "<tr><td>3</td><td>done</td>" in html
-        assert "count_by(&#x27;&lt;i&gt;&#x27;)" in html
-        assert "<tr><th>item</th></tr><tr><td>(&#x27;a&#x27;, 3)</td></tr>" in html
+        assert "<tr><th>&lt;i&gt;</th><th>n</th></tr><tr><td>a</td><td>0</td></tr>" in html
+        assert html.endswith("<td>9</td></tr></table><div>… and more</div>")
+        assert html.count("<table>") == 1
+
+
+def test_notices_avoid_standard_error_which_is_red(notebook: Notebook, capsys: Any) -> None:
+    ServerInterface("inline").close()
+    assert notebook.outputs[0]["text/plain"].startswith("map-reduce: inline")
+    assert capsys.readouterr() == ("", "")
+
+
+def test_only_the_last_state_of_a_nested_bar_is_shown(notebook: Notebook, capsys: Any) -> None:
+    with ServerInterface("embedded", slots=1, progress=False) as server:
+        list(server.map(print, ["\rmodel 0%\x1b[A\n\rmodel 100%"]))
+    assert capsys.readouterr().out == "[map 0] model 100%\n"
 
 
 def test_a_job_shows_its_results_and_user_text_stays_text(notebook: Notebook) -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.dashboard.views import failure_view
+from map_reduce.client.dashboard.views import failure_view, job_entry
 from map_reduce.errors import MapError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.messages import AttemptId, Failure
+from map_reduce.messages import AttemptId, Failure, JobLine, Progress
+from map_reduce.messages.jobs import ItemProgress
+from map_reduce.messages.tally import Failures
 from map_reduce.workers.crashes import describe_exception
 
 
@@ -50,3 +52,9 @@ def test_any_other_failure_is_shown_in_full() -> None:
         RecursionError("too deep"), AttemptId("0" * 64, "map", 3, 0, 1), "a:1"
     ).failure
     assert "nested too deep" in failure_view(reported)["what"]
+
+
+def test_the_list_has_the_items_and_failures_of_a_running_job() -> None:
+    progress = Progress("map", items=ItemProgress(103, 200, Failures(11, "KeyError: 'txet'")))
+    items = job_entry(JobLine("0" * 64, "labels", progress), "")["items"]
+    assert (items["counts"], items["first"]) == ("103/200, 11 failed", "KeyError: 'txet'")

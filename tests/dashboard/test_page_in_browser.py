@@ -145,6 +145,22 @@ def test_a_pipeline_is_watched_until_a_later_stage_fails(
         fits(page)
 
 
+def test_a_running_step_shows_its_failures_first(browser: Any, script: Any, tmp_path: Path) -> None:
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    texts = script.read(["1", EVIL, ""], options=Options(on_bad_record="skip"))
+    job = texts.map(lambda text: int(text or pipe.read_text()), concurrency=3).start("numbers")
+    with opened(browser, script.dashboard()) as page:
+        page.get_by_role("link", name="numbers").filter(has_text="2/3, 1 failed").click()
+        page.get_by_role("heading", name="2/3, 1 failed").wait_for()
+        assert "First failure: ValueError" in page.locator(".card:visible").first.inner_text()
+        assert page.locator("main img").count() == 0
+        fits(page)
+    pipe.write_text("3")
+    with pytest.warns(UserWarning, match="1 bad record"):
+        assert job.result() == [1, 3]
+
+
 def busy(number: int, item: str) -> list[tuple[str, int]]:
     """Long enough to be seen in a profile."""
     print(item)

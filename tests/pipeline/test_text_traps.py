@@ -164,3 +164,9 @@ def test_figures(read):
     assert result == [{"most": "9", "long": ["100"], "first": "9"}]
     assert "the aggregate 'most'" in text
     assert 'types={"n": int}' in text
+
+
+@pytest.mark.parametrize("key", [None, str.strip])
+def test_two_joined_ids_are_no_numeral(key):
+    assert not check_ranking(["2,26", "10,3"], key, "sort")
+    assert check_ranking(["2", "10,3"], key, "sort")

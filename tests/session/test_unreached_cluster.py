@@ -43,3 +43,15 @@ def test_a_quiet_script_is_warned_only_if_a_cluster_was_chosen(tmp_path, monkeyp
         write_cluster_file(ClusterFile("gone", (address,), 0), tmp_path / "cluster.json")
         with pytest.raises(MapReduceWarning, match=f"cache is unavailable.*require.*{address}"):
             ServerInterface(slots=1, quiet=True)
+
+
+@pytest.mark.parametrize(("address", "variable"), [("embedded", ""), (None, "embedded")])
+def test_a_script_that_asks_for_no_cluster_is_told_nothing(
+    address, variable, tmp_path, monkeypatch, capsys
+):
+    (tmp_path / "cluster.json").write_text("never read")
+    monkeypatch.setenv(FILE_VARIABLE, str(tmp_path / "cluster.json"))
+    monkeypatch.setenv("MAP_REDUCE_ADDRESS", variable)
+    with ServerInterface(address, slots=1) as server:
+        assert server.is_embedded
+    assert capsys.readouterr() == ("", "")

@@ -11,7 +11,7 @@ from map_reduce.errors import (
 from map_reduce.server.discovery import find_cluster
 from map_reduce.session.cluster import Session, connect_to_location
 from map_reduce.system import IS_WINDOWS
-from map_reduce.util.user_folders import ADDRESS_VARIABLE, INLINE
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, EMBEDDED, INLINE
 
 HOW_TO_START = (
     "on Windows, clusters need WSL" if IS_WINDOWS else "start one with: map-reduce cluster"
@@ -46,4 +46,4 @@ def open_cluster(
 
 def no_cluster_is_named(address: str | None) -> bool:
     """Whether neither a flag nor the environment names a cluster."""
-    return address is None and os.environ.get(ADDRESS_VARIABLE, "") in ("", INLINE)
+    return address is None and os.environ.get(ADDRESS_VARIABLE, "") in ("", EMBEDDED, INLINE)

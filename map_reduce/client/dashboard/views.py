@@ -18,6 +18,7 @@ from map_reduce.client.cluster.status import usage_fields
 from map_reduce.client.explain import Explanation, explain_measured
 from map_reduce.client.history.records import build_job_report
 from map_reduce.client.progress import JobProgress, format_position, is_open, list_shown
+from map_reduce.client.progress_bar import format_counts
 from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
 from map_reduce.messages import (
     Failure,
@@ -151,11 +152,19 @@ def _progress_view(progress: Progress) -> JsonObject:
     return {
         **snapshot._asdict(),
         "is_open": is_open(snapshot.stages),
+        "items": _items_view(progress),
         "maps": (progress.map_tasks_done, progress.map_tasks_total),
         "reduces": (progress.reduce_tasks_done, progress.reduce_tasks_total),
         "attempts_failed": progress.attempts_failed,
         "calls": None if progress.calls is None else msgspec.structs.asdict(progress.calls),
     }
+
+
+def _items_view(progress: Progress) -> JsonObject | None:
+    """Return what the progress bar says about the step that runs."""
+    if progress.items is None:
+        return None
+    return {"counts": format_counts(progress), **msgspec.structs.asdict(progress.items.failures)}
 
 
 def _pipeline_view(progress: JobProgress) -> JsonObject | None:
@@ -245,6 +254,7 @@ def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
         "state": progress.phase,
         "fraction": progress.fraction,
         "is_open": is_open(progress.stages),
+        "items": _items_view(line.progress),
         "records": progress.records,
         "tasks": progress.tasks_total,
         "time_s": progress.elapsed_s,

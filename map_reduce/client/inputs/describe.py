@@ -219,7 +219,7 @@ def _warn_of_file_names(data: list[Any] | tuple[Any, ...]) -> None:
     ):
         warn(
             "the input is a list of file names, so map gets these names, not the lines of the "
-            "files. To read the files, pass Files(*names)"
+            "files. To read the files, pass Files(*names). If you want the names, pass iter(names)"
         )
 
 

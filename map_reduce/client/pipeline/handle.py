@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Any, Generic, Literal, TypeVar
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
@@ -26,8 +26,6 @@ from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_forma
 
 T = TypeVar("T")
 
-PREVIEW_ITEMS_MAX = 100
-
 
 @with_short_tracebacks
 class PipelineHandle(JobControl, Generic[T]):
@@ -44,7 +42,7 @@ class PipelineHandle(JobControl, Generic[T]):
         lengths = handle.result()
     """
 
-    _PREVIEW_COLUMNS = ("item",)
+    _PREVIEW_COLUMNS = ()
 
     _is_as_job = False
     """Whether it saves as a job does. Its parts say so too, but without results it has none."""
@@ -307,10 +305,9 @@ class PipelineHandle(JobControl, Generic[T]):
             for keys, values in read_part_lists(part, self._session, self.id):
                 yield zip(keys, values, strict=True) if keys else values
 
-    def _preview(self, status: JobStatus) -> Iterable[tuple[Any, ...]]:
+    def _preview(self, status: JobStatus) -> Iterable[Any]:
         if self._results is not None:
-            return zip(self._results)
-        part = next((part for part in status.parts if part.records), None)
-        if part is None or part.form or part.size_bytes > PREVIEW_BYTES_MAX:
-            return ()
-        return list(islice(zip(chain.from_iterable(self._read_batches([part]))), PREVIEW_ITEMS_MAX))
+            return self._results
+        parts = (part for part in status.parts if part.records and not part.form)
+        small = takewhile(lambda part: part.size_bytes <= PREVIEW_BYTES_MAX, parts)
+        return chain.from_iterable(self._read_batches(small))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from numbers import Number
 from typing import Any
 
-from map_reduce.client.notebook import table_html
+from map_reduce.client.notebook import split_into_columns, table_html
 from map_reduce.client.progress_bar import get_notebook_display
 from map_reduce.errors import shortened
 from map_reduce.writers.aligned import (
@@ -16,16 +16,13 @@ from map_reduce.writers.aligned import (
     readable_text,
     text_width,
 )
-from map_reduce.writers.columns import PIPELINE, ColumnUnion, name_columns, split_item
 
 
 def show_items(items: Sequence[Any], count: int) -> None:
     """Show ``count`` items, and say if there are more."""
-    union = ColumnUnion()
-    rows = [union.add(split_item(item)) for item in items[: count or 1]]
-    named = name_columns(union.columns, PIPELINE)
-    names = [*map(_format_cell, named.values())]
-    rows = [*map(union.selector(named), rows[:count])]
+    headings, rows = split_into_columns(items[: count or 1])
+    names = [*map(_format_cell, headings)]
+    rows = rows[:count]
     texts = [[*map(_format_cell, row)] for row in rows]
     columns = [*map(TableColumn, names)]
     for at, column in enumerate(columns):

@@ -23,7 +23,7 @@ from map_reduce.pickling.results import are_plain, load_result_dict, read_result
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 
-PREVIEW_BYTES_MAX = 1 << 20
+PREVIEW_BYTES_MAX = 32 << 20
 """The most that is fetched to display a few results."""
 
 

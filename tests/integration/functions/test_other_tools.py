@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import pytest
 
 import map_reduce
 from map_reduce.errors import MapReduceWarning
+from map_reduce.pickling import comparison
 from map_reduce.shipping.fresh_import import call_in_new_process
 from map_reduce.shipping.script import running_commands
 
@@ -96,6 +98,14 @@ def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, "bin/shop", "1", "7", "0")
     assert "shop.config.options has a different value in the workers" in done.stderr
+
+
+@pytest.mark.parametrize(("in_worker", "count"), [("b|a", 0), ("a|c", 1)])
+def test_a_pattern_from_a_set_causes_no_warning(in_worker, count, monkeypatch, recwarn):
+    monkeypatch.setitem(globals(), "PATTERN", re.compile(in_worker))
+    digest = comparison.digest_variable(re.compile(r"a|b"), "")
+    comparison._compare({("PATTERN",): digest}, sys.modules[__name__])
+    assert len(recwarn) == count
 
 
 def test_other_state_is_sent_with_an_option_and_counts_for_the_cache(tmp_path):

@@ -27,9 +27,9 @@ export function jobView(main, id, told, scale = null) {
     section("failure", drawFailure, "section", { class: "card failure" }),
     section("cancelled", (about) => about && h("p", {}, h("strong", {}, user(sentence(about.what))))),
     section("far", drawProgress),
+    section("skipped", drawSkipped),
     section("steps", drawSteps),
     section("stages", drawStages),
-    section("skipped", drawSkipped),
     section("timeline", drawTimeline),
     h("div", { class: "columns" }, section("pace", drawPace), section("partitions", drawPartitions)),
     section("slow", drawSlow),
@@ -193,7 +193,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const mapped = progress.bytes_total && share(progress.maps) < 1 ? progress.bytes_done / progress.bytes_total : share(progress.maps);
   const over = ENDED.includes(phase);
   const what = over ? `${phase} after ${time(progress.elapsed_s)}` : phase === "waiting" ? "waiting for a node to start it" : progress.is_open ? "open for more items" : left(span);
-  const { calls } = progress;
+  const { calls, items } = progress;
   const hasLaterStages = pipeline && pipeline.current < pipeline.count;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
   // The number of map tasks grows while a job runs, since large ones are split. So it is not shown as a total.
@@ -201,13 +201,15 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
     ["map", `map: ${percent(parts[0])} of the input, ${many(progress.maps[0], "task")} done`],
     ["reduce", progress.reduces[1] > 0 ? `reduce: ${count(progress.reduces[0])} of ${many(progress.reduces[1], "task")} done` : `reduce: ${phase === "done" ? "done" : "not started"}`]);
   return [
+    items && h("h2", {}, items.counts, pipeline && h("small", {}, user(pipeline.names[pipeline.current] ?? ""))),
     h("div", { class: `far ${phase}${pipeline ? " whole" : ""}`, role: "progressbar", "aria-label": "Progress", "aria-valuenow": Math.round(progress.fraction * 100) },
       parts.map((done) => h("span", {}, h("i", { "--part": done })))),
     h("div", { class: "under" },
       position,
       h("strong", {}, what, span && hasLaterStages && " in this stage")),
+    [["First failure: ", items?.first], ["First retry: ", items?.first_retried]].map(([kind, error]) => error && h("p", { class: "calls" }, h("strong", { class: "ill" }, kind), user(error))),
     calls && !over && h("p", { class: "calls" }, h("strong", {}, `${calls.per_s < 100 ? calls.per_s.toFixed(1) : count(calls.per_s)} calls a second`),
-      ` · ${count(calls.started)} so far, ${count(calls.retried)} retried, ${count(calls.in_flight)} in flight`, calls.waiting > 0 && `, ${count(calls.waiting)} held back by the rate limit`),
+      ` · ${count(calls.started)} so far, ${count(calls.in_flight)} in flight`, calls.waiting > 0 && `, ${count(calls.waiting)} held back by the rate limit`),
     tasks?.waiting > 0 && h("p", { class: "note" }, `${many(tasks.waiting, "task")} ${tasks.waiting === 1 ? "waits" : "wait"}: `, user(tasks.why)),
   ];
 }

@@ -48,7 +48,8 @@ function drawJob(job) {
     ENDED.includes(job.state)
       ? h("span", { class: "n" }, job.ended_at_s && moment(job.ended_at_s * 1000))
       : job.is_open ? h("span", { class: "n" }, "open for more items")
-      : h("span", { class: "n done-so-far" }, h("span", { class: "bar" }, h("i", { "--part": job.fraction })), percent(job.fraction)),
+      : h("span", { class: "n done-so-far" }, h("span", { class: "bar" }, h("i", { "--part": job.fraction })), percent(job.fraction),
+        job.items && h("small", { class: job.items.count > 0 && "ill" }, job.items.counts)),
     h("span", { class: "n" }, time(job.time_s))));
 }
 

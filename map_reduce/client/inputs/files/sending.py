@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Iterable, Sequence
 
 from map_reduce.client.formatting import format_size
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.needed_modules import list_for_input
 from map_reduce.client.package_check import require_modules
+from map_reduce.client.progress_bar import print_notice
 from map_reduce.errors import ConfigError
 from map_reduce.messages import Split
 from map_reduce.messages.identifiers import Member
@@ -47,11 +47,11 @@ def find_reason_to_send(
 
 
 def tell_of_sending(session: Session, files: FileInput, reason: str) -> None:
-    """Print one line on standard error if the files are large, once in a session."""
-    if files.size_bytes < TOLD_BYTES_MIN or session.is_quiet or sys.stderr is None:
+    """Print a notice if the files are large, once in a session."""
+    if files.size_bytes < TOLD_BYTES_MIN or session.is_quiet:
         return
     name = files.name_of(files.paths[0]) + (" and other files" if len(files.paths) > 1 else "")
-    line = f"map-reduce: this script sends {format_size(files.size_bytes)} of input ({name})"
+    line = f"this script sends {format_size(files.size_bytes)} of input ({name})"
     if line not in session.notices:
         session.notices.add(line)
-        print(f"{line}: {reason or USUAL_REASON}", file=sys.stderr)
+        print_notice(f"{line}: {reason or USUAL_REASON}")

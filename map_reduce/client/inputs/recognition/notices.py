@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.client.progress_bar import print_notice
 from map_reduce.files import INPUT_FORMATS
 from map_reduce.messages import TextFormat
 
@@ -28,7 +28,7 @@ _FORMAT_NAMES = {
 def tell_recognised(
     session: Session, path: str, findings: Iterable[str], *, has_others: bool = False
 ) -> None:
-    """Print one line on standard error, with what the session has not told yet, unless it is quiet.
+    """Print a notice with what the session has not told yet, unless it is quiet.
 
     Args:
         path: the name of the file, without secrets.
@@ -36,10 +36,10 @@ def tell_recognised(
         has_others: whether some findings are about other files.
     """
     new = [text for text in findings if f"{path}: {text}" not in session.notices]
-    if new and not session.is_quiet and sys.stderr is not None:
+    if new and not session.is_quiet:
         session.notices.update(f"{path}: {text}" for text in new)
         place = f"{path} and other files" if has_others else path
-        print(f"map-reduce: recognised in {place}: {'; '.join(new)}", file=sys.stderr)
+        print_notice(f"recognised in {place}: {'; '.join(new)}")
 
 
 def describe_format(files: FileInput) -> list[str]:
