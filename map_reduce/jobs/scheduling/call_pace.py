@@ -76,8 +76,8 @@ class CallPace:
             is_busy = refused > 0.15 * started + 1 or refused_retries > 0.25 * retried
         all_retries_pass = retried >= ROUND_CALLS and not refused_retries
         if is_busy and not all_retries_pass:
-            # If most calls are refused, the pace can still be far too high, and needs more cuts.
-            self._cuts += 0.5 if 2 * refused > started else 1
+            # If only a few calls pass, the pace can still be far too high, and needs more cuts.
+            self._cuts += 0.5 if started / 2 < refused < started else 1
             self._rise = FIRST_RISE
             # A service that refuses everything shows no pace.
             if (accepted := started - refused) > 0:
