@@ -14,6 +14,8 @@ from map_reduce.client import progress_bar
 from map_reduce.client.items import windows
 from map_reduce.client.progress_bar import ProgressBar
 from map_reduce.client.summary import RunSummary
+from map_reduce.counters import Origin
+from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.messages import BadRecord, CallProgress, Progress, StageProgress, TimeLeft
 from map_reduce.messages.jobs import ItemProgress
 from map_reduce.messages.tally import Failures
@@ -60,6 +62,15 @@ def test_there_is_no_bar_without_a_terminal_or_for_a_short_run(capsys):
     ProgressBar("job", None).show(running(1, 2, Failures(1, "ValueError")))
     ProgressBar("job", True).show(Progress("map", elapsed_s=0.1))
     assert capsys.readouterr().err == ""
+
+
+def test_describing_a_retry_runs_no_code_of_its_item():
+    class Lazy:
+        def __repr__(self):
+            return "loaded"
+
+    call = RecordCall(0, Origin("", 0), [1, Lazy()], error=OSError("down"))
+    assert call.describe_error() == "OSError: down (item: [1, <Lazy>])"
 
 
 @pytest.fixture(scope="module")

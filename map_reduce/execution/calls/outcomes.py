@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.counters import Origin
-from map_reduce.errors import CounterError, FunctionError
+from map_reduce.errors import CounterError, FunctionError, shown
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.execution.calls.printing import Printed
 from map_reduce.execution.error_text import (
+    RECORD_CHARACTERS_MAX,
     exception_chain,
     format_error,
-    format_value,
     sanitize_text,
 )
 from map_reduce.execution.faults import Fault, classify, interrupts_script
@@ -86,7 +86,9 @@ class RecordCall:
 
     def describe_error(self) -> str:
         """Return its error and its item in one line, without secrets."""
-        item, error = format_value(self.item), format_error(self.error)
+        # A __repr__ of the user could change the item, which a retry still needs.
+        item = shown(self.item, RECORD_CHARACTERS_MAX, calls_repr=False)
+        error = format_error(self.error)
         return BadRecord("", sanitize_text(item), sanitize_text(error)).line
 
     def list_answer_ids(self) -> list[int]:
