@@ -47,7 +47,7 @@ from map_reduce.execution.error_text import (
     sanitize_text,
 )
 from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
-from map_reduce.execution.faults import Fault, SetUpAborted, classify, interrupts_script, is_refusal
+from map_reduce.execution.faults import Fault, SetUpAborted, classify, interrupts_script
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
@@ -137,7 +137,6 @@ class UserCodeFailure(Exception):
             bool(self.headline)
             or not isinstance(error, Exception)
             or isinstance(error, DETERMINISTIC_ERRORS)
-            or is_refusal(error)
         )
 
     @property

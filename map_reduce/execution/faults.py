@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from enum import IntEnum
 from types import ModuleType, TracebackType
 
-from map_reduce.errors import InputTypeError, OutputError
 from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
 
@@ -50,14 +49,6 @@ _RESOURCE_MESSAGES = re.compile(
 )
 
 _DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
-
-_REFUSALS = (TypeError, ValueError, KeyError, InputTypeError, OutputError)
-
-_REFUSING_PACKAGES = (
-    "map_reduce.execution.pipeline.",
-    "map_reduce.writers.",
-    "map_reduce.readers.frames",
-)
 
 _ACCESS_DENIED = (401, 403, 407)
 
@@ -125,22 +116,7 @@ def classify(error: BaseException | None) -> Fault:
     return fault
 
 
-def is_refusal(error: BaseException) -> bool:
-    """Whether this library has raised the error, for a value that it cannot use. Such errors have
-    no class of their own, because programs see the class in their bad records."""
-    last = _innermost(error.__traceback__)
-    if last is None or not isinstance(error, _REFUSALS):
-        return False
-    if not str(last.tb_frame.f_globals.get("__name__")).startswith(_REFUSING_PACKAGES):
-        return False
-    from map_reduce.util.bytecode import is_raise  # late: for lack of files, an import would fail
-
-    return is_raise(last.tb_frame.f_code, last.tb_lasti)
-
-
 def _classify_one(error: BaseException) -> Fault:
-    if is_refusal(error):  # it quotes the value, which can contain any text
-        return Fault.RECORD
     if isinstance(error, ImportError) or _is_incomplete_module(error):
         return Fault.NODE
     # The messages of these classes often quote the record, which can contain any text.

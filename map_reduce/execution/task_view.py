@@ -27,7 +27,6 @@ class TaskView(RunningTask):
         self.input = getattr(work, "input", 0)
         sides = zip(order.side_inputs, local.side_inputs, strict=True)
         self.shared_files = {names.last_part(side.end.name): path for side, path in sides}
-        self.skips = order.skipping is not None
         self._block = local.split
         self._tracker = tracker
         if isinstance(work, ReduceWork):

@@ -203,14 +203,26 @@ def is_same_function(code: types.CodeType, other: types.CodeType) -> bool:
     return interface(code) == interface(other) and operations(code) == operations(other)
 
 
-def returns_only_none(code: types.CodeType) -> bool:
-    """Whether every way out of a function returns the constant None."""
-    for before, step in itertools.pairwise(_decode(code)):
+def find_returned_calls(code: types.CodeType) -> list[tuple[str, ...]] | None:
+    """Return the names such as ``a.b`` in a function's statements ``return a.b(…)``, where ``a`` is
+    a global or free variable. None if it can return anything but these and the constant None."""
+    steps = _decode(code)
+    callees = {}
+    for start, step in enumerate(steps):
+        if _loaded_global(step, code.co_freevars):
+            end = _skip_attributes(steps, start + 1)
+            call = _find_call(steps, start - (steps[start - 1].opname == "PUSH_NULL"), end)
+            if call and not any(part.is_jump_target for part in steps[start + 1 : call + 1]):
+                callees[call] = tuple(part.argval for part in steps[start:end])
+    returned = []
+    for at, step in enumerate(steps):
         if step.opname in (_RETURN, "RETURN_CONST"):
-            value = before if step.opname == _RETURN and not step.is_jump_target else step
-            if not value.opname.endswith("_CONST") or value.argval is not None:
-                return False
-    return True
+            source = at - 1 if step.opname == _RETURN and not step.is_jump_target else at
+            if source in callees:
+                returned.append(callees[source])
+            elif steps[source].argrepr != "None":
+                return None
+    return returned
 
 
 def is_raise(code: types.CodeType, offset: int) -> bool:
@@ -256,21 +268,27 @@ def find_leading_globals(code: types.CodeType) -> Iterator[tuple[tuple[str, ...]
     steps = _decode_leading(code)
     for start, step in enumerate(steps):
         if step.opname == "LOAD_GLOBAL":
-            end = start + 1
-            while end < len(steps) and steps[end].opname in _ATTRIBUTE_LOADS:
-                end += 1
-            yield tuple(part.argval for part in steps[start:end]), _is_called(steps, start, end)
+            end = _skip_attributes(steps, start + 1)
+            is_called = _find_call(steps, start, end) is not None
+            yield tuple(part.argval for part in steps[start:end]), is_called
 
 
-def _is_called(steps: Sequence[dis.Instruction], start: int, end: int) -> bool:
-    """Whether the result of a call takes the place of the value that these steps load."""
+def _skip_attributes(steps: Sequence[dis.Instruction], at: int) -> int:
+    while at < len(steps) and steps[at].opname in _ATTRIBUTE_LOADS:
+        at += 1
+    return at
+
+
+def _find_call(steps: Sequence[dis.Instruction], start: int, end: int) -> int | None:
+    """Return the position of the call whose result replaces the value that these steps load."""
     # The depth of the stack, from this value on. It can include a second slot, for the call.
     depth = loaded = sum(dis.stack_effect(step.opcode, step.arg) for step in steps[start:end])
-    for step in steps[end:]:
+    for at, step in enumerate(steps[end:], end):
         depth += dis.stack_effect(step.opcode, step.arg)
         if depth <= loaded and step.opname != "PRECALL":
-            return depth == 1 and step.opname.startswith("CALL") and "INTRINSIC" not in step.opname
-    return False
+            is_call = step.opname.startswith("CALL") and "INTRINSIC" not in step.opname
+            return at if is_call and depth == 1 else None
+    return None
 
 
 def _decode_leading(code: types.CodeType) -> Sequence[dis.Instruction]:

@@ -16,12 +16,10 @@ class RunningTask:
         number: differs between the map tasks of a job, and between its reduce tasks.
         input: the number of the input that it maps, in a stage or in a job with a seed.
         shared_files: the files of the blocks that its split shares with others, by their names.
-        skips: whether it can skip bad records.
     """
 
     number = 0
     input = 0
-    skips = False
     shared_files: Mapping[str, Path] = MappingProxyType({})
 
     def keep_alive(self) -> None:

@@ -1,17 +1,77 @@
-"""A function does not run again because of what it has returned."""
+"""A batch function can be without results. Any other unusable result is a failure."""
+
+from functools import partial
 
 import pytest
 
 from map_reduce import Options
-from map_reduce.errors import MapError, MapReduceWarning
+from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.pipeline.empty_results import returns_only_none
 
 
-@pytest.mark.parametrize("result", [3, "Permission denied", [None], [{"b": 1}], [{"a": 1j}]])
-def test_a_refused_result_is_made_once(worker_server, calls, tmp_path, result):
-    rows = worker_server.read([1]).map_batches(calls.noting("call", lambda _: result))
-    with pytest.raises(MapError):
-        rows.select("a").save(tmp_path / "out", format="jsonl")
-    assert calls.count("call") == 1
+def store(rows, table=None):
+    if not rows:
+        return
+    print(rows, table)
+
+
+def fetch(rows):
+    return rows or None
+
+
+def recurse(rows):
+    return recurse(rows)
+
+
+def decorate(function):
+    return lambda *args, **kwargs: function(*args, **kwargs)
+
+
+class Database:
+    __call__ = insert = store
+
+
+DATABASE = Database()
+
+WITHOUT_RESULTS = [
+    store,
+    partial(store, table="a"),
+    decorate(store),
+    DATABASE,
+    DATABASE.insert,
+    lambda rows: store(fetch(rows), table="a"),
+    lambda rows: DATABASE.insert(rows[1:]),
+]
+WITH_RESULTS = [
+    fetch,
+    recurse,
+    sorted,
+    Database,
+    decorate(fetch),
+    lambda rows: "None",
+    lambda rows: fetch(store),
+    lambda rows: fetch(store(rows)),
+    lambda rows: store(rows).copy(),
+    lambda rows: rows or store(rows),
+    lambda rows: (fetch if rows else store)(rows),
+    lambda store: store(),
+]
+
+
+@pytest.mark.parametrize("function", WITHOUT_RESULTS + WITH_RESULTS)
+def test_functions_without_results_are_recognised(function):
+    assert returns_only_none(function) == (function in WITHOUT_RESULTS)
+
+
+@pytest.mark.parametrize("result", [None, [{"error": "busy"}]])
+def test_a_passing_failure_loses_no_rows(worker_server, tmp_path, result):
+    def fail_once(rows):
+        if (tmp_path / "failed").exists():
+            return rows
+        (tmp_path / "failed").touch()
+        return result
+
+    assert worker_server.read([{"a": 1}]).map_batches(fail_once).select("a").count() == 1
 
 
 @pytest.mark.long
@@ -26,13 +86,15 @@ def test_a_batch_can_return_nothing(read, calls, arguments, seed, on_bad_record)
             note(number)
 
     rows = read([{"n": 1}] * 6, options=Options(seed=seed, on_bad_record=on_bad_record))
-    assert rows.map_batches(insert, size=3, **arguments).count() == 0
+    assert rows.map_batches(decorate(insert), size=3, **arguments).count() == 0
     assert calls.count("row") == 6
 
 
 def test_a_forgotten_return_is_named(read):
     with pytest.warns(MapReduceWarning, match="returned None"):
-        assert read([1]).map_batches(list.sort).collect() == []
+        assert read([1]).map_batches(store).collect() == []
+    with pytest.warns(MapReduceWarning, match="returned None"):
+        assert read([1]).map_batches(store).filter(bool).count() == 0
 
 
 def test_none_for_a_bad_item_costs_only_that_item(read):

@@ -339,8 +339,8 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         """Replace each batch of items with the items that ``function(batch)`` returns.
 
         If the function returns a pandas, Polars or Arrow data frame, its rows become the items.
-        ``None`` means no items, so ``map_batches(insert).count()`` can fill a database. With
-        ``on_bad_record``, ``None`` is a failure if the function can also return something else.
+        A function that never returns a value gives no items, so ``map_batches(insert).count()`` can
+        fill a database. From any other function, ``None`` is a failure, and its batch runs again.
 
         >>> server.read([3, 1, 2]).map_batches(lambda batch: [n * 2 for n in batch]).collect()
         [6, 2, 4]

@@ -1,26 +1,32 @@
-"""Lets the function of ``map_batches`` return None, as one that writes to a database does."""
+"""Lets the function of ``map_batches`` return nothing, as one that writes to a database does.
+
+If a function can also return something else, its None can stand for a failure. That has to be an
+error, so that the batch is tried again or reported, and its items are not lost.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
+from inspect import getattr_static
+from types import FunctionType, MethodType
 from typing import Any
 
 from map_reduce.execution.pipeline import plan
-from map_reduce.util.bytecode import returns_only_none
-from map_reduce.util.running_task import running_task
+from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 
 
 def allow_none(
-    call: Callable[[Any], Any], operation: Any, last_output: plan.StageOutput
+    call: Callable[[Any], Any], operation: Any, stages: Sequence[plan.PlannedStage]
 ) -> Callable[[Any], Any]:
-    """Return a function that gives no items if ``call``, which runs the operation, returns None."""
+    """Wrap ``call``, which runs the operation, so that a function without results gives []."""
 
     def call_for_items(batch: Any) -> Any:
         results = call(batch)
-        if results is not None or _can_mean_bad_record(operation.function):
+        if results is not None or not returns_only_none(operation.function):
             return results
-        if not isinstance(last_output, plan.CountItems):
+        if not _is_only_counted(operation.function, stages):
             warn(
                 f"{operation.label.text} returned None, so a batch gives no items. If that is "
                 "intended, return []"
@@ -30,10 +36,36 @@ def allow_none(
     return call_for_items
 
 
-def _can_mean_bad_record(function: Any) -> bool:
-    """With ``on_bad_record``, a function can return None because of one item. That has to be an
-    error, or the batch's other items would be lost."""
-    if isinstance(function, plan.OnFrames):
-        function = function.function
-    code = getattr(getattr(function, "func", function), "__code__", None)
-    return running_task().skips and not (code and returns_only_none(code))
+def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool:
+    """Whether only ``count()`` follows the function's step. Anything else expects items."""
+    parts = (part for stage in stages for part in (*stage.operations, stage.output))
+    *_, last_step = (part for part in parts if part.label.text.startswith("step "))
+    is_last = getattr(last_step, "function", None) is function
+    return is_last and isinstance(stages[-1].output, plan.CountItems)
+
+
+def returns_only_none(function: Any, callers: tuple[FunctionType, ...] = ()) -> bool:
+    """Whether the code of a function shows that it has no other result than None."""
+    match function:
+        case plan.OnFrames(function=inner) | partial(func=inner) | MethodType(__func__=inner):
+            return returns_only_none(inner, callers)
+    if not isinstance(function, FunctionType):
+        function = type(function).__call__
+    if not isinstance(function, FunctionType) or function in callers:
+        return False
+    callees = find_returned_calls(function.__code__)
+    return callees is not None and all(
+        returns_only_none(_look_up(function, *path), (*callers, function)) for path in callees
+    )
+
+
+def _look_up(function: FunctionType, name: str, *attributes: str) -> Any:
+    """Return the value of a dotted name in a function, or None. No code of the user runs."""
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    try:
+        value = cells[name].cell_contents if name in cells else function.__globals__.get(name)
+    except ValueError:  # the variable has no value yet
+        return None
+    for attribute in attributes:
+        value = getattr_static(value, attribute, None)
+    return value

@@ -490,7 +490,7 @@ class _StageProgram:
             return function
         from map_reduce.execution.pipeline.empty_results import allow_none
 
-        return allow_none(function, operation, self._stages[-1].output)
+        return allow_none(function, operation, self._stages)
 
     def _item_function(
         self, operation: plan.ItemOperation, task: StageTask, has_failed: bool
