@@ -31,7 +31,7 @@ include_patterns = [
         "docs/*/*.md",
         "docs/start/notebook.ipynb",
         "tests/README.md",
-        "benchmarks/README.md",
+        "benchmarks/*.md",
     ),
 ]
 suppress_warnings = ["myst.header"]  # a page of the site may begin with a second title

@@ -1,4 +1,4 @@
-"""Draw the results in the tables of docs/reference/speed.md as docs/figures/speed.svg.
+"""Draw the results in the tables of benchmarks/results.md as docs/figures/speed.svg.
 
     python benchmarks/run.py suite/draw
 
@@ -12,8 +12,9 @@ from collections.abc import Iterator
 from html import escape
 from pathlib import Path
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE, PICTURE = DOCS / "reference/speed.md", DOCS / "figures/speed.svg"
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = ROOT / "benchmarks/results.md"
+PICTURE = ROOT / "docs/figures/speed.svg"
 
 PANELS = {
     "Your own functions": ("multiprocessing by hand", ("map-reduce", "DuckDB")),

@@ -94,7 +94,7 @@ def test_the_mean_is_geometric_and_leaves_out_ready_made_functions():
 
 
 def test_the_page_has_a_row_for_every_workload():
-    page = (ROOT / "docs/reference/speed.md").read_text(encoding="utf-8")
+    page = (ROOT / "benchmarks/results.md").read_text(encoding="utf-8")
     rows = [f"| {workload.title} | `{name}` |" for name, workload in WORKLOADS.items()]
     assert [row for row in rows if row not in page] == []
 
