@@ -307,7 +307,7 @@ class PipelineHandle(JobControl, Generic[T]):
 
     def _preview(self, status: JobStatus) -> Iterable[Any]:
         if self._results is not None:
-            return self._results
+            return iter(self._results)
         parts = (part for part in status.parts if part.records and not part.form)
         small = takewhile(lambda part: part.size_bytes <= PREVIEW_BYTES_MAX, parts)
         return chain.from_iterable(self._read_batches(small))
