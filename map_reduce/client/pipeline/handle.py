@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import nullcontext
 from functools import partial
 from itertools import chain, islice, takewhile
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
 from map_reduce.client.job_control import JobControl
@@ -307,7 +307,7 @@ class PipelineHandle(JobControl, Generic[T]):
 
     def _preview(self, status: JobStatus) -> Iterable[Any]:
         if self._results is not None:
-            return iter(self._results)
+            return cast("list[T]", self._results)
         parts = (part for part in status.parts if part.records and not part.form)
         small = takewhile(lambda part: part.size_bytes <= PREVIEW_BYTES_MAX, parts)
         return chain.from_iterable(self._read_batches(small))
