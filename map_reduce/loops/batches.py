@@ -33,6 +33,7 @@ from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn
 from map_reduce.messages.work import HEAVY_S, AttemptId, Failed, MapOutput, MapWork, Rest
 
 BATCHES_PER_SLOT = 4
+"""Maximum number of running and queued attempts for each slot of a node."""
 
 PATIENCE = 4
 """A batch is split once its items exceed their expected time by this factor."""
@@ -43,8 +44,11 @@ PART_S = 0.05
 PART_BYTES = 4 << 20
 """The approximate maximum size of the results of such a part."""
 
-BACKUP_AFTER_S, BACKUP_AFTER_TIMES = 1.0, 3
-"""A task is slow once it exceeds both this time and this multiple of the latest task's time."""
+BACKUP_AFTER_S = 1.0
+"""Minimum time that a task runs before it gets a backup."""
+
+BACKUP_AFTER_TIMES = 3
+"""The same minimum, as a multiple of the latest task's time. A task must exceed both."""
 
 
 class BatchScheduler(LoopScheduler):
@@ -65,7 +69,10 @@ class BatchScheduler(LoopScheduler):
 
     @property
     def _attempts_max(self) -> float:
-        """A single worker is always a limit, since it has to keep the order of the items."""
+        """The limit on attempts that follows from ``workers_max``; infinite if none is needed.
+
+        A single worker is always a limit, since it has to keep the order of the items.
+        """
         most = self._settings.workers_max
         return most if most is not None and most < max(2, self.slots) else math.inf
 
@@ -108,8 +115,10 @@ class BatchScheduler(LoopScheduler):
         return next(reversed(ahead), None)
 
     def _on_withdrawal(self, attempt: Attempt, task: MapTask) -> None:
+        """Queue a withdrawn task again. An urgent one takes the slot of a later task (rule 7)."""
         is_urgent = attempt is self._urgent and self._errors.is_urgent(task)
-        blocker, node = self._find_blocker(attempt) if is_urgent else None, attempt.node
+        blocker = self._find_blocker(attempt) if is_urgent else None
+        node = attempt.node
         self._end(attempt, "")
         if blocker is None:
             self._requeue(task)
@@ -132,6 +141,7 @@ class BatchScheduler(LoopScheduler):
                     self._start(task, free)
 
     def _assign(self) -> None:
+        """Give waiting tasks to nodes, in the order of their items (rules 1, 2 and 6)."""
         self._stop_unwanted()
         attempts_max = self._attempts_max
         rank = attrgetter("load") if attempts_max == math.inf else self._rank_by_idle_workers
@@ -139,6 +149,7 @@ class BatchScheduler(LoopScheduler):
             if len(self.attempts) >= attempts_max:
                 return
             node = min(self._choose_nodes(task), key=rank)
+            # The reader needs early items first, so this task must not queue behind later ones.
             if node.queued >= 0:
                 self._withdraw([a for a in node.attempts.values() if a.task.place > task.place])
             if node.load >= BATCHES_PER_SLOT:
@@ -149,13 +160,16 @@ class BatchScheduler(LoopScheduler):
             self._fill_free_slots()
 
     def _rank_by_idle_workers(self, node: NodeState) -> tuple[bool, float]:
+        """Return a sort key that prefers nodes on which the loop has an idle worker."""
         return len(node.attempts) >= self._workers[node.member], node.load
 
     def _fill_free_slots(self) -> None:
+        """Withdraw a queued attempt for each free slot, so that its task can move there."""
         free = [node for node in self.nodes.values() if node.queued < 0]
         free_slots = -sum(node.queued for node in free if node.rest_until_s <= self._now_s())
         if not free_slots:
             return
+        # A task that avoids some nodes stays, because the free slot could be on one of these.
         waiting = [a for a in self.attempts.values() if a.waits and not a.task.avoid]
         self._withdraw(waiting[-free_slots:])
 
@@ -169,6 +183,8 @@ class BatchScheduler(LoopScheduler):
         batch = self.ledger.batches[task.index]
         item_s = self._rest_item_s.get(task.index, batch.item_s)
         if task.index in self._rest_item_s and not task.attempts_begun:
+            # These items were given back (rule 3). Cut off a part that fits the measured time and
+            # size. The others wait as a new task, which is cut in the same way.
             in_time = (PART_S + self.round_trip_s) / item_s
             fitting = PART_BYTES / max(1.0, self._result_bytes.get(task.index, 0.0))
             self.ledger.divide(task, task.first + math.ceil(min(in_time, fitting)))
@@ -177,6 +193,7 @@ class BatchScheduler(LoopScheduler):
         )
         patience_s = PATIENCE * item_s or HEAVY_S
         work = MapWork(batch.split, 1, first=task.first, last=task.last, patience_s=patience_s)
+        # After a failure, the worker notes what it is mapping, so that a crash can name the item.
         is_isolated = bool(task.endings or task.known_bad or task.unfit)
         task.attempts_begun += 1
         task.attempts += (self._begin(id_, task, node, work, is_isolated=is_isolated),)
@@ -207,12 +224,15 @@ class BatchScheduler(LoopScheduler):
             self._end(attempt, "" if attempt.waits else "stopped")
 
     def _shorten(self, attempt: Attempt, task: MapTask, rest: Rest) -> None:
+        """Make a new task of the items that an attempt has given back."""
         if self.ledger.divide(task, rest.first) is not None:
             self._rest_item_s[task.index] = max(rest.record_s, 1e-9)
+            # A backup still has the old range, so its outcome would overlap the new task.
             self._stop_all([other for other in task.attempts if other is not attempt])
 
     def _on_output(self, attempt: Attempt, task: MapTask, output: MapOutput) -> None:
-        attempt.node.refusals, self._task_s = 0, output.counts.wall_s
+        attempt.node.refusals = 0
+        self._task_s = output.counts.wall_s
         self._end(attempt, "map")
         self._stop_all([*task.attempts])
         self.metrics.add(output.counts)
@@ -225,6 +245,7 @@ class BatchScheduler(LoopScheduler):
             self._result_bytes[task.index] = len(latest.results) / (latest.end - latest.first)
 
     def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
+        """Retry a task, or else fail the loop at the bad item, after those before it (rule 4)."""
         self._end(attempt, "failed")
         self._errors.add(task, None if failed.suspect is None else failed.record)
         if (failure := self._judge(attempt, failed)) is None:
@@ -232,14 +253,15 @@ class BatchScheduler(LoopScheduler):
             return
         self._stop_all([*task.attempts])
         task.endings = ()
-        if failed.suspect is not None:
+        if failed.suspect is not None:  # the bad item is known
             rest = self.ledger.divide(task, failed.record)
-        elif failed.retry:
+        elif failed.retry:  # no item is to blame, so the task fails as a whole
             rest = None
         else:  # a result cannot be pickled: both halves run again, and one of them fails again
             end = min(failed.record + 1, task.end or 0)
             self.ledger.divide(task, end)
-            if self.ledger.divide(task, (task.first + end) // 2) is not None:
+            middle = (task.first + end) // 2
+            if self.ledger.divide(task, middle) is not None:
                 self.ledger.put_back(task)
                 return
             rest = None

@@ -27,8 +27,11 @@ from map_reduce.messages.work import Failure, Functions, MapOutput, SideInput
 TaskPlace = tuple[int, int]
 """The number of a task's batch, and that of its first item there."""
 
-RESULT_BYTES, OUTCOMES_BYTES = 64, 256
-"""About what a result and an :class:`ItemOutcomes` take in memory besides their data."""
+RESULT_BYTES = 64
+"""Approximate memory of a result, besides its data."""
+
+OUTCOMES_BYTES = 256
+"""Approximate memory of an :class:`ItemOutcomes`, besides its results."""
 
 
 class LoopBatch(NamedTuple):
@@ -56,7 +59,7 @@ class LoopBatch(NamedTuple):
 
 
 class ItemOutcomes(NamedTuple):
-    """What the items number first … end - 1 have given, and how long they have taken.
+    """The outcomes of the items ``first`` to ``end - 1``, and the time that they took.
 
     Attributes:
         results: pickled, of all but those that are ``left_out``.
@@ -99,9 +102,14 @@ class LoopLedger:
         self.batches: dict[int, LoopBatch] = {}
         self.outcomes: list[ItemOutcomes] = []
         self.tally = JobTally()
-        self.batches_added = self.tasks_done = self.items_done = self.results = 0
-        self.items_reused = self.items_copied = 0
-        self.untaken_bytes = self.bytes_done = 0
+        self.batches_added = 0
+        self.tasks_done = 0
+        self.items_done = 0
+        self.results = 0
+        self.items_reused = 0
+        self.items_copied = 0
+        self.untaken_bytes = 0
+        self.bytes_done = 0
         self._untaken_bytes_max = untaken_bytes_max
         self._untaken: dict[int, int] = {}  # the memory of outcomes, by their first items
         self._untaken_firsts: list[int] = []  # a heap of these items; the least one is untaken
@@ -116,7 +124,7 @@ class LoopLedger:
 
     @property
     def open_tasks(self) -> Iterable[MapTask]:
-        """Those that lack an outcome, in any order."""
+        """The tasks that lack an outcome, in any order."""
         return self._open.values()
 
     @property
@@ -129,11 +137,15 @@ class LoopLedger:
         return None if self._failure is None or self._open else self._failure[1]
 
     def add(self, batch: LoopBatch) -> None:
-        index, count = self.batches_added, batch.split.count
+        """Queue a batch as one task. After a failure it is only counted: its items come later."""
+        index = self.batches_added
+        count = batch.split.count
         self.batches_added += 1
         if self._failure is None:
-            self.batches[index], self._missing[index] = batch, count
-            task = self._open[index, 0] = MapTask(index, size_bytes=0, records=count)
+            self.batches[index] = batch
+            self._missing[index] = count
+            task = MapTask(index, size_bytes=0, records=count)
+            self._open[index, 0] = task
             self.put_back(task)
 
     def is_open(self, task: MapTask) -> bool:
@@ -160,6 +172,8 @@ class LoopLedger:
         not come from this ledger are ignored."""
         for first in firsts:
             self.untaken_bytes -= self._untaken.pop(first, 0)
+        # A heap can only drop its least entry cheaply, so taken items stay until they reach the
+        # top. If they are the majority, it is rebuilt: a sorted list is a valid heap.
         heap = self._untaken_firsts
         if len(heap) > 2 * len(self._untaken):
             heap[:] = sorted(self._untaken)
@@ -177,14 +191,16 @@ class LoopLedger:
         """Let the items from this one on wait as a task of their own, unless one part is empty."""
         if not task.first < at < (task.end or 0):
             return None
-        rest = self._open[task.index, at] = task.divide(at, 0)
+        rest = task.divide(at, 0)
+        self._open[task.index, at] = rest
         task.following = None  # or the first task would keep all later ones in memory
         self.put_back(rest)
         return rest
 
     def complete(self, task: MapTask, output: MapOutput) -> None:
         """Take the outcomes of all items of an open task."""
-        tally, part = output.tally, None if output.kept is None else output.kept.part
+        tally = output.tally
+        part = None if output.kept is None else output.kept.part
         results = b"" if part is None else part.inline
         self.count(tally, task.place)
         self.complete_with(task, results, output.counts.wall_s, tally.left_out, tally.skipped)
@@ -197,8 +213,9 @@ class LoopLedger:
         left_out: Sequence[int] = (),
         bad: Sequence[BadRecord] = (),
     ) -> None:
-        """Do the same with the fields of :class:`ItemOutcomes`, and count no tally."""
-        first, count = self.number_of(task), (task.end or 0) - task.first
+        """Complete a task with the fields of :class:`ItemOutcomes`, without counting a tally."""
+        first = self.number_of(task)
+        count = (task.end or 0) - task.first
         self.outcomes.append(ItemOutcomes(first, first + count, results, wall_s, left_out, bad))
         if self._untaken_bytes_max < math.inf:
             self._untaken[first] = self.outcomes[-1].memory_bytes
@@ -243,6 +260,8 @@ class LoopLedger:
     def fail(self, failure: Failure, place: TaskPlace = (0, 0)) -> None:
         """Cancel the tasks from this place on, unless an earlier one has failed, or the loop's
         failure is final already."""
+        # A plain loop raises the error of its first bad item, so the position decides which failure
+        # counts, and not the time of arrival.
         if self._failure is None or (self._open and place < self._failure[0]):
             self._failure = place, failure
             self._open = {known: task for known, task in self._open.items() if known < place}

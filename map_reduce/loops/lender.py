@@ -87,21 +87,28 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOOPS_MAX = 4096
-"""Of one node at a time. It remembers as many that have ended."""
+"""Maximum number of loops on a node at a time. It remembers as many that have ended."""
 
-CLEARED_LOOPS_MAX, CLEARED_BYTES_MAX = 256, 64 << 20
-"""How many loops of absent scripts a node remembers, and how many bytes of their events."""
+CLEARED_LOOPS_MAX = 256
+"""Maximum number of loops of absent scripts that a node remembers."""
+
+CLEARED_BYTES_MAX = 64 << 20
+"""Maximum total size of the events that it keeps for these loops."""
 
 EVENTS_BYTES_MAX = 1 << 20
 """A reply ends with the event that exceeds this size."""
 
 INLINE_LINES_BYTES_MAX = 16 << 10
-"""More printed lines wait for the script in a file."""
+"""Maximum size of the printed lines inside an event. More lines wait for the script in a file."""
 
-STORE_HOLD_S, STORE_S_MAX = 1.0, 10.0
-"""How long a request of a script, and a node that closes, wait until answers are stored."""
+STORE_HOLD_S = 1.0
+"""How long a script's request waits until answers are stored."""
 
-CLOSING, LEFT = "the node is closing", "its script left the loop"
+STORE_S_MAX = 10.0
+"""How long a node that closes waits until answers are stored."""
+
+CLOSING = "the node is closing"
+LEFT = "its script left the loop"
 
 
 class LenderHooks(NamedTuple):
@@ -201,6 +208,7 @@ class Lender:
             loop = self._loops.pop(job_id, None)
             if loop is None:
                 return
+            # Remember the end, so that a late request gets its reason and starts no new loop.
             self._over[job_id] = LoopOver(reason)
             if len(self._over) > LOOPS_MAX:
                 self._over.popitem(last=False)
@@ -232,7 +240,8 @@ class Lender:
         with self._lock:
             if not self._is_current(loop):
                 return
-            loop.last_seen_s, is_new = math.inf, loop.cleared is None
+            loop.last_seen_s = math.inf
+            is_new = loop.cleared is None
             loop.cleared = loop.cleared or loop.count_calls()
             events = [event for event, _ in loop.events]
             kept = (name for _, results in loop.events for name in results)
@@ -249,7 +258,7 @@ class Lender:
             self._hooks.loop_ended(job, False)
 
     def _limit_cleared(self) -> None:
-        """Most scripts never return, so keep only what the latest ones have left."""
+        """Forget all but the latest loops of absent scripts, because most scripts never return."""
         with self._lock:
             absent = [
                 loop for loop in reversed(self._loops.values()) if loop.last_seen_s == math.inf
@@ -275,11 +284,14 @@ class Lender:
             if known is not None and known.link == link and known.ordered >= ordered:
                 known.last_seen_s = time.monotonic()
                 return known.refusal or known
+            # Either the node lacks the link's earlier orders, as after a restart, or a newer link
+            # has replaced this one.
             if ordered or (known is not None and known.link > link):
                 return NoJob(job_id)
             if known is None and len(self._loops) >= LOOPS_MAX:
                 return No(f"the node is already running {LOOPS_MAX} loops")
-            loop = self._loops[job_id] = LentLoop(job_id, link)
+            loop = LentLoop(job_id, link)
+            self._loops[job_id] = loop
             loop.ordering.acquire()  # the pool must have stopped the earlier link's attempts first
         try:
             if known is not None:
@@ -290,11 +302,15 @@ class Lender:
         return loop
 
     def _clear(self, loop: LentLoop) -> None:
+        """Stop a link's attempts, delete its files, and wake the requests that wait for it."""
         with self._lock:
             loop.attempts.clear()
-            files, loop.files = [*loop.files.values()], {}
-            journals, loop.journals = loop.journals, None
-            lookups, loop.lookups = loop.lookups, None
+            files = [*loop.files.values()]
+            loop.files = {}
+            journals = loop.journals
+            loop.journals = None
+            lookups = loop.lookups
+            loop.lookups = None
         self._pool.stop(loop.job_id)
         if journals is not None:
             journals.close()
@@ -316,10 +332,12 @@ class Lender:
             if not self._is_current(loop):
                 return self._over.get(loop.job_id) or NoJob(loop.job_id)
             try:
+                # A script repeats a message whose reply was lost. Its orders must not run twice.
                 if message.number == loop.ordered and loop.refusal is None:
                     self._execute_all(loop, message.orders)
                     loop.ordered += 1
             except (MapReduceError, OSError, KeyError) as error:
+                # Keep the refusal for later requests, because this reply can be lost too.
                 loop.refusal = No(f"the node could not run the loop's tasks: {error}")
             if loop.refusal is not None or loop.job_id not in self._loops:  # or it has ended
                 self._clear(loop)
@@ -394,7 +412,10 @@ class Lender:
             ) from error
 
     def _start(self, loop: LentLoop, order: StartAttempt) -> None:
-        id_, work, link, split = order.attempt, order.work, None, None
+        id_ = order.attempt
+        work = order.work
+        link = None
+        split = None
         if id_.job_id != loop.job_id or order.functions.ref is None:
             raise Refused(f"{id_} does not belong to this loop")
         journal = None
@@ -483,7 +504,7 @@ class Lender:
         discard_file(path)
 
     def _send_lines(self, loop: LentLoop, lines: Sequence[WrittenLine]) -> None:
-        """Events keep their order, so the script gets the lines before the attempt's outcome."""
+        """Queue printed lines as an event, which the script gets before the attempt's outcome."""
         data = msgspec.msgpack.encode(lines)
         if len(data) <= INLINE_LINES_BYTES_MAX:
             self._add_event(loop, LinesPrinted(OutputPart(len(lines), data, None)))
@@ -498,7 +519,8 @@ class Lender:
         self._add_event(loop, LinesPrinted(part), [path.stem])
 
     def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, event: LaneAnswers) -> None:
-        answers, kept = [*event.answers], []
+        answers = [*event.answers]
+        kept = []
         for place, answer in enumerate(answers):
             if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
                 kept.append(f"item-{event.lane.task}-{answer.number}")
@@ -526,7 +548,11 @@ class Lender:
         kept: Sequence[str] = (),
         journal: LaneJournal | None = None,
     ) -> None:
-        """With a ``journal``, this event and all later ones wait until its rows are stored."""
+        """Queue an event for the script.
+
+        With a ``journal``, this event and all later ones wait until its rows are stored. So the
+        next run need not pay again for an answer that the script has received.
+        """
         with self._lock:
             number = loop.received + len(loop.events)
             if journal is not None:
@@ -551,6 +577,7 @@ class Lender:
             return loop
         fetched: list[Path | None] = []
         with self._lock:
+            # Events stay until a later request confirms them, so a lost reply loses nothing.
             while loop.events and loop.received < message.received:
                 fetched += (loop.files.pop(name, None) for name in loop.events.popleft()[1])
                 loop.received += 1

@@ -343,7 +343,7 @@ def test_pairs_are_grouped_if_there_is_a_combiner(taken):
 
 
 def test_sums_have_each_of_several_values_of_a_key_in_a_segment():
-    totals = PartitionTotals(tabled=False)
+    totals = PartitionTotals(use_table=False)
     for _ in range(2):
         assert totals.add(Segment(["a", "b", "a"], None, [1, 2, 4])) is None
     assert totals.as_dict() == {"a": 10, "b": 4}

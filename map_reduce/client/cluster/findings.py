@@ -180,7 +180,7 @@ def diagnose_nodes(
 
 
 def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
-    """If nodes are silent, the other flaws follow from that."""
+    """Return why a ring is broken. If nodes are silent, the other flaws follow from that."""
     if report.census.silent:
         return [*_diagnose_silence(report.census.silent)]
     first, *others = *report.flaws, *map(without_rule, report.wrong)
@@ -189,7 +189,10 @@ def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
 
 
 def _diagnose_silence(silent: Sequence[SilentMember]) -> Iterator[Finding]:
-    """To wait is no cure for a node that is not trusted. Its reason says what to do instead."""
+    """Yield the problems of nodes that do not answer.
+
+    Untrusted nodes are reported separately, because waiting will not fix them.
+    """
     for node in silent:
         if node.is_untrusted:
             yield Finding("ring", str(node.member), _reason(node))
@@ -208,7 +211,10 @@ def _reason(node: SilentMember) -> str:
 
 
 def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
-    """All nodes report the missing ones. The node that has run longest knows best since when."""
+    """Yield the problems that the nodes report.
+
+    All nodes report the missing ones. The node that has run longest knows best since when.
+    """
     shortages: dict[frozenset[Address] | str, tuple[float, HealthProblem]] = {}
     for member, node in nodes.items():
         for problem in node.problems:

@@ -26,6 +26,8 @@ class BatchFeeder:
         self._start_s = time.monotonic()
 
     def can_feed(self) -> bool:
+        # Until the first result arrives, each batch is a single item. Fill only half of the queue
+        # with those.
         wanted = self._run.latest.batches_wanted // (1 if self._knows_speed else 2)
         return self._run.batches_in_flight < max(1, wanted) and self._input.can_read()
 
@@ -44,31 +46,43 @@ class BatchFeeder:
         return ()
 
     def finish(self) -> None:
-        """It has no warnings."""
+        """Do nothing: this feeder has no warnings."""
 
     def close(self) -> None:
-        """It holds nothing."""
+        """Do nothing: this feeder holds no resources."""
 
     def _choose_size(self, now_s: float) -> int:
-        items, latest, pacer = self._input, self._run.latest, self._pacer
+        """Return the number of items for the next batch."""
+        items = self._input
+        latest = self._run.latest
+        pacer = self._pacer
         # A failure loses the results of its batch, so earlier items would be called again.
         if items.must_go_singly or self._run.is_inline:
             return 1
-        size = pacer.size(max(choose_batch_s(now_s - self._start_s), latest.round_trip_s))
+        # With batches shorter than a round trip, workers would wait for the network.
+        batch_s = max(choose_batch_s(now_s - self._start_s), latest.round_trip_s)
+        size = pacer.size(batch_s)
         if items.length is None:
             return size
-        left = items.length - items.count  # shorter batches, so that all slots end together
+        # Batches shrink near the end, so that all slots finish together. They keep a minimum size,
+        # because each batch has a fixed cost.
+        left = items.length - items.count
         least = pacer.size(max(BATCH_S_MIN, latest.round_trip_s) / 4)
-        return min(size, max(left // (2 * latest.slots), least))
+        half_share = left // (2 * latest.slots)
+        return min(size, max(half_share, least))
 
     def _send(self, batch: list[Any], read_s: float) -> None:
-        """If an item cannot be pickled, send those before it, and raise InputTypeError."""
+        """Send a batch.
+
+        If an item cannot be pickled, send those before it, and raise InputTypeError.
+        """
         half = len(batch) // 2
         try:
             size_bytes = self._run.add(batch, self._needs, self._pacer.item_s)
         except InputTypeError:
             if not half:
                 raise
+            # Nothing was sent. Bisect until the bad item is alone; its error ends the recursion.
             self._send(batch[:half], read_s / 2)
             self._send(batch[half:], read_s / 2)
         else:

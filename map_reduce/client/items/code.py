@@ -29,11 +29,13 @@ def pickle_code(
         ConfigError: no node has a package that they need.
     """
     if session.inline is not None:
+        # Inline mode calls the script's own objects, so a token replaces the pickle.
         lent = session.inline.lend(gather_functions(job), job.options.caching)
         code = CodeBytes(lent.token, b"", ())
         code.lent = lent
         return code, set()
-    used, avoided = UsedModules(), set[Member]()
+    used = UsedModules()
+    avoided = set[Member]()
     data = pickle_functions(job, private=session.is_private, used=used)
     if used.installed and not session.is_embedded:
         from map_reduce.client import needed_modules, package_check
@@ -45,9 +47,9 @@ def pickle_code(
             needs = needed_modules.list_for_function(function, used)
             avoided |= package_check.require_modules(session, needs)
         others = package_check.check_packages(session, used.installed, policy)
+        # Nodes with other versions of packages are avoided only if some node remains.
         if not (avoided | others).issuperset(session.last_members):
             avoided |= others
     secrets = find_held_secrets(data, session.is_private)
-    return CodeBytes(
-        data, describe_imports(session, data, used, job, item_packages), secrets
-    ), avoided
+    imports = describe_imports(session, data, used, job, item_packages)
+    return CodeBytes(data, imports, secrets), avoided

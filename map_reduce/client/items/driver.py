@@ -42,10 +42,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-TICK_S, SHOW_S = 0.1, 0.5
+TICK_S = 0.1
+"""Interval at which the scheduler checks its timers, and the progress is updated."""
+
+SHOW_S = 0.5
+"""Interval at which the loop's state is sent to the node that shows it as a job."""
 
 FIRST_LINKS = 16
-"""A loop on a larger ring asks twice as many nodes each time that all are at work."""
+"""Number of nodes that a loop uses at first. It doubles whenever all their slots are busy."""
 
 SILENT_ROUNDS_MAX = 5
 """A silent node is dropped once the ring drops it, or after this many member lists."""
@@ -108,12 +112,14 @@ class LoopDriver:
         self._actions: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._members: list[Member] = []  # in ring order, from the place of the loop's id
         self._links: dict[Member, NodeLink] = {}
-        self._links_max, self._link_numbers = FIRST_LINKS, itertools.count(1)
+        self._links_max = FIRST_LINKS
+        self._link_numbers = itertools.count(1)
         self._lost: set[Member] = set()  # since the members were last listed
         self._silent_rounds: Counter[Member] = Counter()
         self._hosts: list[Member] = []  # the nodes that were asked to show the loop
         self._watch: RingWatch | None = None
-        self._ticked_s, self._shown_s = time.monotonic(), -math.inf
+        self._ticked_s = time.monotonic()
+        self._shown_s = -math.inf
         self._published = RunUpdate()
         self._ending: tuple[str, Failure | None] | None = None
         self._is_aborted = False
@@ -157,6 +163,7 @@ class LoopDriver:
         try:
             self._finish()
         finally:
+            # Other threads can be blocked on either queue, even if _finish() has failed.
             self.last_state.put(None)
             self.updates.put(ClusterError("the loop was closed"))
             self._session.loops.discard(self)
@@ -177,6 +184,7 @@ class LoopDriver:
         self._set_members(own if session.is_embedded else session.last_members)
 
     def _await_calls(self) -> None:
+        """Give running calls a moment to end, so that the next run does not pay for them again."""
         deadline_s = time.monotonic() + SETTLE_S_MAX
         self._scheduler.end_calls()
         while self._scheduler.has_calls_to_await and time.monotonic() < deadline_s:
@@ -186,14 +194,18 @@ class LoopDriver:
             self._run_actions()
 
     def _run_actions(self) -> None:
+        """Wait up to a tick for an action, and run those that are queued."""
         with suppress(Empty):
             self._actions.get(timeout=TICK_S)()
+            # The number is fixed first, so a steady flow of actions cannot hold up the orders.
             for _ in range(self._actions.qsize()):
                 self._actions.get_nowait()()
             self._actions.get_nowait()()  # fetching from the node in this process adds an action
 
     def _act(self) -> None:
-        scheduler, now_s = self._scheduler, time.monotonic()
+        """Do the periodic work that is due, send the scheduler's orders, and publish its state."""
+        scheduler = self._scheduler
+        now_s = time.monotonic()
         if now_s - self._ticked_s >= TICK_S:
             self._ticked_s = now_s
             self._tick(now_s)
@@ -221,7 +233,9 @@ class LoopDriver:
             scheduler.note_members(self._members)
 
     def _publish(self) -> None:
-        scheduler, ledger = self._scheduler, self._scheduler.ledger
+        """Send new outcomes and the scheduler's state to the user's thread."""
+        scheduler = self._scheduler
+        ledger = self._scheduler.ledger
         state = RunUpdate(
             batches_done=ledger.batches_added - len(ledger.batches),
             batches_wanted=scheduler.batches_wanted,
@@ -231,19 +245,24 @@ class LoopDriver:
             failure=ledger.failure,
             bytes_done=ledger.bytes_done,
         )
+        # Outcomes and failures always go out. Other changes wait until the queue is empty, or they
+        # would pile up while the body of the user's loop runs.
         if ledger.outcomes or (
             state != self._published and (ledger.is_failing or self.updates.empty())
         ):
             self.updates.put(state._replace(outcomes=ledger.outcomes))
-            self._published, ledger.outcomes = state, []
+            self._published = state
+            ledger.outcomes = []
 
     def _set_members(self, members: Sequence[Member]) -> None:
+        # The id is random, so different loops begin with different nodes of a large ring.
         place = identifier_of(self._identity.job_id)
         self._members = sorted(members, key=lambda member: distance(place, member.identifier))
         self._open_links()
 
     def _open_links(self) -> None:
-        session, kind = self._session, LocalLink if self._session.is_embedded else RemoteLink
+        session = self._session
+        kind = LocalLink if self._session.is_embedded else RemoteLink
         for member in self._members[: self._links_max]:
             if member not in self._links and member not in self._lost:
                 number = next(self._link_numbers)
@@ -255,6 +274,7 @@ class LoopDriver:
                     self._scheduler.note_capacity(member, capacity)
 
     def _on_members(self, members: Sequence[Member]) -> None:
+        """Take a new list of members: drop nodes that stay silent, and try lost ones again."""
         self._lost.clear()
         for member, link in [*self._links.items()]:
             self._silent_rounds[member] = self._silent_rounds[member] + 1 if link.is_silent else 0
@@ -269,16 +289,19 @@ class LoopDriver:
         if self._links.get(link.member) is link:
             self._session.loop_capacities[link.member] = capacity
             self._scheduler.note_capacity(link.member, capacity)
+            # Take the median, so that one distant node does not decide the size of all batches.
             times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
             self._scheduler.round_trip_s = times[len(times) // 2] if times else 0.0
 
     def _on_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
+        """Pass events to the scheduler, unless their link was dropped while they were queued."""
         if self._links.get(link.member) is link:
             for event in events:
                 if not isinstance(event, LinesPrinted):  # the link has shown those
                     self._scheduler.note_event(link.member, event)
 
     def _on_end(self, link: NodeLink, error: Exception) -> None:
+        """Handle a link's error. A loop survives the loss of a node, unless that is embedded."""
         if isinstance(error, LoopIsOver):
             self._abort(JobCancelledError(str(error)))
         elif self._session.is_embedded or not isinstance(error, ClusterError):
@@ -304,7 +327,7 @@ class LoopDriver:
         self._lost.add(member)
         self._session.loop_capacities.pop(member, None)
         self._scheduler.lose(member, reason)
-        self._shown_s = -math.inf
+        self._shown_s = -math.inf  # if that node showed the loop, another one takes over at once
 
     def _show(self, phase: str, failure: Failure | None) -> PastJob:
         """Send the loop's state to the nodes that show it, or else to the first that answers."""
@@ -329,6 +352,7 @@ class LoopDriver:
         self._end("failed", Failure(kind.__name__, str(error)))
 
     def _end(self, phase: str, failure: Failure | None) -> None:
+        # The first reason counts, since close() is also called after a success or a failure.
         self._ending = self._ending or (phase, failure or self._scheduler.ledger.failure)
 
     def _finish(self) -> None:
@@ -340,6 +364,8 @@ class LoopDriver:
         job = self._show(*self._ending)
         for link in self._links.values():
             link.close(ends_loop=True)
+        # The user's thread waits for the last state. With a cache, it gets that only when the
+        # answers are stored, so that the next run finds them.
         if not self._scheduler.has_cache:
             self.last_state.put(job)
         deadline_s = time.monotonic() + END_S_MAX

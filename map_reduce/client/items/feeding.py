@@ -16,14 +16,17 @@ from map_reduce.loops.ledger import OUTCOMES_BYTES, RESULT_BYTES, ItemOutcomes
 from map_reduce.messages.tally import BadRecord
 from map_reduce.util.size_meter import STRIDE_MAX, SizeMeter
 
-READ_BYTES_MAX, READ_S_MAX = 16 << 20, 0.3
-"""A batch is sized by the earlier items. It ends early if its own take this much memory or time."""
+READ_BYTES_MAX = 16 << 20
+"""Memory at which a read ends early. Its size was chosen by earlier items, which can be smaller."""
+
+READ_S_MAX = 0.3
+"""Time after which a read ends early, because the input has become slow."""
 
 SINGLE_ITEMS = 16
-"""If a loop starts singly, each of this many items is a batch."""
+"""Number of items that each get their own batch, if a loop starts singly."""
 
 COLLECTION_STRIDE_MAX = 1021
-"""Few items of a collection are measured, because they are in memory anyway."""
+"""Maximum distance between measured items of a collection, which is in memory anyway."""
 
 UNPICKLED_FACTOR = 4
 """Objects take about this many times the memory of their pickles."""
@@ -69,6 +72,7 @@ class LoopInput:
 
     def is_empty(self) -> bool:
         """Whether there is no item at all. Call this before the first :meth:`read`."""
+        # The item stays in the batch, so the next read returns it and counts it.
         self._batch = self.read(1)
         self.count = 0
         return not self._batch
@@ -84,16 +88,20 @@ class LoopInput:
 
     def read(self, size: int) -> list[Any]:
         """Return the next items; fewer than ``size`` at the end, or if they are large or slow."""
-        items, self._since_s = self._batch, time.monotonic()
+        items = self._batch
+        self._since_s = time.monotonic()
         try:
             self._fill(items, size)
         except Exception as error:  # noqa: BLE001  the user's iterable can raise anything
-            self.has_more, self.error = False, error
-        self._batch, self._since_s = [], math.inf
+            self.has_more = False
+            self.error = error
+        self._batch = []
+        self._since_s = math.inf
         self.count += len(items)
         return items
 
     def _fill(self, items: list[Any], size: int) -> None:
+        """Extend ``items`` up to ``size``. For speed, only one item of each stride is measured."""
         meter = SizeMeter(STRIDE_MAX if self.can_change else COLLECTION_STRIDE_MAX)
         while size - len(items) > meter.stride:
             if not self._take(items, meter.stride):
@@ -106,8 +114,11 @@ class LoopInput:
     def _take(self, items: list[Any], count: int) -> bool:
         """Append ``count`` items. Returns False if the input has ended, or the read was hurried."""
         end = len(items) + count
-        if self.can_change:  # compiled code takes the items, yet hurry() can stop it at any one
-            turns = self._turns = [self._items] * count
+        if self.can_change:
+            # map() takes the items without a loop in Python. It goes through a list, so hurry() can
+            # stop it after any item by clearing that list from another thread.
+            turns = [self._items] * count
+            self._turns = turns
             items += map(next, turns)
             if not turns:
                 return False
@@ -137,7 +148,9 @@ class LoopInput:
 
     def end_before(self, number: int, error: Exception) -> None:
         """Drop the items from this one on, because it cannot be sent."""
-        self.count, self.has_more, self.error = number, False, error
+        self.count = number
+        self.has_more = False
+        self.error = error
 
 
 class ReusedResults(NamedTuple):

@@ -53,11 +53,15 @@ PIECE_BYTES = 1 << 20
 """Data travels in pieces of this size. A message ends with the order that exceeds twice that."""
 
 HOLD_S = 10.0
+"""How long a node can hold a request for events while it has none (long polling)."""
 
-TIMEOUT_S_MIN, TIMEOUT_S_MAX = 5.0, 120.0
-"""For each request. The time doubles after each failure, since the network can be slow."""
+TIMEOUT_S_MIN = 5.0
+"""First timeout of a request. It doubles each time it expires, since the network can be slow."""
+
+TIMEOUT_S_MAX = 120.0
 
 RETRY_S = 0.2
+"""Pause before a request to a silent node is repeated."""
 
 _Reply = TypeVar("_Reply", bound=Message)
 _Outcome = TypeVar("_Outcome")
@@ -115,7 +119,8 @@ class NodeLink:
     ) -> None:
         self.member = member
         self.is_silent = False
-        self.round_trip_s = self.reached_s = 0.0
+        self.round_trip_s = 0.0
+        self.reached_s = 0.0
         self._session = session
         self._job_id = job_id
         self._number = number
@@ -124,7 +129,10 @@ class NodeLink:
         self._queue: deque[LoopOrder | SharedBytes] = deque()
         self._states: deque[ShowLoop] = deque(maxlen=1)
         self._data_sent: set[str] = set()
-        self._ordered = self._received = 0
+        # Requests carry these counts, which makes it safe to repeat them: the node executes each
+        # message once, and keeps each event until a request confirms it.
+        self._ordered = 0
+        self._received = 0
 
     def queue(self, order: LoopOrder) -> None:
         """Add an order, after the data that it needs. :meth:`flush` sends it."""
@@ -139,6 +147,7 @@ class NodeLink:
         self._states.append(state)
 
     def drop_unused_data(self) -> None:
+        """Tell the node to delete the data that the script no longer holds."""
         for name in [name for name in self._data_sent if name not in self._data]:
             self._data_sent.remove(name)
             self._queue.append(DropData(name))
@@ -174,6 +183,7 @@ class NodeLink:
         return False
 
     def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
+        """Send a request, and return its reply. Raises Refused if that is not of this kind."""
         reply = self._send(message)
         self.is_silent = False
         if isinstance(reply, kind):
@@ -188,10 +198,11 @@ class NodeLink:
         return self._session.peers.send(self.member.address, message)
 
     def _take_orders(self) -> Iterator[LoopOrder]:
+        """Empty the queues, the loop's state first. Data becomes orders that carry its pieces."""
         while True:
             try:
                 order = (self._states or self._queue).popleft()
-            except IndexError:
+            except IndexError:  # a check beforehand would race with close() in another thread
                 return
             if not isinstance(order, SharedBytes):
                 yield order
@@ -215,6 +226,7 @@ class NodeLink:
         asked_s = time.monotonic()
         capacity = self._ask(message, LoopCapacity)
         taken_s = time.monotonic() - asked_s
+        # The shortest time is closest to the latency. Longer ones include transfers and retries.
         self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
         self.reached_s = asked_s
         self._ordered += 1
@@ -265,7 +277,7 @@ class NodeLink:
 class LocalLink(NodeLink):
     """The link to the node in this process. It needs no thread of its own."""
 
-    _piece_bytes = AMOUNT_MAX
+    _piece_bytes = AMOUNT_MAX  # within a process, cutting data into pieces would only copy it
 
     def open(self) -> None:
         self._wake = partial(self._listener.call_soon, partial(self._try, self._receive))
@@ -297,7 +309,8 @@ class RemoteLink(NodeLink):
     request for as long as the node is silent, since only the loop can decide to drop it."""
 
     def open(self) -> None:
-        self._has_orders, self._closed = threading.Event(), threading.Event()
+        self._has_orders = threading.Event()
+        self._closed = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="map-reduce-link", daemon=True)
             for work in (self._send_all, self._receive_all)
@@ -329,7 +342,7 @@ class RemoteLink(NodeLink):
         while True:
             try:
                 return self._session.peers.send(self.member.address, message, timeout_s)
-            except (NotListening, NotTrusted):
+            except (NotListening, NotTrusted):  # unlike silence, these are definite answers
                 raise
             except Unreachable as error:
                 self.is_silent = True
@@ -340,21 +353,26 @@ class RemoteLink(NodeLink):
     def _send_all(self) -> None:
         while self._queue or not self._closed.is_set():
             self._has_orders.wait()
+            # Clear the flag before taking the orders, so that a later order sets it again.
             self._has_orders.clear()
-            orders, size_bytes = [], 0
+            orders = []
+            size_bytes = 0
             for order in self._take_orders():
                 orders.append(order)
                 data = order.data if isinstance(order, PutData) else msgspec.msgpack.encode(order)
                 size_bytes += len(data)
                 if size_bytes > 2 * PIECE_BYTES:
                     self._order(orders)
-                    orders, size_bytes = [], 0
+                    orders = []
+                    size_bytes = 0
+            # The first message goes even without orders, because its reply has the node's slots.
             if orders or not (self._ordered or self._closed.is_set()):
                 self._order(orders)
 
     def _receive_all(self) -> None:
         attend = AttendLoop(self._job_id, self._number, CUT_OFF_S_MAX)
-        attendance, is_first = Attendance(self._session.peers, self.member, attend), True
+        attendance = Attendance(self._session.peers, self.member, attend)
+        is_first = True
         try:
             while not self._closed.is_set():
                 # If there is no connection to attend with, a quick request leaves one.
@@ -373,7 +391,8 @@ class RemoteLink(NodeLink):
 
 def _list_needs(order: LoopOrder) -> list[str]:
     """Return the names of the data that an order refers to."""
-    refs, splits = [], []
+    refs = []
+    splits = []
     if isinstance(order, FeedLane):
         splits = [item.split for item in order.items]
     elif isinstance(order, StartAttempt):

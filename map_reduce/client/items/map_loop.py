@@ -21,8 +21,10 @@ from map_reduce.system import signals
 from map_reduce.util.user_warnings import prepare_warning
 
 WAITING_BYTES_MAX = 256 << 20
-"""While results of this size wait, for a slow loop or for a slow item before them, no items are
-added, and only items before these results are started."""
+"""Maximum size of the results that wait for a slow reader, or for a slow item before them.
+
+At this size no items are added, and only items before these results are started.
+"""
 
 TAKEN_BYTES_MIN = 1 << 20
 """The run learns of consumed results in portions of this size, or sooner if memory is low."""
@@ -73,9 +75,11 @@ class MapLoop:
         skip = job.options.skip
         self._skips = None if skip is None else SkipLimit(skip, items.length)
         self._waiting: dict[int, Outcomes] = {}  # by the numbers of their first items
-        self._waiting_bytes = self._items_done = 0
+        self._waiting_bytes = 0
+        self._items_done = 0
         self._taken: list[int] = []  # the first items of outcomes that the run still counts
-        self._taken_bytes = self._items_fed = 0
+        self._taken_bytes = 0
+        self._items_fed = 0
         self._warn_of_input: Callable[[], None] | None = None
 
     def results(self, ordered: bool) -> Iterator[Any]:
@@ -111,18 +115,25 @@ class MapLoop:
         self._run.watch(self._check_input)
 
     def _check_input(self) -> None:
-        """This runs in the run's thread, because the loop's own one may be blocked in the input."""
+        """Cut a slow read short, and warn once if the input holds up results or earlier items.
+
+        This runs in the driver's thread, because the user's thread can be blocked in the input.
+        """
         items = self._input
         items.hurry()
         is_blocking = self._run.has_outcomes or items.count_so_far > self._items_fed
         if is_blocking and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
-            warn, self._warn_of_input = self._warn_of_input, None
+            warn = self._warn_of_input
+            self._warn_of_input = None
             warn()
 
     def _yield_results(self, ordered: bool) -> Iterator[Any]:
-        items, run, skips, waiting = self._input, self._run, self._skips, self._waiting
+        items = self._input
+        run = self._run
+        skips = self._skips
+        waiting = self._waiting
         has_default = self._default is not ...
-        wanted = 0
+        wanted = 0  # the number of the next item in order
         while items.has_more or self._items_done < items.count:
             self._advance()
             while waiting and (wanted in waiting or not ordered):
@@ -131,10 +142,13 @@ class MapLoop:
                 self._note_taken(outcomes)
                 self._bar.make_room()
                 if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
+                    # Too many items were skipped. As in a plain loop, the results before the error
+                    # still come out.
                     yield from self._list_results(outcomes)[:count]
                     raise run.fail(skips.describe())
                 yield from self._list_results(outcomes)
         if skips is not None and items.error is None:
+            # The length of an iterator is known only here, and a limit can be a share of it.
             skips.length = items.count
             if skips.is_exceeded:
                 raise run.fail(skips.describe())
@@ -149,22 +163,27 @@ class MapLoop:
 
     def _report_taken(self) -> None:
         self._run.note_taken(self._taken)
-        self._taken, self._taken_bytes = [], 0
+        self._taken = []
+        self._taken_bytes = 0
 
     def _list_results(self, outcomes: Outcomes) -> list[Any]:
         if isinstance(outcomes, ReusedResults):
             return outcomes.values
         results = self._run.unpickle(outcomes)
         if self._default is not ...:
+            # The numbers rise, so all earlier positions are filled before each insertion.
             for number in outcomes.left_out:
                 results.insert(number - outcomes.first, self._default)
         return results
 
     def _advance(self) -> None:
         """Add items, and wait for outcomes."""
+        # The ledger counts taken results until they are reported. It could hold back the very task
+        # for which this thread is about to wait.
         if self._taken and self._waiting_bytes + self._taken_bytes >= WAITING_BYTES_MAX:
             self._report_taken()
-        run, timeout_s = self._run, self._feed()
+        run = self._run
+        timeout_s = self._feed()
         expects_update = self._items_done < self._input.count or self._input.is_awaited
         if expects_update or run.latest.is_failing or timeout_s == 0:
             for outcomes in run.receive(timeout_s):
@@ -176,9 +195,11 @@ class MapLoop:
         """Add items while there is capacity. Returns the timeout for the next outcomes."""
         deadline_s = time.monotonic() + FEED_S_MAX
         while self._has_capacity():
-            start_s, done = time.monotonic(), self._items_done
+            start_s = time.monotonic()
+            done = self._items_done
             self._keep(self._feeder.feed())
             self._items_fed = self._input.count
+            # Results that needed no worker, such as cached ones, can be yielded at once.
             if self._items_done > done:
                 return 0.0
             if (taken_s := time.monotonic() - start_s) > BATCH_S_MIN and self._has_capacity():

@@ -42,7 +42,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import one_run, warnings_so_far
 
 REPEATED_BYTES_MIN = 1 << 20
-"""A smaller array travels with each batch."""
+"""Minimum size of a repeated array that is sent only once. Smaller ones go with each batch."""
 
 
 def map_items(
@@ -65,12 +65,17 @@ def map_items(
     options = arguments.check_pipeline_options(without_time_limit(options))
     has_default = default is not ...
     if has_default and options.skip is None:
+        # A failed item is skipped, and the loop puts the default in its place.
         options = replace(options, on_bad_record=Skip(share=1.0))
     # Chunks in the cache would keep a failure, but the next run has to call that item again.
     is_managed = has_default and bool(options.cache)
     policy = arguments.choose_step_policy("map", function, **limits, is_managed=is_managed)
+    # A lane gets its items while it runs, but no message reaches a running attempt on an engine.
     has_calls_on_engine = policy is not None and context.session.uses_engine
-    if has_calls_on_engine or (policy is None and (options.cache or maps.is_ready_made(function))):
+    needs_jobs = has_calls_on_engine or (
+        policy is None and (options.cache or maps.is_ready_made(function))
+    )
+    if needs_jobs:
         if read_in_thread:
             raise ConfigError(_describe_thread_refusal(name, function, has_calls_on_engine))
         from map_reduce.client.items import windows
@@ -87,25 +92,32 @@ def map_items(
         from map_reduce.client.pipeline.placing import create_first_seeder
 
         loop.seeder = create_first_seeder(options.seed, name)
+    # No master runs this job. It carries the function and the options, so that a loop can use the
+    # code that pickles and replays jobs.
     job = Job(loop, loop, None, name, options)
-    given = (ThreadedInput if read_in_thread else LoopInput)(
+    input_class = ThreadedInput if read_in_thread else LoopInput
+    given = input_class(
         stable_items(*iterables, read=read_ahead if options.cache or dedupes else iter),
         length,
         start_singly=_must_start_singly(iterables, length),
         can_change=not all(map(keeps_its_items, iterables)),
     )
     given.on_end = watch_for_loss(name, iterables)
+    # The run starts when the first result is requested, and only if there is an item.
     start = partial(_start, context.session, job, loop, policy, given, default)
     return map_loop.MapLoop(context, job, given, start, default).results(ordered)
 
 
 def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engine: bool) -> str:
     if is_on_engine:
-        reason, remedy = "call limits on Dask, Ray or Spark", "use a map-reduce cluster"
+        reason = "call limits on Dask, Ray or Spark"
+        remedy = "use a map-reduce cluster"
     elif maps.is_ready_made(function):
-        reason, remedy = "a ready-made map", "pass your own function"
+        reason = "a ready-made map"
+        remedy = "pass your own function"
     else:
-        reason, remedy = "the cache but no call limits", "add a limit such as retry=1"
+        reason = "the cache but no call limits"
+        remedy = "add a limit such as retry=1"
     return (
         f"{name}: read_in_thread=True does not work with {reason}, because such a loop runs as "
         f"jobs, which need their items before they start. Remove the argument, or {remedy}"
@@ -113,8 +125,11 @@ def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engi
 
 
 def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
-    """Whether batches could change the first results. The calls of a batch share an object that is
-    in several of its items or results."""
+    """Whether each of the first items needs a batch of its own.
+
+    A batch is one pickle, so its calls share an object that is in several of its items or results.
+    A long collection that begins with plain values, such as numbers, goes in batches at once.
+    """
     if length is None or length <= SINGLE_ITEMS + 1 or not all(map(keeps_its_items, iterables)):
         return True
     first = chain.from_iterable(islice(iterable, SINGLE_ITEMS) for iterable in iterables)
@@ -138,6 +153,7 @@ def _start(
     items: LoopInput,
     default: Any,
 ) -> map_loop.StartedRun:
+    """Pickle the function, and start a run with the feeder for batches or for lanes."""
     session.check_usable()
     if not job.options.cache:  # with the cache, no item may need a worker
         session.expect_work(items.length)  # workers start while the function is pickled
@@ -147,6 +163,7 @@ def _start(
         try:
             code, avoided = pickle_code(session, job, loop.function, _find_packages(items.peek()))
         except FunctionError:
+            # If the function itself is the cause, raise an error that names its step.
             check_picklable(partial(loop.function), f"the function of {loop.label.text}")
             raise
         cache = None
@@ -187,13 +204,17 @@ def _take_repeated_arrays(
 ) -> tuple[list[Iterable[Any]], dict[int, Any]]:
     """Return the iterables without the large arrays of ``itertools.repeat``, and these arrays by
     their places. They travel once, with the function."""
-    others, arrays = list(iterables), {}
+    others = list(iterables)
+    arrays = {}
     array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
     for place, iterable in enumerate(iterables):
         if type(iterable) is repeat:
             for value in islice(iterable, 1):
+                # Put the value back, because repeat(value, n) has counted it.
                 others[place] = chain([value], iterable)
                 is_plain = type(value) is array_type and not value.dtype.hasobject
                 if is_plain and value.nbytes >= REPEATED_BYTES_MIN:
-                    arrays[place], others[place] = value, ("<array>" for _ in others[place])
+                    # A placeholder remains for each repetition, so the input keeps its length.
+                    arrays[place] = value
+                    others[place] = ("<array>" for _ in others[place])
     return others, arrays

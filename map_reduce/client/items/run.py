@@ -41,11 +41,14 @@ from map_reduce.shipping.items import pickle_items, unpickle_next
 from map_reduce.system.names import user_name
 
 NEW_ARGUMENT_BYTES_MIN = 8 << 20
-"""A smaller array that appears during a loop is not kept until a second batch needs it. If each
-call has its own array, keeping them would cost more round trips than sending them."""
+"""Minimum size at which nodes keep an array that first appears during a loop.
+
+A smaller one is kept once a second batch needs it. If each call has its own array, keeping them
+would cost more round trips than sending them.
+"""
 
 INLINE_BYTES_MAX = 4 << 10
-"""A larger batch is a file on its node, which all attempts at its items read."""
+"""Maximum size of a batch inside an order. A larger one is a file, which its attempts share."""
 
 AHEAD_BYTES_MAX = 128 << 20
 """Items in flight exceed this size only if they are needed to keep the workers busy."""
@@ -103,15 +106,20 @@ class LoopRun:
         self.last_state: PastJob | None = None
         self._session = session
         self._job = job
-        self._batches_added = self._bytes_added = self._outcomes_received = 0
+        self._batches_added = 0
+        self._bytes_added = 0
+        self._outcomes_received = 0
         self._concurrency = 0 if limits is None else limits.concurrency
         self._error: BaseException | None = None
+        # The references are weak: batches keep their data alive until they are done. When an entry
+        # disappears, the links tell their nodes to delete it.
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
         rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
         if prints_here:
             session.plain_loops.add(self.id)
             rules = replace(rules, sends_lines=not session.is_embedded)
+        # A node in this process cannot be cut off, so its share of the limits need not expire.
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
         settings = LoopSettings(
             job_id=self.id,
@@ -130,7 +138,8 @@ class LoopRun:
 
             termination.keep_answers_at_sigterm(session)
         self.latest = RunUpdate(batches_wanted=self._scheduler.batches_wanted)
-        owner, title = session.certificate_name or user_name(), make_title(job.name, ())
+        owner = session.certificate_name or user_name()
+        title = make_title(job.name, ())
         assert isinstance(job.map, LoopFunction)
         step = job.map.label.text.removeprefix("step 1, ")
         identity = LoopIdentity(self.id, job.name, title, owner, time.time(), length, step)
@@ -222,8 +231,10 @@ class LoopRun:
         item_s: float = 0.0,
         tokens: ObjectTokens = (),
     ) -> None:
+        """Hand each chunk to the scheduler as a batch, with the data that it has to keep alive."""
         functions, side_inputs = needs.refer(self.id)
-        common, batches = (needs.code, *needs.shared), []
+        common = (needs.code, *needs.shared)
+        batches = []
         for shared in common:
             if shared.give is None and not self._session.is_embedded:
                 self._offer(shared, is_code=shared is needs.code)
@@ -234,7 +245,8 @@ class LoopRun:
             if len(chunk.data) > INLINE_BYTES_MAX:
                 own = SharedBytes(chunk.data)
                 self._data[own.name] = own
-                split, data = chunk.in_block(own.refer(self.id)), (*common, own)
+                split = chunk.in_block(own.refer(self.id))
+                data = (*common, own)
             batches.append(LoopBatch(split, functions, side_inputs, item_s, data, digest, tokens))
             self.items_added += chunk.count
             self._bytes_added += len(chunk.data)
@@ -244,7 +256,8 @@ class LoopRun:
     def _offer(self, shared: SharedBytes, *, is_code: bool) -> None:
         """Let the nodes keep large data, and pass it on to each other."""
         is_new_argument = self._batches_added and not is_code and shared.name not in self._data
-        if len(shared.data) >= (NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN):
+        kept_bytes_min = NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN
+        if len(shared.data) >= (kept_bytes_min):
             shared.give = self._session.uploads.offer(shared.data, are_functions=is_code)
 
     def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:
@@ -260,6 +273,8 @@ class LoopRun:
             raise self._error
         outcomes: list[ItemOutcomes] = []
         updates = self._driver.updates
+        # Wait for one update, and then empty the queue. An error is kept for the next call, so that
+        # the caller first gets the outcomes before it.
         with suppress(Empty):
             latest = self._await_update(timeout_s)
             while not isinstance(latest, BaseException):
@@ -272,8 +287,11 @@ class LoopRun:
         return outcomes
 
     def _await_update(self, timeout_s: float | None) -> RunUpdate | BaseException | None:
-        """Without worker processes, make the next call meanwhile, unless an outcome waits. The
-        scheduler orders one attempt at a time, so no call is made before its result is wanted."""
+        """Return the driver's next update. Raises Empty after the timeout.
+
+        In inline mode, make the next call meanwhile, unless an outcome waits. The scheduler orders
+        one attempt at a time, so no call is made before its result is wanted.
+        """
         updates = self._driver.updates
         if (pool := self._session.inline) is None:
             return updates.get(timeout=timeout_s)

@@ -95,6 +95,7 @@ def compile_plan(
         last = with_earlier_runs(last, get_items)
     if runs:
         warn_of_changed_variables(last)
+    # make(reason) returns the stable plan, and make("") the tuned one.
     make = partial(_run_passes, last, action, output, operations, runner, options)
     if not options.cache:
         return make("")
@@ -112,11 +113,14 @@ def compile_plan(
     reads_head = has_limit and find_head(usual.plan.stages) == 0
     if reads_head or not only_compute:  # the beginning of an input is read without entries
         return usual
+    # An earlier run can have stored its work under the keys of the other plan
+    # (docs/decisions/0058-the-cache-has-two-plans.md).
     with no_warnings():  # the run gives them
         other = make("" if reason else "the entries that the cache has")
         stable, tuned = (usual, other) if reason else (other, usual)
         if stable.plan == tuned.plan and not any(source.unread for source in tuned.sources):
             return usual
+        # Measuring the reuse would read the source, which can use it up.
         if find_unknown_source(stable) is not None:
             return stable
         measure = partial(_measure_reuse, costly=costly, runner=runner, options=options)
@@ -136,17 +140,21 @@ def _run_passes(
     stable_for: str,
 ) -> Planned:
     """Run the passes from pruning on. ``stable_for`` is the reason for a stable plan, or ""."""
-    is_cached, is_stable = bool(options.cache), bool(stable_for)
+    is_cached = bool(options.cache)
+    is_stable = bool(stable_for)
     if is_cached and not is_stable:
+        # The tuned plan is that of a run without a cache, so the passes must not see the option.
         options = replace(options, cache=False)
     skips = options.skip is not None
     reads_table = any(one.is_table for one in steps.list_sources(steps.in_running_order(last)))
+    # Whether a row can still be skipped after a stage has stored it.
     can_skip_late = skips
     if skips and reads_table and not is_stable:
         from map_reduce.client.pipeline.safe_steps import are_stored_rows_safe
 
         can_skip_late = not are_stored_rows_safe(last, None if operations else output)
     has_default = any(plan.has_default(one.item_operation) for one in steps.in_running_order(last))
+    # The reason why stored rows keep all their columns, or "" if they can be pruned.
     whole_for = stable_for or (_BAD_RECORDS if can_skip_late or has_default else "")
     shows_items = not isinstance(output, plan.CountItems)
     pruned = last
@@ -216,6 +224,7 @@ def _explain_stable_options(options: Options) -> str:
 def _measure_reuse(
     planned: Planned, costly: list[steps.Step], runner: PipelineRunner, options: Options
 ) -> _PlanReuse:
+    """Return how much of a plan the cache has, without running it."""
     cache = runner.open_cache(planned, options)
     shares, stages = cache.measure_reuse(runner.session.capacity()[0])
     names = tuple(f"{step.name} at {step.place}" for step in costly)

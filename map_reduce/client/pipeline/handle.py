@@ -86,6 +86,7 @@ class PipelineHandle(JobControl, Generic[T]):
         if self._results is not None:
             return iter(self._results)
         parts = self._stream_parts(timeout_s, ordered)
+        # Take the first part here, so that this call waits and raises, and not the first next().
         return self._stream(chain([*islice(parts, 1)], parts))
 
     def count(self, timeout_s: float | None = None) -> int:
@@ -274,12 +275,15 @@ class PipelineHandle(JobControl, Generic[T]):
         self, timeout_s: float | None, ordered: bool, bar: ProgressBar | None = None
     ) -> Iterator[OutputPart]:
         """Yield each part once, as soon as it is ready. Raises the job's error in its place."""
-        position, order = StreamPosition(), PartOrder(ordered=ordered)
+        position = StreamPosition()
+        order = PartOrder(ordered=ordered)
         with nullcontext(bar) if bar else self._monitor.new_bar() as bar:
             while not self._monitor.is_released:
                 with self._waiting(timeout_s) as start_s:
                     status = self._monitor.wait_for_news(start_s, timeout_s, bar, position=position)
                 bar.make_room()
+                # The parts that were ready before a failure still come out. _await_items() below
+                # raises the error.
                 if status.failure is not None:
                     yield from order.add(self._reader.parts(status))
                 if status.progress.phase in ENDED:
@@ -303,6 +307,7 @@ class PipelineHandle(JobControl, Generic[T]):
     def _read_batches(self, parts: Iterable[OutputPart]) -> Iterator[Iterable[Any]]:
         for part in parts:
             for keys, values in read_part_lists(part, self._session, self.id):
+                # If a part has keys, as after a reduce, its items are pairs.
                 yield zip(keys, values, strict=True) if keys else values
 
     def _preview(self, status: JobStatus) -> Iterable[Any]:

@@ -44,10 +44,10 @@ from map_reduce.execution.step_failures import BorderLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 
 FUSED_MAX = 100
-"""Fused operations call one another, so a stage is cut after this many."""
+"""Maximum number of fused operations. They call one another, so each deepens the stack."""
 
 BEST_ITEMS_MAX = 100_000
-"""Up to this many first items are held in memory, by a task of a sort or by the script."""
+"""Maximum number of first items that a task of a sort, or the script, holds in memory."""
 
 STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
 """The steps whose first items do not depend on the rest of their input."""
@@ -108,6 +108,8 @@ def plan_pipeline(
 
 
 class _Planner(StageBuilder):
+    """Plans all steps when it is created. :meth:`finish` adds the action."""
+
     def __init__(
         self,
         last: steps.Step,
@@ -133,9 +135,13 @@ class _Planner(StageBuilder):
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
-            if consumers[step] > 1 or any(len(feed.operations) >= FUSED_MAX for feed in flow.feeds):
+            is_shared = consumers[step] > 1
+            if is_shared or any(len(feed.operations) >= FUSED_MAX for feed in flow.feeds):
+                # Later steps must not run in the reduce tasks of a group, because all branches
+                # would then get their output.
                 flow = self.store(flow)._replace(is_fresh_group=False)
             elif _has_calls(flow) and not (step is last and isinstance(output, plan.StoreItems)):
+                # Store the answers, so that a failure in a later step repeats no call.
                 flow = self.store(flow)
             flows[step] = flow
         self._flow = flows[last]
@@ -145,6 +151,7 @@ class _Planner(StageBuilder):
     ) -> Planned:
         flow = self._flow
         if flow.is_fresh_group and isinstance(output, plan.CountItems):
+            # Only the number of items is needed, so the reduce tasks need not store their contents.
             flow = self._add_to_group(flow, action, plan.MapItems(plan.drop_contents))
         is_result = isinstance(output, plan.StoreItems) and self._is_last_output(flow)
         if not is_result:
@@ -160,10 +167,12 @@ class _Planner(StageBuilder):
         return isinstance(self.stages[-1].output, plan.Shuffle)
 
     def _plan_step(self, step: steps.Step, inputs: list[Flow]) -> Flow:
+        """Return the flow of a step's items, and add the stages that have to end before it."""
         if isinstance(step, steps.ReadStep):
             self._steps_so_far += step.replaces
             numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
             return Flow(tuple(Feed(StageInput(source=number)) for number in numbers))
+        # Messages name steps by number, so only the steps that the user wrote are counted.
         if step.name != steps.HELPER:
             self._steps_so_far += not step.is_part
             self.numbers[step] = self._steps_so_far
@@ -176,6 +185,7 @@ class _Planner(StageBuilder):
             case steps.RebalanceStep():
                 return self._plan_rebalance(step, flow)
             case steps.LimitStep():
+                # No task knows how many items the others have, so each stores up to the limit.
                 flow = self.cut(flow, step, plan.StoreItems(limit=step.count))
                 return self.add(flow, step, plan.KeepFirst(step.count))
             case steps.GroupStep():
@@ -188,6 +198,7 @@ class _Planner(StageBuilder):
             case steps.ReduceStep():
                 return self.cut(flow, step, plan.ReduceGroups(step.reduce, step.combine))
             case steps.DistinctStep():
+                # The form is a part of cache keys, so the stable plan keeps the released one.
                 keying = plan.KeyItems(step.key, "distinct" if self.is_stable else "unique")
                 flow = self.add(flow, step, keying)
                 return self.cut(flow, step, plan.FirstOfGroups())
@@ -226,6 +237,7 @@ class _Planner(StageBuilder):
         if isinstance(operation, plan.CallItems):
             return self.add(self._store_for_calls(flow, step, operation), step, operation)
         if isinstance(operation, plan.PlaceByPosition | plan.NumberBatches):
+            # These operations need each item's position, which is known once all are stored.
             flow = self.add_stage(flow._replace(names=(*flow.names, step.name)), plan.StoreItems())
         if isinstance(operation, plan.SampleItems):
             operation = replace(operation, depth=flow.samples)
@@ -242,6 +254,8 @@ class _Planner(StageBuilder):
             stored = self.store(batches._replace(names=names))
             if not self.is_stable or call.batch_size == 1:
                 return stored
+            # Cut the batches again by their content, so that one new item does not shift all later
+            # batches, whose cached answers would then be useless.
             helper = steps.Step(steps.HELPER, step.place, ())
             recut = self.add(stored, helper, plan.RecutBatches(call.batch_size))
             return self.add_stage(recut._replace(names=names[-1:]), plan.StoreItems())
@@ -262,11 +276,13 @@ class _Planner(StageBuilder):
         return flow._replace(is_fresh_group=len(operations) < FUSED_MAX)
 
     def _plan_sort_of_best(self, step: steps.SortStep, flow: Flow, count: int) -> Flow:
+        """Plan a sort before a limit: each task passes on only its ``count`` best items."""
         flow = self.add(flow, step, plan.KeyItems(step.key, "top"))
         flow = self.cut(flow, step, plan.StoreBest(count, step.reverse), f"best of {step.name}")
         return self.add(self._plan_sort(step, flow, 0), step, plan.MapItems(plan.drop_key))
 
     def _plan_sort(self, step: steps.SortStep, flow: Flow, key: plan.ItemKey) -> Flow:
+        """Plan two stages: one stores and samples the keys, and one shuffles them by ranges."""
         flow = self.add(flow, step, plan.KeyItems(key, "sort"))
         flow = self.cut(flow, step, plan.StorePairs(), f"keys of {step.name}")
         self.pack_last_stage(True)

@@ -90,6 +90,7 @@ class PipelineRunner:
             return datasets[-1]
 
         source = PipelineSource(data, store_and_note, has_cluster=not self.session.is_embedded)
+        # The finalizer holds only the list. A reference to the source would keep that alive.
         weakref.finalize(source, release_in_a_thread, datasets).atexit = False
         return source
 
@@ -103,7 +104,8 @@ class PipelineRunner:
         with contextlib.ExitStack() as pins:
             for source in sources:  # before they are waited for
                 _pin(source.stored, pins)
-            skips, for_cache = options.skip is not None, bool(options.cache)
+            skips = options.skip is not None
+            for_cache = bool(options.cache)
             inputs = [source.describe(skips, names, for_cache) for source in sources]
             stored = [source.stored for source in sources if source.stored is not None]
             name = name or name_plan(planned.plan, sources[0].name)
@@ -117,6 +119,7 @@ class PipelineRunner:
             if options.divide_by_time:
                 shared_stages = STAGES_MAX
             elif shared_stages and keeps_state(plan, counts_per_worker=True):
+                # Dividing tasks by time would change which items see the same state.
                 shared_stages = 0
             # Entries and bad records are counted in record batches.
             if not (for_cache or skips):
@@ -126,6 +129,8 @@ class PipelineRunner:
             )
             # The workers of an engine give no partitions back.
             can_widen = shared_stages > 0 and has_free_parts and not self.session.uses_engine
+            # Beginning with few tasks is safe only if these can be divided when they prove long
+            # (docs/decisions/0065-small-work-begins-small.md).
             begins_small = can_widen and can_begin_small(plan, options)
             return self.submit(
                 plan,
@@ -166,7 +171,8 @@ class PipelineRunner:
     def open_cache(self, planned: Planned, options: Options) -> PipelineCache:
         """Return the cache as a run would see it. Raises as :meth:`start`."""
         self.session.check_usable()
-        plan, sources = planned.plan, cast("Sequence[PipelineSource]", planned.sources)
+        plan = planned.plan
+        sources = cast("Sequence[PipelineSource]", planned.sources)
         from map_reduce.client.cache import reuse
 
         names: dict[str, str] = {}
@@ -175,7 +181,8 @@ class PipelineRunner:
             for number, source in enumerate(sources)
         ]
         plan, inputs = recognise_plan(self.session, plan, inputs)
-        name, source_names = name_plan(plan, sources[0].name), [source.name for source in sources]
+        name = name_plan(plan, sources[0].name)
+        source_names = [source.name for source in sources]
         return reuse.PipelineCache(self.session, plan, inputs, source_names, options, name)
 
     def submit(
@@ -239,8 +246,10 @@ class PipelineRunner:
                     _warn_of_unused_versions(plan)
                 submitted = submit(self.session, job, inputs, *self.session.capacity(), stages)
             except FunctionError:
+                # The plan is pickled as a whole, so this error does not name the step.
                 _name_unpicklable_step(plan)
                 raise
+            # The job is submitted, so its inputs stay pinned. The handle lets them go.
             pins.pop_all()
         if staging is not None:  # the copy for replay must not have the credentials of a store
             program = PipelineProgram(plan)
@@ -286,12 +295,14 @@ def _shown_source(name: str) -> str:
 
 
 def _pin(data: StoredInput | None, pins: contextlib.ExitStack) -> None:
+    """Keep stored data from being released until ``pins`` is closed."""
     if data is not None:
         data.hold()
         pins.callback(data.let_go)
 
 
 def _with_quick_start(data: Any) -> Any:
+    """Let the first items of a list go singly, so that a stream soon has its first results."""
     return replace(data, begins_singly=True) if isinstance(data, ItemInput) else data
 
 
@@ -319,6 +330,10 @@ def _name_unpicklable_step(plan: PipelinePlan) -> None:
 
 
 def release_in_a_thread(inputs: Sequence[StoredInput]) -> None:
-    """Any thread can run the garbage collector, even one of the node's own."""
+    """Release stored inputs without waiting.
+
+    A finalizer calls this. Any thread can run the garbage collector, even one of the node's own,
+    which must not wait for the node.
+    """
     for data in inputs:
         threading.Thread(target=data.release, name="map-reduce-release").start()

@@ -22,7 +22,7 @@ from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.util.size_meter import SizeMeter
 
 PICKLED_BYTES_MAX = 8 << 20
-"""An attempt begins no further item once its pickled results exceed this."""
+"""Size of its pickled results above which an attempt begins no further item."""
 
 UNPICKLED_BYTES_MAX = 32 << 20
 """The same for the estimated memory of the results that are not pickled yet."""
@@ -34,7 +34,8 @@ def select_for_batch(loop: LoopFunction, tracker: ProgressTracker) -> LoadedFunc
         tracker.note = partial(_note_with_label, tracker.note, loop.label)
     function = loop.function if loop.seeder is None else partial(_call_seeded, loop, tracker)
     limit = _ResultLimit(tracker)
-    mapper, writer = _ItemMap(function, loop.label, limit), partial(_LimitedWriter, limit)
+    mapper = _ItemMap(function, loop.label, limit)
+    writer = partial(_LimitedWriter, limit)
     return LoadedFunctions(mapper, reducers.first, None, step=loop.label, open_writer=writer)
 
 
@@ -63,6 +64,8 @@ class _ResultLimit:
 
 
 class _LimitedWriter(ItemWriter):
+    """A writer that reports the size of the pickled results to a :class:`_ResultLimit`."""
+
     def __init__(self, limit: _ResultLimit, path: Path, digests: bool) -> None:
         super().__init__(path, digests=digests)
         self._limit = limit
@@ -87,18 +90,22 @@ class _ItemMap(PerTask):
         return TaskFunction(lambda _, item: self._map((), [item]), no_final_pairs, self._map)
 
     def _map(self, keys: Iterable[Any], items: Iterable[Any]) -> Iterator[tuple[None, Any]]:
-        function, countdown = self._function, self._countdown
+        function = self._function
+        countdown = self._countdown
         for item in items:
             try:
                 result = function(item)
             except BaseException as error:
                 raise StepFailure(self._label, item, error) from error
+            # Measuring each result would slow quick calls down. At zero, measure() takes a sample
+            # and returns the distance to the next one.
             countdown = countdown - 1 or self._limit.measure(result)
             yield None, result
         self._countdown = countdown
 
 
 def _call_seeded(loop: LoopFunction, tracker: ProgressTracker, item: Any) -> Any:
+    """Call the function with a seed from the item's number, which no batch size changes."""
     assert loop.seeder is not None
     loop.seeder.prepare(loop.function, place_of_item(tracker.locate()[2]))
     return loop.function(item)

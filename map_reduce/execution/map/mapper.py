@@ -45,15 +45,23 @@ from map_reduce.readers.columns.cells import ScannedRows
 if TYPE_CHECKING:
     from map_reduce.execution.map.column_groups import ColumnGrouper
 
-BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX = 1 << 6, 1 << 14
-"""How many records are mapped between two checks of memory."""
+BATCH_RECORDS_AT_FIRST = 1 << 6
+"""Number of records that are mapped before the first check of memory."""
 
-CHUNK_PAIRS_AT_FIRST, CHUNK_PAIRS_MAX = 1 << 10, 1 << 18
-"""How many pairs of a stream are added between two checks of memory."""
+BATCH_RECORDS_MAX = 1 << 14
+"""Maximum number of records between two checks of memory."""
+
+CHUNK_PAIRS_AT_FIRST = 1 << 10
+"""Number of pairs of a stream that are added before the first check of memory."""
+
+CHUNK_PAIRS_MAX = 1 << 18
+"""Maximum number of pairs of a stream between two checks of memory."""
 
 WAITING_BYTES_MAX = 16 << 20
-"""About this much waits for a writer. The growth of memory does not show how large those pairs are,
-because they are freed before each check."""
+"""Approximate maximum size of the pairs that wait for a writer.
+
+The growth of memory does not show how large they are, because they are freed before each check.
+"""
 
 
 class Mapper:
@@ -93,12 +101,15 @@ class Mapper:
             InputError: the split cannot be read.
             RestartNeeded: the collector cannot go on.
         """
-        tracker, locate = self._tracker, self._tracker.locate
-        tracker.origin, tracker.locate = self._cursor.origin, self._cursor.locate
+        tracker = self._tracker
+        locate = self._tracker.locate
+        tracker.origin = self._cursor.origin
+        tracker.locate = self._cursor.locate
         try:
             return self._map_all()
         finally:  # the cursor refers to the tracker, and such a cycle would keep its records alive
-            tracker.origin, tracker.locate = return_none, locate
+            tracker.origin = return_none
+            tracker.locate = locate
 
     def _map_all(self) -> EncodedSegments:
         cursor = self._cursor
@@ -107,10 +118,11 @@ class Mapper:
                 if type(cursor.batch.values) is ScannedRows:
                     self._group(cursor.batch.values)
                 else:
-                    self._add_grouped()
+                    self._add_grouped()  # earlier rows first, to keep the order of values
                     self._map_batch(keys, records)
                 self._checkpoint(self._batch_sizer, len(cursor.batch.values), new_pairs=0)
         except BatchEndedEarly:
+            # An iterator has taken a StopIteration of user code for the end of the batch.
             raise self._failure(StopIteration()) from None
         self._add_grouped()
         try:
@@ -137,10 +149,12 @@ class Mapper:
             self._add_stream(self._stream(keys, records))
             deque(keys, maxlen=0)  # keys that are left would tell the cursor of an early end
             return
-        function, add = self._function, self._collector.add
+        function = self._function
+        add = self._collector.add
         try:
             for key, record in zip(keys, records, strict=False):
                 pairs = function(key, record)
+                # None means that all pairs were added. A number says where add() has stopped.
                 if (added := add(pairs)) is not None:
                     rest = islice(pairs, added, None)
                     break
@@ -163,16 +177,21 @@ class Mapper:
 
     def _add_chunk(self, pairs: Iterator[Any], most: int) -> int:
         """Add up to ``most`` pairs. Returns their number, or ``most`` if they were not counted."""
-        chunk, collector, pair = islice(pairs, most), self._collector, NO_PAIR
+        chunk = islice(pairs, most)
+        collector = self._collector
+        pair = NO_PAIR
         try:
             added = collector.add_from(chunk)
             if isinstance(added, int):
                 return added
+            # The fast path has handed pairs back. Add the rest one by one, which lets the collector
+            # replace itself with a more general one.
             for pair in chain(added, chunk):
                 if not isinstance(pair, PAIR_TYPES):
                     raise BadPairError
                 key, value = pair
-                self._collector = collector = collector.add_pair(key, value)
+                collector = collector.add_pair(key, value)
+                self._collector = collector
         except BaseException as error:
             raise self._failure(error, pair) from error
         return 0 if pair is NO_PAIR else most
@@ -186,7 +205,8 @@ class Mapper:
             with self._tracker.window.paused():  # otherwise the current record would look slow
                 self._collector = self._collector.spill()
         if self._written_bytes and (waited_bytes := self._written_bytes() - bytes_before):
-            sizer.size = max(1, min(sizer.size, done * WAITING_BYTES_MAX // waited_bytes))
+            fitting = done * WAITING_BYTES_MAX // waited_bytes
+            sizer.size = max(1, min(sizer.size, fitting))
         self._tracker.origin = self._cursor.origin
 
     def _failure(self, error: BaseException, pair: Any = NO_PAIR) -> Exception:

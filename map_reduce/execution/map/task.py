@@ -91,6 +91,7 @@ class MapPhase:
         self._note = note
         self._bad_records = bad_records
         self._checks_pairs = bad_records is not None and bad_records.caution is Caution.ALL
+        # Unused columns are left out, unless a record may have to be shown whole in a report.
         self._is_narrow = bool(functions.unread) and note is None and not self._checks_pairs
 
     def run(self, on_restart: Callable[[], None]) -> MappedSplit:
@@ -121,7 +122,9 @@ class MapPhase:
         return self._map(collector, self._functions.map, context)
 
     def _can_count_text(self) -> bool:
-        work, functions = self._work, self._functions
+        """Whether the first pass applies. It sees chunks of text, so it cannot note records."""
+        work = self._work
+        functions = self._functions
         is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
         needs_batches = is_part if self._reader is None else self._reader.has_read_batches
         if needs_batches or self._note is not None:
@@ -131,7 +134,8 @@ class MapPhase:
     def _count_text(self) -> MappedSplit:
         from map_reduce.execution.text_batches import read_text_chunks
 
-        functions, context = self._functions, self._new_context()
+        functions = self._functions
+        context = self._new_context()
         collector = SumTableCollector(context, counts=isinstance(functions.map, CountingMap))
         counter = TextCounter(functions, collector, self._spiller, self._tracker)
         chunks = read_text_chunks(self._work.split, self._block)
@@ -141,6 +145,7 @@ class MapPhase:
         return MappedSplit(collector.finish(), counter.records, counter.bytes_in)
 
     def _map_fast(self) -> MappedSplit:
+        """Run the map loop with the fastest collector that suits the job (pass 2)."""
         context = self._new_context()
         functions = self._functions
         if type(fields := unwrap_map(functions)) is not Fields:
@@ -153,6 +158,7 @@ class MapPhase:
         return self._map(collector, function, context)
 
     def _map_generally(self) -> MappedSplit:
+        """Run the map loop with the collector that takes any pair (pass 3)."""
         context = self._new_context()
         return self._map(GroupCollector(context), self._functions.map, context)
 
@@ -165,7 +171,8 @@ class MapPhase:
         # A job's only task gives its keys in the order of the input, and a shuffle would not.
         shows_order = isinstance(self._work, WholeWork) and not self._functions.sorts
         self._tracker.window.shows_borders = self._functions.shows_borders or shows_order
-        wanted, grouper = self._find_wanted_cells(), None
+        wanted = self._find_wanted_cells()
+        grouper = None
         if wanted is not None and wanted.scans:
             grouper = self._new_grouper(wanted.function)
         cursor = SplitCursor(
@@ -189,9 +196,12 @@ class MapPhase:
         collector: Collector,
         bad_records: BadRecordFilter,
     ) -> TaskFunction:
+        """Return the map function with the wrappers that skip bad records."""
         from map_reduce.execution.map import good_records, rereading, skipping, wrappers
 
-        functions, split, tracker = self._functions, self._work.split, self._tracker
+        functions = self._functions
+        split = self._work.split
+        tracker = self._tracker
         steps = wrappers.begin_steps(function, has_batches=not self._checks_pairs)
         if self._checks_pairs:
             groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
@@ -223,6 +233,7 @@ class MapPhase:
         return ColumnGrouper(fields, self._functions, bound_bytes)
 
     def _find_wanted_cells(self) -> WantedCells | None:
+        """Return the cells that a ready-made map reads; None for any other function."""
         function = unwrap_map(self._functions)
         if type(function) not in (Fields, FigureFields):
             return None
@@ -232,8 +243,10 @@ class MapPhase:
         return WantedCells(function, scans)
 
     def _read(self, wanted: WantedCells | None) -> Iterator[Batch]:
-        work, bad_records = self._work, self._bad_records
-        split, unread = work.split, self._functions.unread
+        work = self._work
+        bad_records = self._bad_records
+        split = work.split
+        unread = self._functions.unread
         if self._is_narrow:
             split = without_columns(split, unread, decodes=True)
         read = partial(read_batches, split, self._block, wanted=wanted)

@@ -28,12 +28,17 @@ from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 
-ITEMS_AT_FIRST, ITEMS_AT_A_TIME = 1 << 4, 1 << 12
-"""How many items are taken from a generator at first, and at most, before they go on."""
+ITEMS_AT_FIRST = 1 << 4
+"""Number of items in the first list that is taken from a generator."""
 
-LIST_BYTES_MAX, LIST_S_MAX = 4 << 20, 0.01
-"""Fewer are taken if they would be larger, or take longer. Some objects hide their size, but it
-takes time to fill them."""
+ITEMS_AT_A_TIME = 1 << 12
+"""Maximum number of items in a later list."""
+
+LIST_BYTES_MAX = 4 << 20
+"""Approximate maximum size of such a list."""
+
+LIST_S_MAX = 0.01
+"""Approximate maximum time to fill it. Some objects hide their size, but take time to make."""
 
 _SEVERAL: Any = object()
 
@@ -88,7 +93,8 @@ def keyed_by(get_key: Callable[[], Any]) -> ItemChain:
 
 def _put_before(step: Callable[..., Iterator[Any]], label: StepLabel, rest: ItemChain) -> ItemChain:
     """Return the chain that begins with a generator of the label, a count and the items."""
-    count, many = StepCount(label), rest.many
+    count = StepCount(label)
+    many = rest.many
     return ItemChain(
         lambda items: many(step(label, count, items)), rest.end, None, (count, *rest.counts)
     )
@@ -102,6 +108,11 @@ def transform(function: ItemFunction, label: StepLabel, rest: ItemChain) -> Item
 def _transform(
     function: ItemFunction, label: StepLabel, count: StepCount, items: Iterable[Any]
 ) -> Iterator[Any]:
+    """Yield the function's result for each item.
+
+    As in the other steps, only the call is inside the inner ``try``. So an error of an earlier
+    step, or the closing of this generator, is not blamed on this step.
+    """
     passed = 0
     try:
         for item in items:
@@ -138,13 +149,17 @@ def _select(
     count: StepCount,
     items: Any,
 ) -> Iterator[Any]:
-    lookup, needed = rest.lookup, count.items_out
+    lookup = rest.lookup
+    # Narrow rows pay only if few are needed whole, which are those that pass both this filter and
+    # the join after it.
+    needed = count.items_out
     if lookup is not None:
         needed = min(needed, rest.counts[rest.join_at].items_out)
     get_row = items.kept_row if narrower.narrow(items, needed) else None
     if get_row is not None and lookup is not None and not lookup.count_unchecked():
         lookup.skip_rows(items)
-    passed = skipped = 0
+    passed = 0
+    skipped = 0
     try:
         for item in items:
             count.has_moved = True
@@ -162,6 +177,7 @@ def _select(
                 yield row
     finally:
         count.items_out += passed
+        # The steps before the join never saw the skipped rows, but would have passed them on.
         for bypassed in rest.counts[: rest.join_at]:
             bypassed.items_out += skipped
 
@@ -174,7 +190,8 @@ def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemCha
     count = StepCount(label)
 
     def streams(items: Iterable[Any]) -> Iterator[ItemPairs]:
-        remaining, frames = iter(items), list[Any]()
+        remaining = iter(items)
+        frames = list[Any]()
         while True:
             yield rest.many(step(function, frames, label, count, remaining))
             if not frames:
@@ -195,7 +212,10 @@ def _expand(
     count: StepCount,
     items: Iterable[Any],
 ) -> Iterator[Any]:
-    """If ``frames`` is a list, stop at a result that stays in Arrow's form, and add it there."""
+    """Yield all items that the function returns for each item.
+
+    If ``frames`` is a list, stop at a result that stays in Arrow's form, and add it there.
+    """
     passed = 0
     try:
         for item in items:
@@ -205,7 +225,8 @@ def _expand(
             except BaseException as error:
                 raise StepFailure(label, item, error) from error
             if type(results) is list:
-                count.latest = length = len(results)
+                length = len(results)
+                count.latest = length
                 passed += length
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
@@ -250,7 +271,8 @@ class Lookup(NamedTuple):
 
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Do what :func:`expand` does with ``join``, which is called only for unusual items."""
-    quick, general = running_as(label, _probe), running_as(label, _expand)
+    quick = running_as(label, _probe)
+    general = running_as(label, _expand)
 
     def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
         if (unchecked := lookup.count_unchecked()) == 0:
@@ -265,9 +287,12 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
 def _probe(
     join: ItemFunction, lookup: Lookup, label: StepLabel, count: StepCount, items: Iterable[Any]
 ) -> Iterator[Any]:
+    """Yield the joined items. The cases are in one loop, to save a call for each item."""
     names, first, later, keeps, keeps_unmatched, is_left, extra, _ = lookup
     lookup.skip_rows(items)
-    passed, plain, get_key = 0, PLAIN, itemgetter(*names)
+    passed = 0
+    plain = PLAIN
+    get_key = itemgetter(*names)
     try:
         for item in items:
             try:
@@ -279,17 +304,19 @@ def _probe(
                     type(key) is tuple and plain.issuperset(map(type, key))
                 ):
                     count.has_moved = True
-                    result, results = _SEVERAL, join(item)
-                elif keeps is not None:
+                    result = _SEVERAL
+                    results = join(item)
+                elif keeps is not None:  # a semi join or an anti join
                     if (key in first) is not keeps:
                         continue
                     result = item
                 elif key not in first and not keeps_unmatched:
                     continue
-                elif key in later:
+                elif key in later:  # several matches
                     others = [first[key], *later[key]]
                     sides = (repeat(item), others) if is_left else (others, repeat(item))
-                    result, results = _SEVERAL, [*zip(*sides, *map(repeat, extra), strict=False)]
+                    result = _SEVERAL
+                    results = [*zip(*sides, *map(repeat, extra), strict=False)]
                 else:
                     other = first.get(key)
                     result = ((item, other) if is_left else (other, item)) + extra
@@ -337,7 +364,9 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
         remaining = iterate_results(results)
         may_change = remaining is results
         while True:
-            wanted, start_s = max(length, 2 * len(held)), time.perf_counter()
+            # Ask for more than is held, so that the loop advances even if no item can go on.
+            wanted = max(length, 2 * len(held))
+            start_s = time.perf_counter()
             count.has_moved = True
             held += islice(remaining, wanted - len(held))
             count.generator_s += time.perf_counter() - start_s
@@ -345,7 +374,8 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
                 break
             length = choose_length(held, start_s)
             finished = _count_finished(held) if may_change else wanted
-            items, held = held[:finished], held[finished:]
+            items = held[:finished]
+            held = held[finished:]
             yield items
             del items  # this reference would count as one of the generator
     except GeneratorExit:
@@ -366,7 +396,8 @@ def choose_length(items: list[Any], start_s: float) -> int:
 
 def estimate_bytes(item: Any) -> int:
     """Return about the size of an item, from the first objects of its upper levels."""
-    level, total = [item], 1
+    level = [item]
+    total = 1
     for _ in range(3):
         total += sum(sys.getsizeof(part, 0) for part in level)
         containers = [part for part in level if isinstance(part, tuple | list | dict)]
@@ -387,6 +418,7 @@ def iterate_results(results: Any) -> Iterator[Any]:
 
         return iter(DataFrameRows.of(results))
     is_table = hasattr(type(results), "columns") or hasattr(results, "columns")
+    # These are iterable, but iterating over them would silently give the wrong items.
     if isinstance(results, str | bytes | bytearray | Mapping) or is_table:
         parts = "columns" if is_table else "keys" if isinstance(results, Mapping) else "characters"
         advice = "a list of items; for a single one, [item]"
@@ -415,7 +447,8 @@ def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemCh
             held += islice(remaining, size - len(held))
             if len(held) < size:
                 return
-            batch, held = held, []
+            batch = held
+            held = []
             yield batch
 
     return over_batches(function, size, fill, lambda: held, label, rest)
@@ -430,7 +463,8 @@ def over_batches(
     rest: ItemChain,
 ) -> ItemChain:
     """Call the function for each batch that ``fill`` makes of items, and for the incomplete one."""
-    expanded, fill = expand(function, label, rest), running_as(label, fill)
+    expanded = expand(function, label, rest)
+    fill = running_as(label, fill)
     batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
 
     def end() -> ItemPairs:

@@ -26,7 +26,10 @@ from map_reduce.execution.shuffle.tables import KEYS_AT_A_TIME, VALUES_AT_A_TIME
 from map_reduce.util.native import compiled
 
 UNWRITTEN_VALUES_MAX = 1 << 17
-"""Results are written after this many values: they can be as long, and are still in the cache."""
+"""Number of values after which results are written.
+
+The results can be as long as the values, and are still in the processor's cache.
+"""
 
 Merging = Generator[KeyBatch | SumBatch, None, Segments | None]
 """Yields batches and returns None, or yields nothing and returns the segments."""
@@ -36,7 +39,8 @@ def merge(
     segments: Segments, context: MergeContext, part: PartOfPartition = NEW_PARTITION
 ) -> Generator[KeyBatch | SumBatch, None, None]:
     """Yield the groups of a partition, or of a part of one, by the first merger that can."""
-    for merger in (merge_sums, merge_packed) if compiled is not None and not part.carried else ():
+    fast_mergers = (merge_sums, merge_packed) if compiled is not None and not part.carried else ()
+    for merger in fast_mergers:
         refused = yield from merger(segments, context)
         if refused is None:
             return
@@ -52,7 +56,7 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
     """
     if context.may_add is None:
         return segments
-    totals = PartitionTotals(tabled=not context.sorts)
+    totals = PartitionTotals(use_table=not context.sorts)
     for size_bytes, segment in segments:
         rest = totals.add(segment) if context.may_add() else segment
         if rest is not None:
@@ -64,7 +68,8 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
         return None
     if context.sorts:
         return totals.segments()
-    total, done = len(totals), 0
+    total = len(totals)
+    done = 0
     for _, segment in totals.segments():
         for first in range(0, len(segment.keys), KEYS_AT_A_TIME):  # lists take more room than sums
             keys = segment.keys[first : first + KEYS_AT_A_TIME]
@@ -77,6 +82,7 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
 def merge_packed(segments: Segments, context: MergeContext) -> Merging:
     """Group pairs as bytes, and create the objects of a few keys at a time."""
     pairs = PackedPairs(sorts=context.sorts)
+    # Segments can be read only once, so keep them in case the next merger has to take over.
     taken: list[tuple[int, Segment]] = []
     for size_bytes, segment in segments:
         taken.append((size_bytes, segment))

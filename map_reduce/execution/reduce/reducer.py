@@ -45,11 +45,14 @@ from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import warn
 
-KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX = 1 << 10, 1 << 14
-"""How many keys are reduced between two checks of memory."""
+KEYS_AT_FIRST = 1 << 10
+"""Number of keys that are reduced before the first check of memory."""
+
+KEYS_AT_A_TIME_MAX = 1 << 14
+"""Maximum number of keys between two checks of memory."""
 
 PICKLED_SUMS_MIN = 1 << 10
-"""Fewer sums are better written together with the results of other partitions."""
+"""Minimum number of sums for a pickle of their own. Fewer join the results of other partitions."""
 
 _STOP_ITERATION = (
     "StopIteration: raised in reduce by next() at the end of an iterator; pass a default value to "
@@ -91,11 +94,15 @@ class ReducePhase:
         bad_records: BadRecordFilter | None = None,
     ) -> None:
         self.results = results
-        self.keys = self.values_in = self.bytes_in = self.spilled_bytes = 0
+        self.keys = 0
+        self.values_in = 0
+        self.bytes_in = 0
+        self.spilled_bytes = 0
         self._tracker = tracker
         tracker.origin = return_none
         self._note = note
-        self._step, self._flattens = functions.step, functions.flattens
+        self._step = functions.step
+        self._flattens = functions.flattens
         self._group_keys = functions.group_keys
         self._has_watched_sums = False
         if bad_records is not None and not _can_have_bad_keys(functions, bad_records.caution):
@@ -106,6 +113,7 @@ class ReducePhase:
         self._has_only_ints = False  # in the current partition
 
         self._function, self._end, _ = begin_task(functions.reduce)
+        # The shortcuts below bypass the wrappers, so they apply only if no key is noted or skipped.
         is_plain = note is None and bad_records is None
         text_format = get_text_format(functions.reduce)
         self._writes_lines = is_plain and compiled is not None and text_format == "lines"
@@ -144,7 +152,8 @@ class ReducePhase:
             UserCodeFailure: user code raised, or a key's hash differs between processes.
             ConfigError: the hashes of all keys differ between processes.
         """
-        bytes_before, self._has_only_ints = self.bytes_in, False
+        bytes_before = self.bytes_in
+        self._has_only_ints = False
         with closing(merge(self._read(segments), self._context)) as batches:
             for batch in batches:
                 if isinstance(batch, SumBatch):
@@ -184,7 +193,8 @@ class ReducePhase:
 
     def _reduce_batch(self, batch: KeyBatch, bytes_before: int) -> None:
         """Reduce some keys at a time, and write the results when there are many."""
-        total, partition_bytes = len(batch.keys), self.bytes_in - bytes_before
+        total = len(batch.keys)
+        partition_bytes = self.bytes_in - bytes_before
         if self._group_keys is not None:
             self._group_keys.add(batch.keys)
 
@@ -195,7 +205,8 @@ class ReducePhase:
         start = 0
         while start < total:
             end = min(total, start + self._sizer.size)
-            keys, lists = batch.keys[start:end], batch.lists[start:end]
+            keys = batch.keys[start:end]
+            lists = batch.lists[start:end]
             batch.lists[start:end] = [[]] * len(keys)  # frees the values once they are reduced
             self._reduce(keys, lists, bytes_at(start), bytes_at(end))
             del lists
@@ -211,6 +222,8 @@ class ReducePhase:
         self, keys: list[Any], lists: list[list[Any]], bytes_before: int, bytes_after: int
     ) -> None:
         """Call reduce for these keys. Python's ``map`` is the loop."""
+        # The position of this iterator tells which key is being reduced. So progress reports and
+        # errors need no counter in the loop.
         remaining = iter(keys)
         progress = BatchProgress(
             self.keys,
@@ -231,7 +244,7 @@ class ReducePhase:
         except BaseException as error:
             index = progress.position()
             raise reduce_failure(keys[index], lists[index], "", error, self._step) from error
-        if count < len(keys):  # the exception was taken for the end of the keys
+        if count < len(keys):  # a StopIteration in reduce was taken for the end of the keys
             raise reduce_failure(keys[count], None, _STOP_ITERATION, StopIteration())
         if self._note is not None:
             self._note("", -1, "", "")
@@ -249,6 +262,7 @@ class ReducePhase:
 
     def _keep(self, keys: list[Any], lists: list[list[Any]], results: list[Any]) -> None:
         """Hand results to the writer. Those that are iterators are read first."""
+        # There are many results but few types, so each type is checked once.
         if any(map(is_pickled_as_list, set(map(type, results)))):
             for index, (key, result) in enumerate(zip(keys, results, strict=True)):
                 try:

@@ -17,14 +17,14 @@ class PartitionTotals:
     """Adds up the sums of map tasks for the keys of one partition.
 
     Args:
-        tabled: whether to use a table, as long as it accepts all keys.
+        use_table: whether to use a table, as long as it accepts all keys.
 
     Attributes:
         table: the table with all sums, or None if they are in a dict.
     """
 
-    def __init__(self, *, tabled: bool) -> None:
-        self.table = SumTable() if tabled and compiled is not None else None
+    def __init__(self, *, use_table: bool) -> None:
+        self.table = SumTable() if use_table and compiled is not None else None
         self._sums: dict[Any, int] = {}
 
     def __len__(self) -> int:

@@ -211,7 +211,7 @@ class PackedPairs:
             yield body, count
             first += count
 
-    def tabled(self) -> GroupTable | None:
+    def to_table(self) -> GroupTable | None:
         """A copy as a table, if keys repeat."""
         if not self._pairs or are_mostly_different(self._pairs):
             return None

@@ -64,16 +64,19 @@ from map_reduce.messages.stages import label_stages
 from map_reduce.messages.tally import StepFigures
 
 BROADCAST_BYTES_MAX = 64 << 20
-"""Every node fetches a broadcast, and every worker unpickles it."""
+"""Maximum size of a broadcast, which every node fetches and every worker unpickles."""
 
 BROADCAST_MEMORY_SHARE = 0.25
 """The share of a worker's memory for data that one broadcast can take."""
 
-TABLE_BYTES_PER_BYTE, TABLE_BYTES_PER_ITEM = 6, 250
-"""The memory that pickled items take as a table of Python objects, approximately."""
+TABLE_BYTES_PER_BYTE = 6
+"""Approximate memory of a table of Python objects, for each byte of their pickles."""
+
+TABLE_BYTES_PER_ITEM = 250
+"""Approximate further memory of such a table, for each item."""
 
 SAMPLES_MAX = 256
-"""If a stage has more tasks, only the samples of some are kept."""
+"""Approximate maximum number of a stage's tasks whose samples are kept."""
 
 
 class StageSequence:
@@ -156,6 +159,7 @@ class StageSequence:
         if not self._can_restart:
             return self._is_on_engine
         rest = self._stages[len(self._ends) :]
+        # From the first stage that cannot be repeated on, a restart cannot replace lost input.
         readers = [*dropwhile(self._is_repeatable, rest)]
         return self._current.calls is not None or self.number in _list_read_stages(readers)
 
@@ -179,11 +183,13 @@ class StageSequence:
         return split_groups.group_cached_splits(spec, tasks)
 
     def _describe(self) -> tuple[JobSpec, StageTasks]:
-        spec, plan = self._spec, self._spec.plan
+        spec = self._spec
+        plan = self._spec.plan
         if plan is None:
             return spec, NO_STAGE._replace(earlier=self._earlier_tally)
         stage = self._current
         earlier = self._earlier_tally
+        # An input that is not needed stays in the list, because tasks find their feed by position.
         inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
         # The cache knows the splits of a stage by their numbers.
         can_join = not stage.is_map_only and spec.cache is None
@@ -308,11 +314,14 @@ class StageSequence:
             return None
         if self._reused is not None:
             return self._reused_end(self._cached[self.number], self._reused, ending)
-        stage, samples = self._current, ledger.samples()
+        stage = self._current
+        samples = ledger.samples()
         summary = stage_totals.summarize(stage, ending.progress, ending)
         is_wanted = any(
             self.number in read.broadcasts for later in self._stages for read in later.inputs
         )
+        # Only here is the real size known. The choice is stored with the stage's end, so a master
+        # that takes over runs the join in the same way.
         if is_wanted and _fits_every_worker(ending, ledger):
             summary = replace(summary, is_broadcast=True)
         return StageEnd(
@@ -325,7 +334,8 @@ class StageSequence:
         )
 
     def _reused_end(self, cached: CachedStage, stored: StoredStage, ending: JobEnd) -> StageEnd:
-        records, input_bytes = stored.records, stored.input_bytes
+        records = stored.records
+        input_bytes = stored.input_bytes
         progress = replace(ending.progress, records=records, input_bytes_done=input_bytes)
         figures = replace(ending.figures, input_bytes=input_bytes, records_reused=records)
         return StageEnd(
@@ -338,7 +348,8 @@ class StageSequence:
 
     def to_store(self, end: StageEnd) -> tuple[CachedStage, StoredStage] | None:
         """Describe the current stage for the cache; None if it is not to be stored."""
-        cached, plan = self._cached.get(self.number), self._spec.cache
+        cached = self._cached.get(self.number)
+        plan = self._spec.cache
         if cached is None or plan is None or cached.stored is not None:
             return None
         before = self._ends[-1].progress if self._ends else Progress()
@@ -402,9 +413,11 @@ class StageSequence:
         if not self._ends:
             return current
         if (limits := self._current.calls) is not None and limits.cache_key:
-            needed, reused = self._stored_input.records, current.records_reused
+            needed = self._stored_input.records
+            reused = current.records_reused
             if self._reused is not None:
-                needed = reused = self._reused.summary.records
+                needed = self._reused.summary.records
+                reused = needed
             current = replace(current, calls_needed=needed, calls_reused=reused)
         earlier = self._ends[-1].figures
         total = stage_totals.add_figures(earlier, current, self._stored_input)
@@ -441,8 +454,9 @@ def _list_read_stages(readers: Iterable[Stage]) -> set[int]:
 
 def _thin_out(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
     """Keep about ``SAMPLES_MAX`` samples, and the first one that has each column."""
-    interval = -(-len(samples) // SAMPLES_MAX)
-    kept, columns = [], set[tuple[str, str]]()
+    interval = -(-len(samples) // SAMPLES_MAX)  # rounded up
+    kept = []
+    columns = set[tuple[str, str]]()
     for number, sample in enumerate(samples):
         if number % interval == 0 or not columns.issuperset(sample.columns):
             kept.append(sample)

@@ -243,12 +243,12 @@ class JobRun:
                 runs.setdefault((run.attempt.stage, run.attempt.task, record), []).append(run)
         for (_, split, record), attempts in runs.items():
             alive = [run for run in attempts if run.node not in dead and not run.failed]
-            if len(alive) > 1 + len(rejected | self._heirs_of_rejection(alive)):
+            if len(alive) > 1 + len(rejected | self._epochs_that_may_remap(alive)):
                 when = ", ".join(f"{r.attempt} in epoch {r.attempt.epoch}" for r in attempts)
                 return f"record {record} of split {split} was mapped again: {when}"
         return None
 
-    def _heirs_of_rejection(self, attempts: list[SimulatedAttempt]) -> set[int]:
+    def _epochs_that_may_remap(self, attempts: list[SimulatedAttempt]) -> set[int]:
         """Return the epochs of the masters that rightly made one of a record's attempts, because an
         adopted reduce attempt rejected an output that the ledger still had."""
         repeats = [run.attempt for run in attempts if run.again]

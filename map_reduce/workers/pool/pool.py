@@ -79,6 +79,8 @@ class ProcessWorkerPool:
     ) -> None:
         self.slots = slots
         self._lock = threading.Lock()
+        # The attempts whose outcomes are still wanted. stop() can race with the end of an attempt,
+        # so this set decides whether its callback runs.
         self._unreported: set[Assignment] = set()
         self._numbers = itertools.count()
         self._closed = False
@@ -120,7 +122,9 @@ class ProcessWorkerPool:
             self._shares_watcher.start()
 
     def _enforce_shares(self) -> None:
-        queue, fits = self._tasks.queue, partial(self._has_memory_for, CgroupMemory())
+        """Divide the slots between jobs again and again, until they no longer compete."""
+        queue = self._tasks.queue
+        fits = partial(self._has_memory_for, CgroupMemory())
         with self._lock:
             try:
                 while not self._closed:
@@ -263,7 +267,8 @@ class ProcessWorkerPool:
             RuntimeError: an ``ended`` callback or the kernel has blocked a thread for 10 s.
         """
         with self._lock:
-            first, self._closed = not self._closed, True
+            first = not self._closed
+            self._closed = True
             slots = (*self._tasks.slots, *self._checks.slots)
             watcher = self._shares_watcher
             self._closing.notify()
@@ -275,6 +280,7 @@ class ProcessWorkerPool:
                     slot.closing = True
                     slot.wake()
         deadline_s = time.monotonic() + JOIN_WAIT_S
+        # Wait without the lock, because a slot's thread needs it to end.
         ended = [slot.join(max(0.0, deadline_s - time.monotonic())) for slot in slots]
         if watcher is not None:
             watcher.join()
@@ -290,21 +296,21 @@ class ProcessWorkerPool:
         self._spawner.disown()
 
     def _gave_back(self, task: Assignment, rest: Rest) -> None:
-        """Called by a slot's thread, without its lock."""
+        """Report records that an attempt gave back. Runs in a slot's thread, without the lock."""
         try:
             task.gave_back(rest)
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
     def _wrote(self, task: Assignment, lines: Sequence[WrittenLine]) -> None:
-        """Called by a slot's thread, without its lock."""
+        """Pass on an attempt's printed lines. Runs in a slot's thread, without the lock."""
         try:
             task.wrote(lines)
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
     def _finished(self, task: Assignment, outcome: Outcome | None, output: OutputData) -> None:
-        """Called by a slot's thread, without its lock."""
+        """Report an outcome, if it is still wanted. Runs in a slot's thread, without the lock."""
         if task.job.is_limited:
             self._fill_slots(self._group_for(task))
         if outcome is None:
@@ -347,6 +353,7 @@ def _disown_after_fork(pool: ProcessWorkerPool) -> Callable[[], None]:
     It closes the fork's copies of the pipes and sockets to the worker processes. They must see this
     process end when it ends, not when its last fork does.
     """
+    # A fork handler cannot be removed, so a strong reference would keep the pool alive for ever.
     weak = weakref.ref(pool)
 
     def disown() -> None:

@@ -79,8 +79,10 @@ FAST_ATTEMPT_S = 0.02
 """After an attempt shorter than this, the process can get its next attempts ahead."""
 
 CALLS_START_S = 5.0
-"""An attempt with limits on calls times each call itself. It gets this much longer for its first
-report, since it imports modules and starts threads before its first call."""
+"""Extra time for the first report of an attempt with limits on calls.
+
+Such an attempt times each call itself, but it imports modules and starts threads before the first.
+"""
 
 SLOW_ATTEMPT_S = 0.05
 """If an attempt takes longer than this, no other waits behind it."""
@@ -179,18 +181,22 @@ class Slot:
             return True
         with task.supervised():
             outcome, output = self._attempt(task)
+            # After a crash or a timeout, the search for bad records can go on in a new process.
             while task.next_order is not None:
                 with self._lock:
-                    task.order, task.next_order = task.next_order, None
+                    task.order = task.next_order
+                    task.next_order = None
                     if self.ahead is not None:
-                        ahead, self.ahead = self.ahead, None
+                        ahead = self.ahead
+                        self.ahead = None
                         self._requeue(ahead)
                 outcome, output = self._attempt(task)
         if isinstance(outcome, Failed) and task.last_lines:
             outcome = _with_last_lines(outcome, task)
         with self._lock:
             self._queue.end(task)
-            self.task, self.ahead = self.ahead, None
+            self.task = self.ahead
+            self.ahead = None
             if self.task is None:
                 self.task = self._queue.take(task.job)
             else:
@@ -219,9 +225,8 @@ class Slot:
             from map_reduce.workers import crashes
 
             self._end_worker()
-            return crashes.describe_exception(
-                error, task.order.shown_attempt, self._launch.node
-            ), None
+            failure = crashes.describe_exception(error, task.order.shown_attempt, self._launch.node)
+            return failure, None
 
     def _send_run(self, task: Assignment) -> None:
         """Send the task to the process, which is ready, to run now or next."""
@@ -268,7 +273,8 @@ class Slot:
         with self._lock:
             if self.closing or len(self._queue) < self._backlog_min:
                 return
-            self.ahead = ahead = self._queue.take_ahead(worker.job)
+            ahead = self._queue.take_ahead(worker.job)
+            self.ahead = ahead
         if ahead is None:
             return
         try:
@@ -348,6 +354,8 @@ class Slot:
             if isinstance(message, Report):
                 if message.number == task.number:
                     self._read_output(task, message.written)
+                # The time limit is for one record, so progress renews it. One interval is added,
+                # because the next progress can be reported that much later.
                 if self._note_progress(task, message):
                     deadline_s = awake_s() + task.order.rules.timeout_s + REPORT_INTERVAL_S
             elif isinstance(message, GaveBack):
@@ -373,6 +381,7 @@ class Slot:
                     deadline_s = _first_deadline_s(task, began_s)
                 if is_late and awake_s() - began_s < SLOW_ATTEMPT_S:
                     self._send_ahead(task)
+            # Read all messages first: a process that has ended can have sent its outcome.
             if worker.inbox:
                 continue
             self._recall(is_long=awake_s() - began_s >= SLOW_ATTEMPT_S)
@@ -408,7 +417,8 @@ class Slot:
         from map_reduce.execution.failures import describe_set_up_failure
 
         self._interrupt(task)
-        attempt, node = task.order.shown_attempt, self._launch.node
+        attempt = task.order.shown_attempt
+        node = self._launch.node
         return describe_set_up_failure(attempt, node, failed.text, failed.is_local)
 
     def _interrupt(self, task: Assignment) -> None:
@@ -473,7 +483,8 @@ class Slot:
             return False
         with self._lock:
             moved = report.is_alive or report.records != task.records
-            task.records, task.bytes_in = report.records, report.bytes_in
+            task.records = report.records
+            task.bytes_in = report.bytes_in
             task.current = report.current
             task.failures = report.failures
         if task.calls is not None and report.calls is not None:
@@ -497,7 +508,8 @@ class Slot:
         watched = worker if worker is not None and not worker.closed else None
         wanted = watched, watched is not None and watched.sending
         if wanted != self._polled:
-            self._polled, self._poller = wanted, self._poller_for(watched)
+            self._poller = self._poller_for(watched)
+            self._polled = wanted
         ready = dict(self._poller.poll(None if timeout_s is None else _poll_timeout_ms(timeout_s)))
         if ready.pop(self._wakeup.fileno(), 0):
             self._wakeup.clear()
@@ -561,7 +573,9 @@ class Slot:
         "" if it has to clean up first, which this slot does not wait for."""
         if self._worker is None:
             return ""
-        worker, self._worker, self._sent_ahead = self._worker, None, None
+        worker = self._worker
+        self._worker = None
+        self._sent_ahead = None
         if worker.needs_clean_up:
             with self._lock:
                 self._idle.discard(worker)
@@ -581,7 +595,8 @@ class Slot:
         if last.recycle or is_worn_out or task.is_last:
             with self._lock:
                 self._idle.discard(self._worker)
-            self._worker = self._sent_ahead = None
+            self._worker = None
+            self._sent_ahead = None
 
 
 def _first_deadline_s(task: Assignment, began_s: float) -> float:

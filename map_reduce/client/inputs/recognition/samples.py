@@ -45,14 +45,19 @@ from map_reduce.util.user_warnings import no_warnings
 from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN
 
 FILES_MAX = 24
-"""Of more files, this many are looked at, from the first to the last."""
+"""Maximum number of files to sample. They are spread evenly from the first to the last."""
 
 REMOTE_FILES_MAX = 2
+"""Maximum number of files to sample, if the input has remote files."""
 
 PLACES = 8
-"""The places that are read after the beginnings, in all files together; at least one in each."""
+"""Number of places to sample after the beginnings, in all files together; at least one in each."""
 
 PLACE_BYTES = 1 << 13
+"""Size of the sample at each place."""
+
+CODE_UNIT_BYTES = 4
+"""Size of the widest code unit, that of UTF-32. Those of all other encodings divide it."""
 
 PIPE_BYTES = 1 << 16
 
@@ -179,20 +184,27 @@ def _sample_file(
         if (beginning := next(begun, None)) is None:
             return
         text, first = beginning
-        blocks = _read_on(first, (block for _, block in begun), inferred_bytes)
+        blocks = _read_blocks(first, (block for _, block in begun), inferred_bytes)
     own, *members = blocks.values()
     findings = describe_guesses(first.format)
     if isinstance(text.pieces, ConvertedText):
         findings += text.pieces.findings
     pieces = [*own] if places else []
-    ends, after = line_ends(first.format), own[-1].start + len(own[-1].data)
+    ends = line_ends(first.format)
+    after = own[-1].start + len(own[-1].data)  # the offset at which the sample ends so far
+    # Further places need a local file whose bytes are the text itself.
     is_converted = first.packed or first.format.rows.kind == "items"
     if whole and places and not (is_converted or path in files.stored) and after < whole.end:
         starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
         with open_file(path) as file:
             for place in starts:  # they do not overlap, so that no cell counts twice
-                start = max(after - 4, place, 0) // 4 * 4
-                data = file.read_at(start, min(PLACE_BYTES + 4, whole.end - start))
+                # Begin at the place, or just before the end of the sample if that is later.
+                earliest = max(after - CODE_UNIT_BYTES, place, 0)
+                # Round down: in UTF-16 and UTF-32, line ends are only found at aligned offsets. The
+                # read is one unit longer, so the last place still reaches the file's end.
+                start = earliest // CODE_UNIT_BYTES * CODE_UNIT_BYTES
+                data = file.read_at(start, min(PLACE_BYTES + CODE_UNIT_BYTES, whole.end - start))
+                # Keep only whole lines that are not in the sample yet.
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
                 skipped = after - start if start <= after else ends.first(data)
                 pieces.append(replace(first, data=data[skipped:end]))
@@ -206,11 +218,12 @@ def _sample_file(
         yield FileSample(member[0].path, member[0].format, records, [])
 
 
-def _read_on(
+def _read_blocks(
     first: TextBlock, rest: Iterator[TextBlock], size_bytes: int
 ) -> dict[str, list[TextBlock]]:
     """Return the blocks by their paths, from the first one on until they have this size."""
-    blocks, left = {first.path: [first]}, size_bytes - len(first.data)
+    blocks = {first.path: [first]}
+    left = size_bytes - len(first.data)
     with suppress(InputError):  # the job reports it
         while left > 0 and len(blocks) < FILES_MAX and (block := next(rest, None)):
             blocks.setdefault(block.path, []).append(block)
@@ -219,6 +232,7 @@ def _read_on(
 
 
 def _has_open_quotes(block: TextBlock) -> bool:
+    """Whether a line has an odd number of quotes, so that a cell can span several lines."""
     lines = line_ends(block.format).lines(block.data)
     return block.format.rows.quoted and any(line.count(b'"') % 2 for line in lines)
 

@@ -96,7 +96,7 @@ class TableCollector:
             if len(table) >= TABLE_SAMPLES * self._check_at:
                 self._continue_with(table.packed() or table)
         elif not self._context.sorts:  # keys can begin to repeat, as the ids of many sensors do
-            self._continue_with(table.tabled() or table)
+            self._continue_with(table.to_table() or table)
         elif table.are_better_grouped():
             return self._to_lists().to_groups()
         else:
