@@ -92,4 +92,4 @@ def draw(page: str) -> str:
 
 if __name__ == "__main__":
     PICTURE.write_text(draw(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
-    print(PICTURE.relative_to(DOCS.parent))
+    print(PICTURE.relative_to(ROOT))
