@@ -6,7 +6,8 @@
 The calls take no time, and have ``concurrency=32`` and ``retry=3``. The rows are:
 
     usual                       threads and SQLite by hand, with a commit for each answer
-    tuned                       the same, but it looks up first and commits once a second
+    tuned                       the same, but it first looks up 2,000 keys at a time, and commits
+                                once a second
     map, pipeline               ``server.map`` and a loop over a pipeline, embedded
     map-ring, pipeline-ring     the same on a new ring of three, whose start is not timed
 

@@ -28,6 +28,7 @@ from lib import measure
 CONCURRENCY = 32
 ATTEMPTS = 3
 WINDOW_ITEMS = 10_000
+KEYS_PER_QUERY = 2000
 COMMIT_INTERVAL_S = 1.0
 STORE = "INSERT OR REPLACE INTO answers VALUES (?, ?)"
 
@@ -97,6 +98,17 @@ def find(database: sqlite3.Connection, key: bytes) -> str | None:
     return pickle.loads(row[0]) if row else None
 
 
+def find_many(database: sqlite3.Connection, keys: list[bytes]) -> dict[bytes, str]:
+    answers = {}
+    for start in range(0, len(keys), KEYS_PER_QUERY):
+        batch = keys[start : start + KEYS_PER_QUERY]
+        placeholders = ",".join("?" * len(batch))
+        query = f"SELECT key, answer FROM answers WHERE key IN ({placeholders})"
+        for key, answer in database.execute(query, batch):
+            answers[key] = pickle.loads(answer)
+    return answers
+
+
 def usual_by_hand(ask: Ask, items: list[object]) -> Iterator[str]:
     """Each thread looks its item up, makes the call if necessary, and commits the answer."""
     lock = threading.Lock()
@@ -123,11 +135,10 @@ def tuned_by_hand(ask: Ask, items: list[object]) -> Iterator[str]:
         for start in range(0, len(items), WINDOW_ITEMS):
             window = items[start : start + WINDOW_ITEMS]
             keys = [key_of(item) for item in window]
-            answers, calls = {}, {}
+            answers = find_many(database, keys)
+            calls = {}
             for key, item in zip(keys, window, strict=True):
-                if (answer := find(database, key)) is not None:
-                    answers[key] = answer
-                else:
+                if key not in answers:
                     call = pool.submit(ask_with_retries, ask, item)
                     calls[call] = key
                     call.add_done_callback(ended.put)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import importlib
 import io
 import sys
 from collections.abc import Callable
@@ -61,19 +62,36 @@ def embed(model: Callable[[], Weights], images: list[Row]) -> list[Row]:
 cached_model = cache(load_model)
 
 
-def embed_files(paths: list[Path]) -> None:
+def make_table(rows: list[Row]) -> Any:
+    """Build the columns from buffers, because ``pa.array`` imports pandas if that is installed."""
     import pyarrow as pa
+
+    encoded = [row["name"].encode() for row in rows]
+    offsets = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
+    text = b"".join(encoded)
+    names = pa.StringArray.from_buffers(len(rows), pa.py_buffer(offsets), pa.py_buffer(text))
+    matrix = np.array([row["vector"] for row in rows])
+    numbers = pa.Array.from_buffers(pa.float32(), matrix.size, [None, pa.py_buffer(matrix)])
+    vectors = pa.FixedSizeListArray.from_arrays(numbers, DIMENSIONS)
+    return pa.Table.from_arrays([names, vectors], ["name", "vector"])
+
+
+def embed_files(paths: list[Path]) -> None:
     import pyarrow.parquet as pq
 
     images = [row for path in paths if (row := decode_or_none(str(path), path.read_bytes()))]
     starts = range(0, len(images), BATCH_SIZE)
     rows = [row for n in starts for row in embed(cached_model, images[n : n + BATCH_SIZE])]
     output = paths[0].parent / "out" / f"part-{paths[0].stem}.parquet"
-    pq.write_table(pa.Table.from_pylist(rows), output)
+    pq.write_table(make_table(rows), output, use_dictionary=False)  # few values repeat
 
 
 def by_hand(folder: Path) -> None:
     gc.disable()
+    # Loaded before the fork, so that the workers share them.
+    importlib.import_module("pyarrow.parquet")
+    Image.preinit()
+    cached_model()
     (folder / "out").mkdir()
     paths = sorted(folder.glob("*.png"))
     tasks = [paths[n : n + FILES_PER_TASK] for n in range(0, len(paths), FILES_PER_TASK)]
