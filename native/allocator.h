@@ -1,4 +1,4 @@
-/* Settings of malloc and of Python's arena allocator that make tasks faster. */
+/* Settings of malloc that make tasks faster. */
 
 #ifndef MAP_REDUCE_ALLOCATOR_H
 #define MAP_REDUCE_ALLOCATOR_H

@@ -1,53 +1,6 @@
 /* See dicts.h. */
 
 #include "dicts.h"
-#ifdef __linux__
-#include <sys/mman.h>
-#include <unistd.h>
-#endif
-
-#if defined(MADV_HUGEPAGE) && !defined(Py_GIL_DISABLED)
-/* A dict clears a new table as soon as it has it, so the advice has to come from the allocator. */
-#define TABLES_DOMAIN (PY_VERSION_HEX < 0x030D0000 ? PYMEM_DOMAIN_OBJ : PYMEM_DOMAIN_MEM)
-#define ADVISED_BYTES_MIN ((size_t)2 << 20)
-
-static PyMemAllocatorEx usual;
-static int is_wrapped; /* this and the allocator are guarded by the interpreter's lock */
-
-static void *
-advising_malloc(void *context, size_t bytes)
-{
-    char *result = usual.malloc(context, bytes);
-    if (result != NULL && bytes >= ADVISED_BYTES_MIN) {
-        size_t before = (uintptr_t)result % (size_t)getpagesize();
-        madvise(result - before, before + bytes, MADV_HUGEPAGE);
-    }
-    return result;
-}
-
-/* If other code has wrapped the allocator meanwhile, as tracemalloc does, ours stays inside that wrapper. */
-static void
-advise_tables(int wanted)
-{
-    PyMemAllocatorEx present;
-    PyMem_GetAllocator(TABLES_DOMAIN, &present);
-    if (wanted && !is_wrapped) {
-        usual = present;
-        present.malloc = advising_malloc;
-        PyMem_SetAllocator(TABLES_DOMAIN, &present);
-        is_wrapped = 1;
-    }
-    else if (!wanted && present.malloc == advising_malloc) {
-        PyMem_SetAllocator(TABLES_DOMAIN, &usual);
-        is_wrapped = 0;
-    }
-}
-#else
-static void
-advise_tables(int Py_UNUSED(wanted))
-{
-}
-#endif
 
 /* -1: an exception. */
 static int
@@ -98,7 +51,6 @@ take_pickle(PyObject *dict, const char **data, const char *end, SharedTexts *tex
 {
     Lists lists;
     int taken = 1;
-    advise_tables(1);
     if (has_lists(*data, end, 0, &lists)) {
         *data = lists.end;
         for (; taken > 0 && lists.count; lists.count--) {
@@ -108,6 +60,5 @@ take_pickle(PyObject *dict, const char **data, const char *end, SharedTexts *tex
     else {
         taken = take_objects(dict, data, end);
     }
-    advise_tables(0);
     return taken;
 }

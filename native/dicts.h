@@ -1,7 +1,6 @@
 /* Filling a dict of Python's with the results of a job.
  *
- * If the dict grows large, its new table is put on huge pages, which the system provides faster. That is only a hint:
- * all that changes the dict is PyDict_SetItem.
+ * Unlike pickle, this makes one object of the equal texts in tuples and dicts (shared_texts.h), which saves memory.
  */
 
 #ifndef MAP_REDUCE_DICTS_H

@@ -28,7 +28,7 @@
 #include "table_type.h"
 
 /* Increase this if a function comes, goes or changes its signature; util/native.py accepts no other version. */
-#define VERSION 26
+#define VERSION 27
 
 static PyMethodDef scanners[] = {
     {"scan_lines", scan_lines, METH_VARARGS, NULL},

@@ -96,12 +96,8 @@ def _read_plain_results(results: dict[Any, Any], file: BinaryIO) -> None:
             return
         import mmap
 
-        compiled.use_huge_pages(True)  # only for these objects: the process is the user's
-        try:
-            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-                file.seek(compiled.take_results(results, data, start))
-        finally:
-            compiled.use_huge_pages(False)
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            file.seek(compiled.take_results(results, data, start))
 
 
 def are_plain(data: bytes) -> bool:

@@ -24,7 +24,7 @@ from typing import Any, Protocol
 
 from map_reduce.util.native_columns import CompiledColumns, CompiledRows
 
-VERSION = 26
+VERSION = 27
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -236,11 +236,6 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
     def keep_freed(self, bytes_max: int, /) -> None:
         """Let malloc keep up to this much freed memory for later, instead of returning it to the
         system, which takes time. Does nothing without glibc."""
-
-    def use_huge_pages(self, wanted: bool, /) -> None:
-        """Ask the system for huge pages for the small objects that are made from now on, or no
-        longer. They save up to a tenth of the processor time of a task. Does nothing except on
-        Linux."""
 
     def load_lists(self, data: bytes | memoryview, /) -> Any:
         """Return the value of a pickle that ``dump_lists``, a table or pairs have made. None if

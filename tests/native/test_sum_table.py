@@ -6,7 +6,6 @@ import ctypes
 import pickle
 import random
 import signal
-import subprocess
 import sys
 import threading
 from collections import defaultdict
@@ -250,44 +249,18 @@ def test_a_large_dict_is_filled_in_order(keys):
     assert [*results.items()] == [*expected.items()]
 
 
-@pytest.mark.long
-def test_a_key_of_the_dict_can_raise_fill_other_dicts_and_trace_memory():
-    """The allocator is wrapped meanwhile."""
-    script = """if True:
-        import tracemalloc
-        from map_reduce.util.native import compiled
+def test_an_error_from_comparing_keys_stops_filling_the_dict():
+    class Key:
+        def __hash__(self):
+            return hash("b")
 
-        many = compiled.dump_lists(([*map(str, range(150_000))], [1] * 150_000))
+        def __eq__(self, other):
+            raise ZeroDivisionError
 
-        class Key:
-            def __init__(self, act):
-                self.act = act
-            def __hash__(self):
-                return hash("7")
-            def __eq__(self, other):
-                self.act()
-                return False
-
-        def fill(act):
-            results = {Key(act): 0}
-            try:
-                compiled.take_results(results, many, 0)
-            except ZeroDivisionError:
-                print("raised", end=" ")
-            print(len(results), end=" ")
-
-        fill(lambda: 1 / 0)
-        fill(lambda: compiled.take_results({}, many, 0))
-        fill(tracemalloc.start)
-        fill(int)
-        print(tracemalloc.get_traced_memory()[1] > 1 << 20, end=" ")
-        fill(tracemalloc.stop)
-        fill(int)
-    """
-    done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, check=True
-    )
-    assert done.stdout == "raised 8 150001 150001 150001 True 150001 150001 "
+    results = {Key(): 0}
+    with pytest.raises(ZeroDivisionError):
+        loops.take_results(results, loops.dump_lists((["a", "b", "c"], [1, 2, 3])), 0)
+    assert [*results.values()] == [0, 1]
 
 
 @given(lists_of_pairs, st.integers(1, 5))

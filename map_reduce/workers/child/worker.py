@@ -255,7 +255,6 @@ class WorkerProcess:
                 if self._functions is None:
                     if compiled is not None:
                         compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
-                        compiled.use_huge_pages(True)
                     self._output.mark(LOADING)
                     known = len(sys.modules)
                     try:
