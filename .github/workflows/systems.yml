@@ -34,10 +34,10 @@ jobs:
       matrix:
         include:
           - system: ubuntu-24.04
-            install: "'.[test]'"
+            install: ". --group test"
             tests: "-m 'not long and not slow and not containers and not engines'"
           - system: macos-15
-            install: "'.[test]'"
+            install: ". --group test"
             tests: "@tests/support/macos.txt"
           - system: windows-2025
             install: ". -r tests/support/windows-packages.txt"
@@ -56,6 +56,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
+      - run: python -m pip install 'pip>=25.1' # for --group
       - run: python -m pip install --constraint requirements-dev.txt --editable ${{ matrix.install }}
       - run: python -c "import map_reduce._kernel" # an installation goes on without it
       - run: python -m pytest -q -rfE -n logical --disable-warnings ${{ matrix.tests }}

@@ -209,16 +209,16 @@ install_package() {
     fi
     pip+=(install --quiet --disable-pip-version-check --no-input)
     if [ "$wanted" != constraints.txt ]; then
-        # A hundred packages: the pip that comes with an older Python takes three times as long, and
-        # most of their modules are never imported.
-        compile=--no-compile
-        "${pip[@]}" $compile 'pip>=25.1' >/dev/null 2>&1 </dev/null 9>&- || say "Going on with an old pip"
+        compile=--no-compile # most modules of these hundred packages are never imported
+        # The pip that comes with an older Python has no --group, and takes three times as long.
+        "${pip[@]}" $compile 'pip>=25.1' >/dev/null 2>&1 </dev/null 9>&- ||
+            say "Could not install pip 25.1 or newer, which dependency groups need"
     fi
     logged "Installing map-reduce $what" "${pip[@]}" "$compile" --constraint "$wanted" "$@"
 }
 
-# prepare core|certs|test|browser|dev|docs|dask: afterwards VENV holds the package and what that extra names;
-# ci: all of these.
+# prepare core|certs|test|browser|dev|docs|dask: afterwards VENV holds the package and the extra or
+# dependency group of that name; ci: all of these.
 prepare() {
     local extra=$1 has all='core certs test dev'
     case $OSTYPE in
@@ -233,20 +233,21 @@ prepare() {
         case $extra in
             core) install_package constraints.txt "and what it needs" --editable . ;;
             certs) install_package requirements-dev.txt "and what makes certificates" --editable '.[certs]' ;;
-            test) install_package requirements-dev.txt "and its test tools" --editable '.[test]' ;;
+            test) install_package requirements-dev.txt "and its test tools" --editable . --group test ;;
             browser)
                 all='core certs test browser'
-                install_package requirements-dev.txt "and what drives a browser" --editable '.[test,browser]'
+                install_package requirements-dev.txt "and what drives a browser" \
+                    --editable . --group={test,browser}
                 ;;
-            dev) install_package requirements-dev.txt "and all its tools" --editable '.[test,dev,audit]' ;;
+            dev) install_package requirements-dev.txt "and all its tools" --editable . --group={test,dev,audit} ;;
             dask)
                 all='core certs test dask'
-                install_package requirements-dev.txt "and Dask" --editable '.[test,dask]'
+                install_package requirements-dev.txt "and Dask" --editable '.[dask]' --group test
                 ;;
             engines)
                 all='core certs test dask engines'
                 install_package requirements-dev.txt "and Dask, Ray and Spark" \
-                    --editable '.[test,dask,ray,spark]'
+                    --editable '.[dask,ray,spark]' --group test
                 ;;
             benchmark)
                 all='core benchmark'
@@ -255,12 +256,12 @@ prepare() {
                 ;;
             docs)
                 all='core docs'
-                install_package requirements-dev.txt "and what makes the site" --editable '.[docs]'
+                install_package requirements-dev.txt "and what makes the site" --editable . --group docs
                 ;;
             ci)
                 all='core certs test dev browser docs dask ci'
                 install_package requirements-dev.txt "and what checks it" \
-                    --editable '.[test,dev,audit,browser,docs,dask,joblib-test,pool-test,clients-test]'
+                    --editable '.[dask]' --group={test,dev,audit,browser,docs,joblib-test,pool-test,clients-test}
                 ;;
         esac
         for has in $all; do

@@ -39,7 +39,7 @@ EVIL = "<img src=x onerror=alert(1)>"
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
     """Chromium without a window."""
-    playwright = pytest.importorskip("playwright.sync_api", reason="pip install -e '.[browser]'")
+    playwright = pytest.importorskip("playwright.sync_api", reason="pip install --group browser")
     path = next(filter(None, map(shutil.which, BROWSERS)), None)
     if path is None:
         pytest.skip(f"no browser is on the PATH: {', '.join(BROWSERS)}")

@@ -16,6 +16,11 @@ from pathlib import Path
 import pytest
 from waiting import eventually
 
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib  # pytest depends on it there
+
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = sorted(
     str(path.relative_to(ROOT))
@@ -276,6 +281,14 @@ def test_requirements_install_the_clone_by_its_pins() -> None:
     lines = (ROOT / "requirements.txt").read_text().splitlines()
     wanted = [line for line in lines if not line.startswith("#")]
     assert wanted == ["--constraint constraints.txt", "--editable ."]
+
+
+def test_released_extras_equal_their_dependency_groups() -> None:
+    metadata = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    extras = metadata["project"]["optional-dependencies"]
+    released = "audit browser clients-test dev docs fuzz gs-test joblib-test test"
+    for name in released.split():
+        assert extras[name] == metadata["dependency-groups"][name], name
 
 
 def test_every_dependency_of_the_metadata_is_pinned() -> None:

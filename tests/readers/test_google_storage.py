@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("gcp_storage_emulator", reason="of the extra gs-test")
+pytest.importorskip("gcp_storage_emulator", reason="of the group gs-test")
 
 from loopback_only import loopback_only
 from store_servers import nothing_kept
