@@ -117,7 +117,7 @@ class LoopInput:
         if self.can_change:
             # map() takes the items without a loop in Python. It goes through a list, so hurry() can
             # stop it after any item by clearing that list from another thread.
-            turns = [self._items] * count
+            turns: list[Iterator[Any]] = [self._items] * count
             self._turns = turns
             items += map(next, turns)
             if not turns:
