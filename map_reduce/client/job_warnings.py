@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from map_reduce.client.formatting import short_id
+from map_reduce.client.tracebacks import name_cells
 from map_reduce.errors import shortened
 from map_reduce.messages.tally import EQUAL_ITEM_ERROR, Tally
 
@@ -30,6 +31,7 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
         f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} skipped, as on_bad_record allows. "
         f"{_describe_unread_files(tally)}"
         f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
+        "In a step with default=, a bad record keeps its place and gets the default. "
         f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "
         "For all: job.bad_records(), pipeline.start().bad_records(), "
         "or in the shell --bad-records FILE"
@@ -82,5 +84,5 @@ def _describe_most_frequent(tally: Tally) -> str:
         return opening.rstrip(",") if kind else "Their errors are not known"
     ((error, _),) = Counter(bad.error for bad in examples).most_common(1)
     where = next(bad.where for bad in examples if bad.error == error)
-    example = shortened(f"{where}: {error}", EXAMPLE_CHARACTERS_MAX).rstrip(".")
+    example = shortened(f"{name_cells(where)}: {error}", EXAMPLE_CHARACTERS_MAX).rstrip(".")
     return f"{opening} for example at {example}" if kind else f"One of them is at {example}"

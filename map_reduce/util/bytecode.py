@@ -348,10 +348,8 @@ def _iter_dotted_names(
     for start, step in enumerate(steps):
         if (first := _loaded_global(step, variables)) is None:
             continue
-        path: tuple[str, ...] = (first,)
-        end = start + 1
-        while steps[end].opname in _ATTRIBUTE_LOADS:
-            path, end = (*path, steps[end].argval), end + 1
+        end = _skip_attributes(steps, start + 1)
+        path = first, *(part.argval for part in steps[start + 1 : end])
         assigned = _assigned_attribute(steps, end)
         if assigned is not None:
             path = (*path, assigned)

@@ -46,7 +46,8 @@ def test_a_default_keeps_the_place_of_a_failed_item(server, limits):
     assert len(results) == len(TEXTS)
     assert [*results] == [*server.map(int, TEXTS, default=None, **limits)] == NUMBERS
     run = server.read(TEXTS).map(int, default=None, **limits).start()
-    assert run.result() == NUMBERS
+    with pytest.warns(Warning, match="gets the default"):
+        assert run.result() == NUMBERS
     assert sorted(bad.record for bad in run.bad_records()) == ["x", "x", "y"]
 
 

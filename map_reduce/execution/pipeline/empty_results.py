@@ -38,7 +38,7 @@ def allow_none(
 
 def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool:
     """Whether only ``count()`` follows the function's step. Anything else expects items."""
-    parts = (part for stage in stages for part in (*stage.operations, stage.output))
+    parts: list[Any] = [part for stage in stages for part in (*stage.operations, stage.output)]
     *_, last_step = (part for part in parts if part.label.text.startswith("step "))
     is_last = getattr(last_step, "function", None) is function
     return is_last and isinstance(stages[-1].output, plan.CountItems)
