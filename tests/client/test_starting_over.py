@@ -47,35 +47,32 @@ def test_a_changed_variable_is_named_without_its_value(warnings_of, limits):
     [text] = warnings_of(simulate, "second-secret-value", **limits)
     assert "starts over" in text
     assert "the environment variable SCRATCH_TOKEN has changed" in text
-    assert ("undo the change" if limits else "version=") in text
+    assert ("version=" in text) == (not limits)
     assert "secret-value" not in text
     assert warnings_of(simulate, **limits) == []
 
 
-def test_other_functions_and_versions_are_no_surprise(warnings_of, capsys):
+def test_other_functions_and_versions_are_no_surprise(warnings_of):
     for function, version in (simulate, None), (other, None), (other, "1"), (other, "2"):
         assert warnings_of(function, retry=1, version=version) == []
-    assert capsys.readouterr().err == ""
 
 
-def test_other_arguments_are_named_unless_one_script_goes_through_them(
-    warnings_of, monkeypatch, capsys
-):
+def test_other_arguments_are_named_unless_one_script_goes_through_them(warnings_of, monkeypatch):
     for scale in 1, 2:
         assert warnings_of(partial(simulate, scale=scale), retry=1) == []
-    assert capsys.readouterr().err == ""
     monkeypatch.setattr(calls, "_NOTED_HERE", set())
-    assert warnings_of(partial(simulate, scale=3), retry=1) == []
-    assert "the argument function 1 has changed" in capsys.readouterr().err
+    [text] = warnings_of(partial(simulate, scale=3), retry=1)
+    assert "the argument function 1 has changed" in text
 
 
-def test_an_edited_prompt_gets_one_plain_line(warnings_of, capsys):
+def test_an_edited_prompt_gets_one_sentence_without_advice(warnings_of):
+    texts = []
     for prompt in "first", "second", "second":
         script = {"__name__": "__main__", "PROMPT": prompt}
         exec("def ask(number): return PROMPT", script)
-        assert warnings_of(script["ask"], retry=1) == []
-    line = "map-reduce: map(ask), start() starts over, because `PROMPT` has changed\n"
-    assert capsys.readouterr().err == line
+        texts += warnings_of(script["ask"], retry=1)
+    [text] = texts
+    assert text.endswith("but `PROMPT` has changed since then")
 
 
 def add_prompt(number):

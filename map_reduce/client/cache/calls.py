@@ -19,14 +19,12 @@ from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, load_note, save_note, save_run
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.namesakes import Namesake
-from map_reduce.client.progress_bar import print_notice
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
 from map_reduce.fingerprints.names import FOLDER_PART
-from map_reduce.fingerprints.sources import MODULE_PART
 from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
 from map_reduce.messages import derive_key
 from map_reduce.messages.entry_names import LAST_RUN_NOTE
@@ -39,9 +37,6 @@ _VERSION_PART = "the version"
 
 _PARTS_BESIDE_VERSION = ("the version of Python", "the file ", "the folder ", "the declared values")
 """How the parts begin that count under a version, and whose change brings no ``take_over``."""
-
-_EDITED_PARTS = ("`", MODULE_PART, ROLE_PART)
-"""How the parts begin that are the user's own code and values, such as a prompt."""
 
 _NOTED_HERE: set[str] = set()
 """The keys of the calls that this process has run."""
@@ -82,8 +77,8 @@ class CachedCalls(NamedTuple):
 
     def warn_if_starting_over(self, store: CacheStore, job_name: str) -> None:
         """Warn if these calls have no stored answers, while those of the job's last run are still
-        in the cache. An edit is intended, so it gets only a notice. Call this before
-        :meth:`note_run`."""
+        in the cache. Even an edit gets a warning, because programs turn it into an error to avoid
+        paying again. Call this before :meth:`note_run`."""
         last = load_last_run(store, job_name, self.feed)
         if last is None:  # a job's name changes with its action and the length of its input
             last = load_note(store, self._function_key, FeedRun)
@@ -93,11 +88,7 @@ class CachedCalls(NamedTuple):
         before, now = last.parts, FeedRun.of(self.feed).parts
         is_sweep = not _NOTED_HERE.isdisjoint(last_keys)
         if (changed := _list_surprises(before, now, is_sweep=is_sweep)) and store.find(last_keys):
-            if any(name.startswith(_EDITED_PARTS) for name in changed):
-                print_notice(f"{self.name} starts over, because {describe_change(before, now)}")
-            else:
-                advice = "If the stored answers are still right, stop this run and undo the change"
-                warn_of_new_start(job_name, before, now, changed, advice)
+            warn_of_new_start(job_name, before, now, changed)
 
     def _derive_key(self, last: FeedRun) -> str:
         """Return the key that a run had if it differed only in the parts that are not declared."""

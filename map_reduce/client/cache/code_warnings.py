@@ -78,7 +78,7 @@ def warn_of_new_start(
     before: Mapping[str, bytes],
     now: Mapping[str, bytes],
     changed: Sequence[str],
-    advice: str,
+    *advice: str,
 ) -> None:
     """Warn that a run cannot use the results of its last run, because these parts have changed."""
     change = describe_change(
@@ -86,13 +86,11 @@ def warn_of_new_start(
     )
     if any(name.startswith(VARIABLE_PART) for name in changed):
         advice += (
-            ". A variable counts only if the function's code names it. If it does not affect "
-            "the results, let a library read it, as tempfile.gettempdir() reads TMPDIR"
+            "A variable counts only if the function's code names it. If it does not affect "
+            "the results, let a library read it, as tempfile.gettempdir() reads TMPDIR",
         )
-    warn(
-        f"{job_name} starts over: the cache has results of its last run, but {change} since then. "
-        f"{advice}"
-    )
+    text = f"{job_name} starts over: the cache has results of its last run, but {change} since then"
+    warn(". ".join((text, *advice)))
 
 
 def sample_keys(keys: Sequence[str]) -> list[str]:
