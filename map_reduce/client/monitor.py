@@ -20,7 +20,7 @@ from map_reduce.client.cluster.outage import Blockage, Outage
 from map_reduce.client.formatting import format_missing_nodes, short_id
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.progress import JobTimer
-from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.progress_bar import ProgressBar, print_notice
 from map_reduce.client.submission import SubmittedJob
 from map_reduce.errors import (
     ClusterError,
@@ -257,7 +257,7 @@ class JobMonitor:
 
 def _warn(bar: ProgressBar, text: str) -> None:
     if bar.is_shown:
-        bar.print_line(f"map-reduce: {text}")
+        print_notice(text)
     else:
         log.warning("%s", text)
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from datetime import date
+from decimal import Decimal
 from itertools import islice
 from typing import Any
 
@@ -28,6 +30,8 @@ CELL_CHARACTERS_MAX = 200
 
 
 UPDATE_S = 0.5
+
+_READABLE = (str, date, Decimal)
 
 
 class JobCard:
@@ -131,5 +135,5 @@ def table_html(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
 
 
 def _format_cell(value: Any) -> str:
-    text = value if type(value) is str else shown(value, CELL_CHARACTERS_MAX)
+    text = str(value) if isinstance(value, _READABLE) else shown(value, CELL_CHARACTERS_MAX)
     return escape(shortened(text, CELL_CHARACTERS_MAX))

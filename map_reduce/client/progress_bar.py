@@ -6,13 +6,14 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Any
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Any, TextIO
 
 from map_reduce.client.formatting import printable
 from map_reduce.client.progress import current_stage, format_roughly, format_time, list_stages
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
+from map_reduce.util.plurals import format_count
 
 BAR_DELAY_S = 0.4
 """Jobs shorter than this show no bar."""
@@ -32,6 +33,9 @@ class ProgressBar:
     Args:
         shown: None shows it on terminals and in notebooks.
         told: the kinds of failures that earlier bars of the run have shown. It adds to them.
+
+    Attributes:
+        is_shown: whether a bar appears once the job has taken long enough.
     """
 
     def __init__(self, name: str, shown: bool | None, told: set[str] | None = None) -> None:
@@ -40,20 +44,18 @@ class ProgressBar:
         out = sys.stderr  # None if it was closed
         self._display = get_notebook_display()
         by_default = self._display is not None or (out is not None and out.isatty())
-        self._shown = out is not None and (by_default if shown is None else shown)
-        self._bar: Any = None
+        self.is_shown = out is not None and (by_default if shown is None else shown)
+        self._bar: Any = None  # that of tqdm, or the output of a cell
         self._drawn_s = 0.0
-
-    @property
-    def is_shown(self) -> bool:
-        """Whether a bar appears once the job has taken long enough."""
-        return self._shown
+        self._calls = 0
 
     def is_due(self, elapsed_s: float) -> bool:
         """Whether a job that has taken this long has a bar."""
-        return self._shown and elapsed_s >= BAR_DELAY_S
+        return self.is_shown and elapsed_s >= BAR_DELAY_S
 
     def show(self, progress: Progress) -> None:
+        if progress.calls is not None:
+            self._calls = max(self._calls, progress.calls.started)
         if self._bar is None and not self.is_due(progress.elapsed_s):
             return
         if progress.items is None and progress.records:  # it is between two stages
@@ -65,8 +67,11 @@ class ProgressBar:
             self._tell_once("First retry", progress.items.failures.first_retried)
             self._tell_once("First failure", progress.items.failures.first)
         if self._display is not None:
-            self._bar = self._bar or NotebookBar(self._name, self._display)
-            self._bar.show(progress)
+            bundle = {"text/html": bar_html(self._name, progress), "text/plain": self._name}
+            if self._bar is None:
+                self._bar = self._display(bundle, raw=True, display_id=True)
+            else:
+                self._bar.update(bundle, raw=True)
             return
         text, fraction, name = _describe(self._name, progress)
         if self._bar is None:
@@ -91,48 +96,59 @@ class ProgressBar:
     def _tell_once(self, kind: str, error: str) -> None:
         if error and kind not in self._told:
             self._told.add(kind)
-            self.print_line(f"{kind}: {printable(error)}")
+            print_line(f"{kind}: {printable(error)}")
 
     def summarize(self, job: JobStatus | PastJob, time_s: float, noun: str = "row") -> None:
         """Print the summary of a run that has ended, if it had a bar or has made calls."""
-        if self.is_due(time_s) or (self._shown and job.figures.calls_started):
+        if self.is_due(time_s) or (self.is_shown and job.figures.calls_started):
             from map_reduce.client.summary import RunSummary
 
-            self.print_line(RunSummary.of(job, time_s).describe(noun, is_done=job.failure is None))
+            print_line(RunSummary.of(job, time_s).describe(noun, is_done=job.failure is None))
 
     def make_room(self) -> None:
         """Erase the bar from the terminal until it is shown again, since the script may print."""
         if self._bar is not None and self._display is None:
             self._bar.clear()
 
-    def print_line(self, text: str) -> None:
-        """Print a line that stays when the bar is removed, unless it is empty."""
-        if not text:
-            return
-        if self._display is None:
-            from tqdm import tqdm
-
-            tqdm.write(text, file=sys.stderr)  # it goes above all bars, also those of the user
-        else:
-            self._display({"text/plain": text}, raw=True)
-
     def __enter__(self) -> ProgressBar:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, *_: object) -> None:
         if self._bar is not None:
-            self._bar.close()
+            if self._display is None:
+                self._bar.close()
+            else:
+                self._bar.update({"text/html": "", "text/plain": ""}, raw=True)
             self._bar = None
+            if kind is KeyboardInterrupt and self._calls:  # nobody waits for the final count
+                print_line(f"Interrupted after at least {format_count(self._calls, 'call')}")
+
+
+def print_line(text: str) -> None:
+    """Print a line that stays when the bars are removed, unless it is empty."""
+    if not text:
+        return
+    if (display := get_notebook_display()) is not None:  # a notebook shows standard error in red
+        display({"text/plain": text}, raw=True)
+    elif sys.stderr is not None:
+        # A stream that is closed, or cannot encode an item, must not end the run.
+        with suppress(OSError, ValueError), above_bars(sys.stderr):
+            print(text, file=sys.stderr, flush=True)
 
 
 def print_notice(text: str) -> None:
     """Tell the user something that needs no warning."""
-    text = f"map-reduce: {text}"
-    if (display := get_notebook_display()) is not None:  # a notebook shows standard error in red
-        display({"text/plain": text}, raw=True)
-    elif sys.stderr is not None:
-        with suppress(OSError, ValueError):  # a closed stream must not end the run
-            print(text, file=sys.stderr, flush=True)
+    print_line(f"map-reduce: {text}")
+
+
+def above_bars(stream: TextIO) -> AbstractContextManager[object]:
+    """Remove all bars for the block, also those of the user, and draw them below its output."""
+    bars: Any = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    # Only a bar may create tqdm's lock, after which multiprocessing.set_start_method() fails.
+    if not getattr(bars, "_instances", None):
+        return nullcontext()
+    mode: AbstractContextManager[object] = bars.external_write_mode(file=stream)
+    return mode
 
 
 def get_notebook_display() -> Callable[..., Any] | None:
@@ -143,26 +159,6 @@ def get_notebook_display() -> Callable[..., Any] | None:
         return None
     display: Callable[..., Any] = ipython.display.display
     return display
-
-
-class NotebookBar:
-    """The bar of a job while the user waits for it."""
-
-    def __init__(self, name: str, display: Callable[..., Any]) -> None:
-        self._name = name
-        self._display = display
-        self._output: Any = None
-
-    def show(self, progress: Progress) -> None:
-        bundle = {"text/html": bar_html(self._name, progress), "text/plain": self._name}
-        if self._output is None:
-            self._output = self._display(bundle, raw=True, display_id=True)
-        else:
-            self._output.update(bundle, raw=True)
-
-    def close(self) -> None:
-        if self._output is not None:
-            self._output.update({"text/html": "", "text/plain": ""}, raw=True)
 
 
 def escape(text: str) -> str:
@@ -182,6 +178,8 @@ def format_counts(progress: Progress) -> str:
     """Return "103/200, 11 failed", or "103 done" if the total is unknown."""
     items = _find_items(progress)
     text = f"{items.done:,}/{items.total:,}" if items.total else f"{items.done:,} done"
+    if items.are_batches:
+        text += " batches"
     if items.failures.count:
         text += f", {items.failures.count:,} failed"
     if progress.calls is not None and progress.calls.retried:

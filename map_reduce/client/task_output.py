@@ -18,11 +18,11 @@ import threading
 from array import array
 from collections import OrderedDict
 from collections.abc import Container, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, TextIO
 
-from map_reduce.client.progress_bar import get_notebook_display, print_notice
+from map_reduce.client.progress_bar import above_bars, get_notebook_display, print_notice
 from map_reduce.messages import WrittenLine
 
 if TYPE_CHECKING:
@@ -176,8 +176,6 @@ class LiveOutput:
             return
         # Such a line is one state of a task's own bar, which the next state would overwrite.
         new = [one for one in self._labelled.of(job_id, lines) if not one.text.endswith(_CURSOR_UP)]
-        # A progress bar is removed for the output, and redrawn below it.
-        bars = getattr(sys.modules.get("tqdm"), "tqdm", None)
-        with nullcontext() if bars is None else bars.external_write_mode(file=stream):
+        with above_bars(stream):
             stream.write("".join(f"[{task_label(line)}] {line.text}\n" for line in new))
             stream.flush()

@@ -55,7 +55,9 @@ class ShortTraceback:
         __tracebackhide__ = True  # for pytest
         if error is None:
             return
-        if isinstance(error, USER_ERRORS) or type(error.__cause__).__name__ in _WORKER_CAUSES:
+        # After Ctrl-C, the frames would push what the run has paid off the screen.
+        is_of_user = isinstance(error, (*USER_ERRORS, KeyboardInterrupt))
+        if is_of_user or type(error.__cause__).__name__ in _WORKER_CAUSES:
             remove_library_frames(error)
             if sys.version_info < (3, 11):  # it would put the former traceback back
                 raise error

@@ -29,6 +29,7 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
         calls_spent: how many of these earlier jobs of the run have used.
         step: the name of the step, for people.
         items_stage: has all items of the step, if the stage gets only the different ones; else 0.
+        has_batches: whether each record of the stage is a batch of items.
     """
 
     concurrency: Count = 0
@@ -38,6 +39,7 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     calls_spent: Count = 0
     step: str = "map"
     items_stage: Count = 0
+    has_batches: bool = False
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True):

@@ -216,6 +216,7 @@ class ItemProgress(msgspec.Struct, frozen=True, array_like=True):
     done: int = 0
     total: int = 0
     failures: Failures = Failures()
+    are_batches: bool = False  # nobody counts the items in them
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):

@@ -32,6 +32,9 @@ WARNINGS_MAX = 20
 
 CHARACTERS_MAX = 1000
 
+_PASSING_PACKAGES = ("contextlib", "asyncio", "multiprocessing")
+"""Their frames can lie between the user's line and the library."""
+
 Warnings = tuple[tuple[str, str], ...]
 """The subject and the text of each warning, in the order in which they arose."""
 
@@ -149,7 +152,7 @@ def _find_user_frame() -> tuple[int, FrameType]:
     depth, frame = 1, sys._getframe(1)
     while frame.f_back is not None and (
         frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
-        or frame.f_globals.get("__name__", "").partition(".")[0] in ("contextlib", "asyncio")
+        or frame.f_globals.get("__name__", "").partition(".")[0] in _PASSING_PACKAGES
     ):
         depth, frame = depth + 1, frame.f_back
     return depth, frame

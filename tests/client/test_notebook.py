@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from datetime import date
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,8 +15,9 @@ import pytest
 from waiting import eventually
 
 from map_reduce import ServerInterface
+from map_reduce.client.notebook import table_html
 from map_reduce.client.progress import at_even_pace
-from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.progress_bar import ProgressBar, print_line
 from map_reduce.errors import MapError
 from map_reduce.messages.jobs import ItemProgress
 
@@ -133,7 +136,7 @@ def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
         assert bar.is_shown
         bar.show(half)
         assert 'value="0.500"' in notebook.outputs[0]["text/html"]
-    bar.print_line("it is done")
+    print_line("it is done")
     assert [output["text/plain"] for output in notebook.outputs] == ["", "it is done"]
 
 
@@ -143,3 +146,8 @@ def test_elsewhere_ipython_shows_the_usual_text() -> None:
         with pytest.raises(NotImplementedError):
             job._ipython_display_()
         job.result(WAIT_S)
+
+
+def test_a_table_shows_dates_and_amounts_as_people_write_them() -> None:
+    html = table_html(["day", "amount"], [(date(2026, 3, 2), Decimal("7.50"))])
+    assert "<td>2026-03-02</td><td>7.50</td>" in html

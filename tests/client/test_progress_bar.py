@@ -3,7 +3,7 @@
 import io
 import re
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stderr
+from contextlib import redirect_stderr, suppress
 from pathlib import Path
 
 import pytest
@@ -62,6 +62,21 @@ def test_there_is_no_bar_without_a_terminal_or_for_a_short_run(capsys):
     ProgressBar("job", None).show(running(1, 2, Failures(1, "ValueError")))
     ProgressBar("job", True).show(Progress("map", elapsed_s=0.1))
     assert capsys.readouterr().err == ""
+
+
+def test_an_interrupted_run_says_what_it_has_paid(capsys):
+    with suppress(KeyboardInterrupt), ProgressBar("job", True) as bar:
+        bar.show(running(1, 9, calls=CallProgress(started=3)))
+        bar.show(running(0, 9))
+        raise KeyboardInterrupt
+    assert visible_lines(capsys.readouterr().err) == ["Interrupted after at least 3 calls", ""]
+
+
+def test_a_failure_that_the_stream_cannot_encode_does_not_end_the_run():
+    stream = io.TextIOWrapper(io.BytesIO(), "ascii")
+    with redirect_stderr(stream), ProgressBar("job", True) as bar:
+        bar.show(running(1, 2, Failures(1, "ValueError: é")))
+    assert b"1/2, 1 failed" in stream.buffer.getvalue()
 
 
 def test_describing_a_retry_runs_no_code_of_its_item():
@@ -156,6 +171,18 @@ def test_a_failed_run_says_what_it_has_paid(server, screen, way):
     with redirect_stderr(screen), pytest.raises(ZeroDivisionError):
         way(server, lambda number: 1 / (5 - number), None, concurrency=1)
     assert screen.getvalue().endswith(" s and at least 6 calls\n")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("dedupe", [False, True])
+def test_the_bar_says_if_it_counts_batches(server, screen, tmp_path, dedupe):
+    def ask(batch):
+        eventually((tmp_path / "gate").exists)
+        return batch
+
+    asked = server.read(range(6)).map_batches(ask, 3, concurrency=2, dedupe=dedupe)
+    open_gate_at(" batches, ", screen, tmp_path / "gate", asked.collect)
+    assert re.search(r"0/\d batches, ", screen.getvalue())
 
 
 @pytest.mark.long

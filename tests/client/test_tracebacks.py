@@ -13,10 +13,12 @@ import pytest
 
 from map_reduce import ServerInterface
 from map_reduce.client.failures import to_exception
+from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.errors import FunctionError, InputTypeError
-from map_reduce.messages import Failure
+from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning
+from map_reduce.messages import BadRecord, Failure, Tally
 from map_reduce.util.environment import PACKAGE_FOLDER
+from map_reduce.util.user_warnings import warn
 
 
 @pytest.fixture(scope="module")
@@ -112,6 +114,16 @@ def test_a_fault_of_the_library_keeps_its_frames(server, monkeypatch):
     assert {"collect", "result"} <= {entry.name for entry in caught.traceback}
 
 
+def test_an_interrupt_shows_no_frames_of_the_library(server):
+    def items():
+        yield 1
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt) as caught:
+        action(server, invert, items())
+    assert "collect" not in [entry.name for entry in caught.traceback]
+
+
 def test_the_node_is_named_if_it_lacks_a_file(server):
     with pytest.raises(FileNotFoundError, match="on node"):
         loop(server, open, ["no such file"])
@@ -130,3 +142,12 @@ def test_cells_have_their_own_names(monkeypatch):
     monkeypatch.setitem(linecache.cache, "/kernel/39.py", (0, None, [], "/kernel/39.py"))
     failure = Failure("MapError", 'map(f) at 39.py:3\n  File "/kernel/39.py", line 2')
     assert str(to_exception(failure)) == "map(f) at In[8]:3\n  Cell In[8], line 2"
+    bad = BadRecord("map(f) at 39.py:3", "0", "ValueError")
+    [(_, warning)] = list_warnings("job", Tally(records_skipped=1, skipped=(bad,)))
+    assert "map(f) at In[8]:3" in warning
+
+
+def test_a_warning_in_a_method_of_a_pool_names_the_line_of_the_user(server):
+    with server.pool() as pool, pytest.warns(MapReduceWarning) as caught:
+        pool.map(str, map(warn, ["while the pool reads its items"]))
+    assert caught[0].filename == __file__

@@ -28,7 +28,7 @@ from map_reduce.client.pipeline import collection
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.progress import at_even_pace
-from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.progress_bar import ProgressBar, print_line
 from map_reduce.client.summary import RunSummary
 from map_reduce.errors import BadRecordsError, ConfigError
 from map_reduce.job import Options, Skip
@@ -119,7 +119,7 @@ class WindowBar(ProgressBar):
 
     def summarize_all(self, *, is_done: bool) -> None:
         if self.is_due(time_s := time.monotonic() - self._start_s):
-            self.print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
+            print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
 
 
 class WindowLoop:

@@ -600,7 +600,8 @@ class PlannedStage(msgspec.Struct, frozen=True):
 def limits_of(call: CallItems) -> CallLimits:
     """Return what a job's master needs to know of a step with calls."""
     policy = call.policy
-    stage = call.stage if isinstance(call, CallOnce) and call.step_method != "map_batches" else 0
+    has_batches = call.batch_size > 1 or getattr(call, "step_method", "") == "map_batches"
+    stage = call.stage if isinstance(call, CallOnce) and not has_batches else 0
     return CallLimits(
         policy.concurrency,
         policy.rate_per_s,
@@ -608,6 +609,7 @@ def limits_of(call: CallItems) -> CallLimits:
         calls_spent=policy.calls_spent,
         step=call.label.text,
         items_stage=stage,
+        has_batches=has_batches,
     )
 
 

@@ -368,6 +368,8 @@ class JobScheduler:
         if self.ending is not None:
             return progress
         items = self._running.count_items(self._records_total, self.retry_policy.failures)
+        if (limits := self.ledger.stage.calls) is not None:
+            items = replace(items, are_batches=limits.has_batches)
         return replace(progress, items=items, calls=self.calls and self.calls.progress())
 
     @property
