@@ -6,10 +6,10 @@ a ring that works gets no further requests.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from map_reduce.client.progress_bar import print_notice
 from map_reduce.errors import NotTrusted
 from map_reduce.session.cluster import LISTED_MAX, Session
 
@@ -46,14 +46,13 @@ def tell_new_problems(session: Session) -> None:
 
 
 def _tell_once(session: Session, problems: Iterable[findings.Finding]) -> None:
+    from map_reduce.client.cluster import findings
+
     new = []
     for problem in problems:
         subject = f"{problem.word}: {sorted(problem.nodes)}"  # the text has numbers that change
         if subject not in session.notices:
             session.notices.add(subject)
             new.append(problem)
-    if sys.stderr is not None:
-        from map_reduce.client.cluster import findings
-
-        for line in findings.format_findings(new):
-            print(f"map-reduce: {line}", file=sys.stderr)
+    for line in findings.format_findings(new):
+        print_notice(line)

@@ -145,10 +145,8 @@ def above_bars(stream: TextIO) -> AbstractContextManager[object]:
     """Remove all bars for the block, also those of the user, and draw them below its output."""
     bars: Any = getattr(sys.modules.get("tqdm"), "tqdm", None)
     # Only a bar may create tqdm's lock, after which multiprocessing.set_start_method() fails.
-    if not getattr(bars, "_instances", None):
-        return nullcontext()
-    mode: AbstractContextManager[object] = bars.external_write_mode(file=stream)
-    return mode
+    has_bars = getattr(bars, "_instances", None)
+    return bars.external_write_mode(file=stream) if has_bars else nullcontext()
 
 
 def get_notebook_display() -> Callable[..., Any] | None:

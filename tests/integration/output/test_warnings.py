@@ -167,6 +167,6 @@ def test_a_warning_of_the_submission_is_raised_once_and_recorded(server, tmp_pat
 def test_a_notebook_shows_it_above_the_results(server):
     job = server.read(PRICES, options=SKIP).map(int).start()
     job.bad_records()
-    card = JobCard(job.name, "", job._monitor.status, job._preview, ["item"])
+    card = JobCard(job.name, "", job._monitor.status, job._preview, ())
     assert "137 bad records were skipped" in card.html()[0]
     job.release()
