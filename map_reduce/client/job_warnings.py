@@ -28,10 +28,9 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
     if not (tally.records_skipped or tally.keys_skipped):
         return list(tally.warnings)
     text = (
-        f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} skipped, as on_bad_record allows. "
+        f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} {_describe_outcome(tally)}. "
         f"{_describe_unread_files(tally)}"
         f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
-        "In a step with default=, a bad record keeps its place and gets the default. "
         f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "
         "For all: job.bad_records(), pipeline.start().bad_records(), "
         "or in the shell --bad-records FILE"
@@ -51,6 +50,13 @@ def _count(tally: Tally) -> str:
     copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
     equal = f" ({copies:,} for being equal to a failed item)" if copies else ""
     return f"{' and '.join(parts)}{equal} {verb}"
+
+
+def _describe_outcome(tally: Tally) -> str:
+    skipped = "skipped, as on_bad_record allows"
+    if tally.defaults == tally.records_skipped + tally.keys_skipped:
+        return "given the default"
+    return f"given the default ({tally.defaults:,}) or {skipped}" if tally.defaults else skipped
 
 
 def _describe_unread_files(tally: Tally) -> str:

@@ -18,6 +18,7 @@ class RunSummary(NamedTuple):
         rows: those of the input.
         calls: those of functions with limits, retries included.
         reused: the calls that the cache has saved or, in a run without any, the rows.
+        has_batches: whether a call, and so an error, can be for several rows.
     """
 
     rows: int = 0
@@ -25,6 +26,7 @@ class RunSummary(NamedTuple):
     calls: int = 0
     reused: int = 0
     failed: int = 0
+    has_batches: bool = False
 
     @classmethod
     def of(cls, job: JobStatus | PastJob, time_s: float) -> RunSummary:
@@ -33,7 +35,7 @@ class RunSummary(NamedTuple):
         # Each stage counts the records that it has reused.
         reused = figures.calls_reused if figures.calls_needed else min(rows, figures.records_reused)
         failed = job.tally.records_skipped + job.tally.keys_skipped
-        return cls(rows, time_s, figures.calls_started, reused, failed)
+        return cls(rows, time_s, figures.calls_started, reused, failed, figures.has_batches)
 
     def plus(self, other: RunSummary) -> RunSummary:
         return RunSummary(*map(operator.add, self, other))
@@ -45,10 +47,11 @@ class RunSummary(NamedTuple):
         calls = format_count(self.calls, "call")
         if not is_done:  # workers are stopped before they report their last calls
             return f"Stopped after {time} and at least {calls}" if self.calls else ""
-        parts = (
-            self.calls and calls,
-            self.reused and f"{self.reused:,} from the cache",
-            self.failed and f"{self.failed:,} failed",
-        )
+        reused = f"{self.reused:,} from the cache"
+        failed = f"{self.failed:,} failed"
+        if self.has_batches:  # bare numbers would be read as rows
+            reused = f"{format_count(self.reused, 'call')} saved by the cache"
+            failed = format_count(self.failed, "error")
+        parts = (self.calls and calls, self.reused and reused, self.failed and failed)
         details = ", ".join(part for part in parts if part)
         return f"{format_count(self.rows, noun)} in {time}: {details}".removesuffix(": ")

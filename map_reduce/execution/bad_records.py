@@ -41,10 +41,9 @@ from map_reduce.messages.tally import (
     Skipping,
     Suspect,
     Tally,
+    format_bad_records,
     rank_errors,
 )
-
-LISTED_RECORDS_MAX = 5
 
 BAD_ITEMS_MAX = 10_000
 """Bad items wait in memory for the end of their record or key. With more, that fails as a whole."""
@@ -178,21 +177,19 @@ class BadRecordFilter:
         self._errors[kind] += 1
         if self._lists_positions and given.origin is not None:
             self._positions.append(given.origin.number or 0)
+        if not self._reported and isinstance(reason, UserCodeFailure):
+            bad = replace(bad, frames=reason.frames)
         if len(self._reported) < BAD_RECORDS_KEPT_MAX:
             self._reported.append(replace(bad, kind=kind))
         skipped = sum(self._skipped.values())
         self._on_skip(skipped, bad)
         counted = skipped - self._unconfirmed - self._further_items
         if 0 <= self._skips_left < counted:
-            listing = "".join(
-                f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
-                for bad in self._reported[:LISTED_RECORDS_MAX]
-            )
             raise UserCodeFailure(
                 BadRecordsError,
                 "",
                 "too many records and keys failed: more than on_bad_record allows. In this "
-                f"task:{listing}",
+                f"task:{format_bad_records(self._reported)}",
             )
 
     def needs_second_try(self, record: tuple[str, int | str], failure: UserCodeFailure) -> bool:

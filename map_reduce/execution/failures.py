@@ -18,6 +18,7 @@ happened, and below it where.
 from __future__ import annotations
 
 import pickle
+from itertools import islice
 from traceback import clear_frames
 from types import NoneType
 from typing import Any, NamedTuple
@@ -57,6 +58,7 @@ from map_reduce.util.user_warnings import warnings_so_far
 
 WHERE_CHARACTERS_MAX = 300
 ERROR_CHARACTERS_MAX = 500
+FRAME_LINES_MAX = 6
 DETERMINISTIC_ERRORS = (NameError, SyntaxError, CounterError)
 
 
@@ -149,6 +151,13 @@ class UserCodeFailure(Exception):
         if isinstance(self.original, FunctionError):  # it used a value that could not be sent
             return True
         return self.location is None and not self.unpicklable and self.kind is not CombineError
+
+    @property
+    def frames(self) -> str:
+        """The lines of the outermost frames, each after a newline. Those of libraries that the
+        user's function calls come later."""
+        lines = format_frames(getattr(self.original, "__traceback__", None))
+        return sanitize_text("\n".join(["", *islice(lines, FRAME_LINES_MAX)]))
 
     def bad_record(self) -> BadRecord:
         """Describe the record that is skipped."""

@@ -476,10 +476,10 @@ class LaneScheduler(LoopScheduler):
             return
         known, now_s = self._streak, self._now_s()
         self._streak_since_s = self._streak_since_s if known.failures else now_s
-        self._streak = FailureStreak(
+        self._streak = replace(
+            output.streak,
             failures=known.failures + 1,
             outages=known.outages + output.streak.outages,
-            error=output.streak.error,
         )
         if self._streak.is_too_long(self._limits.concurrency, now_s - self._streak_since_s):
             self.ledger.fail(Failure(BadRecordsError.__name__, self._streak.describe()))

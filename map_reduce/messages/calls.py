@@ -71,12 +71,14 @@ class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
         successes: all records that have succeeded, which tells one streak from the next.
         outages: those of the failures that look like an outage.
         error: the text of the latest failure.
+        place: its record and its frames.
     """
 
     successes: Count = 0
     failures: Count = 0
     outages: Count = 0
     error: str = ""
+    place: str = ""
 
     def is_too_long(self, concurrency: int, lasted_s: float) -> bool:
         """Whether it ends the job. A short outage fails all calls that are in flight."""
@@ -88,7 +90,7 @@ class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
         return (
             f"the calls for {self.failures} records in a row failed, so the job was stopped. "
             f"The last error: {self.error}. If the service was down, run the job again; with "
-            "Options(cache=True), successful calls are not repeated"
+            f"Options(cache=True), successful calls are not repeated\n  {self.place}"
         )
 
 

@@ -89,6 +89,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     uploaded_bytes: int = 0  # of input and functions, that the script has sent: one copy
     copied_bytes: int = 0  # the further copies of these, and of the outputs of all stages
     shuffle_moved_bytes: int = 0  # shuffled_bytes after compression
+    has_batches: bool = False  # whether some of the calls are for several items
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):

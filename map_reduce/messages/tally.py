@@ -1,8 +1,10 @@
 """The tally of an attempt: what it reports about the user's code, such as its counters."""
 
 from collections import Counter
+from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from map_reduce.errors import shortened
 from map_reduce.messages.splits import BlockRef
@@ -21,6 +23,9 @@ STEPS_MAX = 100
 
 BAD_RECORDS_KEPT_MAX = 100
 """Records skipped that an attempt or a job keeps for inspection; all are counted."""
+
+BAD_NAMED_MAX = 5
+"""How many bad records the message of an error looks at."""
 
 LINE_CHARACTERS_MAX = 160
 """Most characters of an error that is shown while its run goes on."""
@@ -42,6 +47,7 @@ class BadRecord(msgspec.Struct, frozen=True, array_like=True):
     ``where`` names it ("line 17 of /data/a.txt", "key 'x'"), ``record`` is its repr or "" if
     unknown, and ``error`` is the error. ``call``: the pickled call that failed, or b"" if that is
     long; only the user's own programs open it. ``kind``: the name of the error's class.
+    ``frames``: as ``UserCodeFailure.frames``; only the first record of an attempt has them.
     """
 
     where: str
@@ -49,6 +55,7 @@ class BadRecord(msgspec.Struct, frozen=True, array_like=True):
     error: str
     call: bytes = b""
     kind: str = ""
+    frames: str = ""
 
     @property
     def line(self) -> str:
@@ -56,6 +63,16 @@ class BadRecord(msgspec.Struct, frozen=True, array_like=True):
         error = shortened(" ".join(self.error.split()), LINE_CHARACTERS_MAX)
         item = f"item: {shortened(self.record)}" if self.record else self.where
         return f"{error} ({item})"
+
+
+def format_bad_records(skipped: Sequence[BadRecord], has_frames: bool = True) -> str:
+    """List the first records for a message: one for each error, and the frames of the first."""
+    lines: dict[str, str] = {}
+    for bad in skipped[:BAD_NAMED_MAX]:
+        line = ": ".join(filter(None, (bad.where, bad.record, " ".join(bad.error.split()))))
+        frames = bad.frames if has_frames and not lines else ""
+        lines.setdefault(bad.error, f"\n  {line}{frames}")
+    return "".join(lines.values())
 
 
 class Failures(msgspec.Struct, frozen=True, array_like=True):
@@ -167,6 +184,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     ``unread_share``: the largest share of such bytes in the input of a job's stage.
     ``has_printed``: a node keeps printed lines that nobody sees without asking.
     ``records_kept``: the sum of the good fractions of batches that have bad items.
+    ``defaults``: how many of the skipped records have kept their places, because of ``default=``.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -189,6 +207,11 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     unread_share: float = 0.0
     has_printed: bool = False
     records_kept: float = 0.0
+    defaults: int = 0
+
+    def without_frames(self) -> "Tally":
+        """Return the tally for the cache, which stores none of the user's code."""
+        return replace(self, skipped=tuple(replace(bad, frames="") for bad in self.skipped))
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:

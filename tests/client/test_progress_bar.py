@@ -185,6 +185,21 @@ def test_the_bar_says_if_it_counts_batches(server, screen, tmp_path, dedupe):
     assert re.search(r"0/\d batches, ", screen.getvalue())
 
 
+@pytest.mark.filterwarnings("ignore:.*given the default")
+def test_batches_are_not_shown_as_rows(screen, tmp_path, monkeypatch):
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))
+    with ServerInterface("inline", quiet=True, progress=True) as inline, redirect_stderr(screen):
+        for texts in "1234", "1234x":
+            rows = inline.read([{"text": text} for text in texts], options=Options(cache=True))
+            rows.with_column(
+                "n", lambda texts: [*map(int, texts)], "text", batch_size=2, default=0
+            ).collect()
+    summary = visible_lines(screen.getvalue())[-2]
+    assert re.fullmatch("5 rows in .*: 1 call, 2 calls saved by the cache, 1 error", summary)
+    progress = Progress(items=ItemProgress(3, 8, Failures(5), are_batches=True))
+    assert progress_bar.format_counts(progress) == "3/8 batches, 5 errors"
+
+
 @pytest.mark.long
 def test_a_preview_has_no_summary_but_a_count_has_one(server, screen):
     numbers = server.read(range(3))

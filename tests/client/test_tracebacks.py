@@ -11,11 +11,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce import ServerInterface
+from map_reduce import Options, ServerInterface
 from map_reduce.client.failures import to_exception
 from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning
+from map_reduce.errors import BadRecordsError, FunctionError, InputTypeError, MapReduceWarning
 from map_reduce.messages import BadRecord, Failure, Tally
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.user_warnings import warn
@@ -91,12 +91,38 @@ def test_an_object_that_cannot_be_sent_is_reported_once(server, run):
             assert PACKAGE_FOLDER not in text
 
 
-def test_inline_the_last_frame_is_that_of_the_function():
+def test_inline_the_last_frame_is_that_of_the_function(monkeypatch):
+    monkeypatch.setattr("builtins.__IPYTHON__", True, raising=False)
     inline = ServerInterface("inline", quiet=True)
     with inline, pytest.raises(ZeroDivisionError) as caught:
         loop(inline, invert, [0])
     assert caught.traceback[-1].locals == {"number": 0}
+    assert shown(caught.value).count("1 / number") == 2  # in the error and in its cause
     assert PACKAGE_FOLDER not in shown(caught.value)
+
+
+@pytest.mark.parametrize("allowed", ["skip:5", "skip:20%"])
+def test_too_many_bad_records_show_their_line_and_their_error_once(allowed):
+    options = Options(on_bad_record=allowed)
+    with ServerInterface("inline", quiet=True) as inline:
+        pipeline = inline.read([0] * 9, options=options).map(invert)
+        for results in pipeline, inline.map(invert, [0] * 9, options=options):
+            with pytest.raises(BadRecordsError) as caught:
+                list(results)
+            _, record, _, line = str(caught.value).splitlines()[:4]
+            assert record.endswith(": 0: ZeroDivisionError: division by zero")
+            assert line == "    return 1 / number"
+            assert str(caught.value).count(line) == 1
+
+
+def test_the_cache_stores_no_line_of_a_bad_record(tmp_path, monkeypatch):
+    monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))
+    options = Options(cache=True, on_bad_record="skip")
+    with ServerInterface("inline", quiet=True) as inline, pytest.warns(MapReduceWarning):
+        inline.read([1, 0], options=options).map(invert).sort().collect()
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert b"division by zero" in stored
+    assert b"1 / number" not in stored
 
 
 def test_one_setting_shows_everything(monkeypatch):
@@ -132,7 +158,7 @@ def test_the_node_is_named_if_it_lacks_a_file(server):
 def test_a_failed_call_does_not_run_the_repr_of_its_arguments(server):
     with server.executor() as executor:
         error = executor.submit(divmod, {"a": SimpleNamespace()}, 0.5).exception()
-    assert str(error.__cause__).startswith("in the call with {'a': <SimpleNamespace>}, 0.5\n")
+    assert str(error.__cause__).startswith("in the call with {'a': <SimpleNamespace>}, 0.5. ")
 
 
 def test_cells_have_their_own_names(monkeypatch):

@@ -262,7 +262,8 @@ def test_exceeding_the_limit_of_bad_records_ends_the_attempt(tmp_path: Path) -> 
         assert isinstance(outcome, Failed)
         assert (outcome.failure.kind, outcome.retry) == ("BadRecordsError", False)
         lines = outcome.failure.message.splitlines()[1:-1]
-        assert [line.split(":")[0].strip() for line in lines] == named
+        records = [line for line in lines if not line.startswith(("  File", "    "))]
+        assert [line.split(":")[0].strip() for line in records] == named
 
 
 def test_records_with_temporary_errors_are_left_to_other_nodes(tmp_path: Path) -> None:

@@ -313,7 +313,9 @@ def test_records_that_were_given_back_are_not_covered_by_the_evidence():
 
 
 def bad(count, first=0):
-    return tuple(BadRecord(f"record {n}", "", "ValueError") for n in range(first, first + count))
+    return tuple(
+        BadRecord(f"record {n}", "", f"ValueError: {n}") for n in range(first, first + count)
+    )
 
 
 def end_map(cluster, task, skipped):
@@ -343,7 +345,7 @@ def test_up_to_so_many_in_all_tasks():
     assert failure_of(cluster).message.splitlines() == [
         "6 records and keys cannot be processed, and at most 5 may be skipped (on_bad_record). "
         "The first ones:",
-        *(f"  record {n}: ValueError" for n in (0, 1, 2, 100, 101)),
+        *(f"  record {n}: ValueError: {n}" for n in (0, 1, 2, 100, 101)),
     ]
 
 

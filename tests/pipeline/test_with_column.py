@@ -14,6 +14,7 @@ TEXTS = ["x", "1", "2", "x", "1", "y", "3"]
 NUMBERS = [None, 1, 2, None, 1, None, 3]
 ROWS = [{"id": at, "text": text} for at, text in enumerate(TEXTS)]
 LABELLED = [{**row, "n": number} for row, number in zip(ROWS, NUMBERS, strict=True)]
+GIVEN = r"^3 bad records .*were given the default\. The most"
 CACHED = Options(cache=True)
 
 LIMITS = [{}, {"concurrency": 3}, {"dedupe": True}]
@@ -44,9 +45,10 @@ async def repeat_later(text, times):
 def test_a_default_keeps_the_place_of_a_failed_item(server, limits):
     results = server.map(int, TEXTS, default=None, options=Options(on_bad_record="skip"), **limits)
     assert len(results) == len(TEXTS)
-    assert [*results] == [*server.map(int, TEXTS, default=None, **limits)] == NUMBERS
+    with pytest.warns(Warning, match=GIVEN):
+        assert [*results] == [*server.map(int, TEXTS, default=None, **limits)] == NUMBERS
     run = server.read(TEXTS).map(int, default=None, **limits).start()
-    with pytest.warns(Warning, match="gets the default"):
+    with pytest.warns(Warning, match=GIVEN):
         assert run.result() == NUMBERS
     assert sorted(bad.record for bad in run.bad_records()) == ["x", "x", "y"]
 
@@ -58,7 +60,8 @@ def test_a_failed_row_gets_the_default_and_is_reported_whole(fresh, limits, opti
     rows = fresh.read(ROWS, options=Options(**options))
     labelled = rows.with_column("n", parse, "text", default=None, **limits)
     run = labelled.start()
-    assert run.result() == LABELLED
+    with pytest.warns(Warning, match=GIVEN):
+        assert run.result() == LABELLED
     records = [bad.record for bad in run.bad_records()]
     failed = [row for one in records for row in (one if isinstance(one, list) else [one])]
     assert sorted(failed, key=str) == [ROWS[0], ROWS[3], ROWS[5]]
@@ -78,6 +81,14 @@ def test_without_a_default_a_failed_row_is_left_out(read, limits):
 def test_all_rows_of_a_batch_that_fails_as_a_whole_get_the_default(read):
     rows = read(ROWS).with_column("n", lambda texts: [], "text", batch_size=3, default=0)
     assert rows.collect() == [{**row, "n": 0} for row in ROWS]
+
+
+def test_the_warning_names_only_the_defaults_that_were_given(read):
+    texts = read([*TEXTS, 0], options=Options(on_bad_record="skip")).map(str.strip)
+    with pytest.warns(Warning, match="was skipped, as on_bad_record allows(?!.*the default)"):
+        texts.collect()
+    with pytest.warns(Warning, match=r"4 bad records were given the default \(3\) or skipped"):
+        texts.map(int, default=0).sort().collect()
 
 
 def test_defaults_count_against_the_limit(server):

@@ -177,6 +177,7 @@ def _start(
         session,
         job,
         length=items.length,
+        has_default=default is not ...,
         avoided=avoided,
         untaken_bytes_max=map_loop.WAITING_BYTES_MAX,
     )

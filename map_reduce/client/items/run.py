@@ -73,6 +73,7 @@ class LoopRun:
         job: has the loop's name and options, and the function for a replay.
         limits: for its calls, if it has any. Then items come by :meth:`add_calls`.
         has_answers: whether the cache has answers of earlier runs, which lanes can look up.
+        has_default: whether the loop puts a default in the place of a skipped item.
         length: the number of items, if it is known.
         avoided: nodes that get no items.
         workers_max: how many batches can run at a time on all nodes together.
@@ -93,6 +94,7 @@ class LoopRun:
         *,
         limits: CallLimits | None = None,
         has_answers: bool = False,
+        has_default: bool = False,
         length: int | None = None,
         avoided: Collection[Member] = (),
         workers_max: int | None = None,
@@ -142,7 +144,9 @@ class LoopRun:
         title = make_title(job.name, ())
         assert isinstance(job.map, LoopFunction)
         step = job.map.label.text.removeprefix("step 1, ")
-        identity = LoopIdentity(self.id, job.name, title, owner, time.time(), length, step)
+        identity = LoopIdentity(
+            self.id, job.name, title, owner, time.time(), length, step, has_default
+        )
         self._driver = LoopDriver(session, identity, self._scheduler, self._data)
 
     @property

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from map_reduce.client.items.feeding import Outcomes
 from map_reduce.job import Skip
-from map_reduce.jobs.scheduling.job_failures import BAD_NAMED_MAX, too_many_bad
-from map_reduce.messages.tally import EQUAL_ITEM_ERROR, BadRecord
+from map_reduce.jobs.scheduling.job_failures import too_many_bad
+from map_reduce.messages.tally import BAD_NAMED_MAX, EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.messages.work import Failure
 from map_reduce.util.plurals import format_count
 

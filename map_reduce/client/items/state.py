@@ -36,6 +36,7 @@ class LoopIdentity(NamedTuple):
     submitted_at_s: float
     length: int | None
     step: str = ""
+    has_default: bool = False
 
 
 def describe_loop(
@@ -56,6 +57,8 @@ def describe_loop(
     tally = replace(ledger.tally.shown(), steps=_list_steps(identity, ledger, metrics.map_s.total))
     if tally.records_skipped and not ledger.results:
         tally = replace(tally, total_loss="records")
+    if identity.has_default:
+        tally = replace(tally, defaults=tally.records_skipped)
     job = PastJob(
         job_id=identity.job_id,
         name=identity.name,

@@ -256,7 +256,9 @@ class CachedAttempt:
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
         sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
-        append_summary(path, OutputSummary(*sizes, tally, self._cache.tokens, bad_bytes))
+        append_summary(
+            path, OutputSummary(*sizes, tally.without_frames(), self._cache.tokens, bad_bytes)
+        )
         self._tracker.on_entry(f"{self._prefix}{name}", path)
 
     def _count(self, **more: int) -> None:

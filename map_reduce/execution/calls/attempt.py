@@ -44,7 +44,7 @@ from map_reduce.execution.calls.printing import divert_streams, write_printed
 from map_reduce.execution.calls.read_ahead import RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.used_answers import UsedAnswers
-from map_reduce.execution.error_text import format_error
+from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.faults import interrupts_script
 from map_reduce.execution.placed import without_place
@@ -357,6 +357,7 @@ class AttemptCalls:
             failures=before.failures + 1,
             outages=before.outages + looks_like_outage(failure.original, self._managed.retry),
             error=failure.bad_record().error,
+            place=sanitize_text(failure.where) + failure.frames,
         )
         if self._streak.is_too_long(self._calls.limits.concurrency, now_s - self._streak_since_s):
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())

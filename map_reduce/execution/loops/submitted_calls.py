@@ -177,7 +177,7 @@ def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = 
     """``problem``: what has gone wrong, unless the function itself has raised the error."""
     # Programs catch these errors and go on, so no ``__repr__`` of theirs may run.
     given = shown([*arguments], RECORD_CHARACTERS_MAX, calls_repr=False)[1:].removesuffix("]")
-    text = sanitize_text(f"in the call with {given}\n") if given else "\n"
+    text = sanitize_text(f"in the call with {given}. ") if given else ""
     frames = next(iter(user_frames(error.__traceback__)), None)
     text += "".join(traceback.format_exception(type(error), error, frames))
     text += explain_limit(error)

@@ -40,7 +40,7 @@ def describe_end(
         tuple(split.count for split in parts_to_splits(end.parts)),
         bool(end.samples),
         end.summary,
-        tally,
+        tally.without_frames(),
         end.progress.records - before.records,
         end.progress.input_bytes_done - before.input_bytes_done,
         tokens,
@@ -61,6 +61,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
         total_loss="" if earlier.total_loss else total.total_loss,
         further_items=total.further_items - earlier.further_items,
+        defaults=total.defaults - earlier.defaults,
         unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,
     )
 

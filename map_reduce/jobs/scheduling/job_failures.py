@@ -19,6 +19,7 @@ from map_reduce.errors import (
 from map_reduce.jobs.scheduling.tasks import Task
 from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.tally import format_bad_records
 from map_reduce.util.advice import format_mib, mentions_full_disk
 from map_reduce.util.plurals import format_count
 
@@ -26,10 +27,6 @@ CANCELLED = "the job was cancelled"
 
 NAMED_MAX = 8
 """How many nodes a message names before it only counts the rest."""
-
-
-BAD_NAMED_MAX = 5
-"""How many bad input records a message names."""
 
 
 def gave_up(task: Task, last: Failure) -> Failure:
@@ -74,7 +71,7 @@ def _named_nodes(addresses: Sequence[Address]) -> str:
 
 def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
     """The failure of a job that skipped more input records or keys than it allows."""
-    message = f"{excess} skipped (on_bad_record). The first ones:{_listed(skipped)}"
+    message = f"{excess} skipped (on_bad_record). The first ones:{format_bad_records(skipped)}"
     return Failure(BadRecordsError.__name__, message)
 
 
@@ -82,15 +79,9 @@ def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
     """An attempt skipped too much; add what other tasks have skipped."""
     if last.kind != BadRecordsError.__name__ or not skipped:
         return last
-    message = f"{last.message}\nOther tasks had already skipped some, including:{_listed(skipped)}"
+    example = format_bad_records(skipped[:1], has_frames=False)
+    message = f"{last.message}\nOther tasks had already skipped some, including:{example}"
     return Failure(last.kind, message, output=last.output)
-
-
-def _listed(skipped: Sequence[BadRecord]) -> str:
-    return "".join(
-        f"\n  {bad.where}{': ' if bad.record else ''}{bad.record}: {bad.error}"
-        for bad in skipped[:BAD_NAMED_MAX]
-    )
 
 
 def lost_too_often(task: Task, last: str) -> Failure:

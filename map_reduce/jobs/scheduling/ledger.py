@@ -269,6 +269,8 @@ class Ledger:
         """The tally at the end of the stage, whose output is ``parts``; None if it has failed."""
         tally, earlier = self.tally.final(), self.stage.earlier
         records_skipped = tally.records_skipped - earlier.records_skipped
+        if self.stage.has_default:
+            tally = replace(tally, defaults=earlier.defaults + records_skipped)
         splits = self.splits
         unplanned = sum(
             file.size_bytes for one in splits if isinstance(one, UnreadFiles) for file in one.files

@@ -109,6 +109,7 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         calls_charged=earlier.calls_charged + current.calls_charged,
         calls_needed=earlier.calls_needed + current.calls_needed,
         calls_reused=earlier.calls_reused + current.calls_reused,
+        has_batches=earlier.has_batches or current.has_batches,
     )
 
 

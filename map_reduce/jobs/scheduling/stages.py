@@ -223,6 +223,7 @@ class StageSequence:
             begins_small=plan.begins_small,
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
             saved_items=self._saved_items,
+            has_default=stage.has_default,
         )
         if stage.has_default and not spec.rules.skips:
             spec = replace(spec, rules=replace(spec.rules, skips=True, skips_share_max=1.0))
@@ -419,6 +420,8 @@ class StageSequence:
                 needed = self._reused.summary.records
                 reused = needed
             current = replace(current, calls_needed=needed, calls_reused=reused)
+        if limits is not None:
+            current = replace(current, has_batches=limits.has_batches)
         earlier = self._ends[-1].figures
         total = stage_totals.add_figures(earlier, current, self._stored_input)
         if self._is_hidden:

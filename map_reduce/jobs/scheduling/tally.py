@@ -60,6 +60,7 @@ class JobTally:
         self.records_kept = 0.0  # in this stage
         self.unread_bytes = 0
         self._unread_share = 0.0
+        self._defaults = 0  # only whole stages have any
         self._uncertain = 0
         self._items_lost = 0
         self._errors: Counter[str] = Counter()
@@ -108,6 +109,7 @@ class JobTally:
         self.records_kept += tally.records_kept
         self.unread_bytes += tally.unread_bytes
         self._unread_share = max(self._unread_share, tally.unread_share)
+        self._defaults += tally.defaults
         self._uncertain += tally.uncertain
         self._items_lost += tally.items_lost
         self._errors.update(dict(tally.errors))
@@ -200,6 +202,7 @@ class JobTally:
             further_items=self.further_items,
             unread_share=self._unread_share,
             has_printed=self._has_printed,
+            defaults=self._defaults,
         )
 
     def final(self) -> Tally:

@@ -60,6 +60,7 @@ class StageTasks(NamedTuple):
         streams, has_loop, begins_small: as in ``StagePlan``.
         step_items: the number of items of its step, if it gets only the different ones; else 0.
         saved_items: how many of its items the reduce tasks before it have saved already.
+        has_default: as in ``Stage``.
     """
 
     number: int = 0
@@ -77,6 +78,7 @@ class StageTasks(NamedTuple):
     step_items: int = 0
     begins_small: bool = False
     saved_items: int = 0
+    has_default: bool = False
 
     @property
     def can_have_pieces(self) -> bool:

@@ -149,7 +149,7 @@ def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server
 def test_a_job_whose_service_is_dead_says_so_and_ends(server, service):
     service.answer = lambda number, count: 503
     calls = server.read(range(100_000), options=SKIP)
-    with pytest.raises(BadRecordsError, match=r"records in a row failed.*503"):
+    with pytest.raises(BadRecordsError, match=r"records in a row failed.*503.*\n.*item.*\n  File"):
         calls.map(client_of(service), concurrency=10, retry=Retry(2, backoff_s=0.01)).collect()
     assert len(service.calls) < 2000
 
