@@ -6,7 +6,9 @@ Only the job's sources count as its input, and not the data that its stages pass
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from msgspec.structs import astuple, replace
 
 from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
@@ -74,41 +76,21 @@ def add_progress(
 
 
 def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figures:
-    """Add the metrics of the current stage to those of all earlier ones."""
+    """Add the metrics of the current stage to those of all earlier ones. Most are plain sums."""
     fullest = max(earlier, current, key=lambda figures: figures.stored_bytes)
-    return Figures(
-        cpu_s=earlier.cpu_s + current.cpu_s,
-        watched_s=earlier.watched_s + current.watched_s,
-        in_user_code_s=earlier.in_user_code_s + current.in_user_code_s,
-        reading_s=earlier.reading_s + current.reading_s,
-        grouping_s=earlier.grouping_s + current.grouping_s,
-        writing_s=earlier.writing_s + current.writing_s,
+    sums: Iterable[Any] = (
+        _merge(one, other) if isinstance(one, Spread) else one + other
+        for one, other in zip(astuple(earlier), astuple(current), strict=True)
+    )
+    return replace(
+        Figures(*sums),
         input_bytes=earlier.input_bytes + max(0, current.input_bytes - stored.size_bytes),
-        shuffled_bytes=earlier.shuffled_bytes + current.shuffled_bytes,
-        shuffle_moved_bytes=earlier.shuffle_moved_bytes + current.shuffle_moved_bytes,
-        spilled_bytes=earlier.spilled_bytes + current.spilled_bytes,
         stored_bytes=fullest.stored_bytes,
         intermediate_bytes=fullest.intermediate_bytes,
-        uploaded_bytes=earlier.uploaded_bytes + current.uploaded_bytes,
-        copied_bytes=earlier.copied_bytes + current.copied_bytes,
         nodes=current.nodes,
         slots=current.slots,
-        attempts=earlier.attempts + current.attempts,
-        repeated=earlier.repeated + current.repeated,
         partitions=max(earlier.partitions, current.partitions),
-        split_bytes=_merge(earlier.split_bytes, current.split_bytes),
-        map_s=_merge(earlier.map_s, current.map_s),
-        partition_bytes=_merge(earlier.partition_bytes, current.partition_bytes),
-        reduce_bytes=_merge(earlier.reduce_bytes, current.reduce_bytes),
-        reduce_s=_merge(earlier.reduce_s, current.reduce_s),
         cache=current.cache,
-        records_reused=earlier.records_reused + current.records_reused,
-        entries_unusable=earlier.entries_unusable + current.entries_unusable,
-        calls_started=earlier.calls_started + current.calls_started,
-        calls_retried=earlier.calls_retried + current.calls_retried,
-        calls_charged=earlier.calls_charged + current.calls_charged,
-        calls_needed=earlier.calls_needed + current.calls_needed,
-        calls_reused=earlier.calls_reused + current.calls_reused,
         has_batches=earlier.has_batches or current.has_batches,
     )
 
