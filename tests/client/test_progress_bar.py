@@ -156,7 +156,7 @@ def test_an_error_is_shown_while_it_is_retried(server, screen, tmp_path, way, li
     def ask(number):
         if not (tmp_path / "tried").exists():
             (tmp_path / "tried").touch()
-            raise ConnectionError("https://me:hunter22@host/ is down")
+            raise ConnectionError("https://me:hunter22@host/ is down")  # pragma: allowlist secret
         eventually((tmp_path / "gate").exists)
 
     retry, _ = open_gate_at(
