@@ -77,6 +77,12 @@ typedef struct {
     Visited *visited; /* NULL: the caller knows that no list or dict occurs twice */
 } Writer;
 
+static inline PyObject **
+known_place(Repeats *repeats, PyObject *value, int is_large)
+{
+    return &repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
+}
+
 /* Whether a long object was written before. 1: it was; 0: not, or not lately; -1: an exception.
  *
  * With a set of visited objects the answer is exact. So equal values give equal pickles, by which a change of them is
@@ -88,8 +94,7 @@ is_repeated(const Writer *writer, PyObject *value, size_t bytes)
         int is_new = PyList_CheckExact(value) || PyDict_CheckExact(value) ? 1 : visit(writer->visited, value);
         return is_new < 0 ? -1 : !is_new;
     }
-    int is_large = is_container(value) || bytes > LARGE_TEXT;
-    PyObject **known = &writer->repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
+    PyObject **known = known_place(writer->repeats, value, is_container(value) || bytes > LARGE_TEXT);
     if (*known == value) {
         return 1;
     }
@@ -132,13 +137,18 @@ write_part(const Writer *writer, PyObject *value, int depth)
     OutBuffer *out = writer->out;
     Repeats *repeats = writer->repeats;
     size_t before = written_bytes(out), repeated_before = repeats->bytes;
+    /* A container is looked up before its parts are written, because one of them can take its place. */
+    int was_known = is_container(value) && *known_place(repeats, value, 1) == value;
     int written = is_container(value) ? write_container(writer, value, depth) : write_item(out, value);
     if (written <= 0 || written_bytes(out) - before < LONG_BYTES || Py_REFCNT(value) < 2) {
         return written; /* an object without another reference cannot be a repetition */
     }
     int again = is_repeated(writer, value, written_bytes(out) - before);
-    if (again <= 0) {
-        return again < 0 ? -1 : 1;
+    if (again < 0) {
+        return -1;
+    }
+    if (!again && !was_known) {
+        return 1;
     }
     repeats->bytes = repeated_before + written_bytes(out) - before; /* what is in it counts once */
     return repeats->bytes <= KNOWN_BYTES_MAX + written_bytes(out) / 8;

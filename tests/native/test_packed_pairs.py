@@ -239,6 +239,13 @@ def test_a_long_text_that_comes_again_and_again_is_for_pickle():
     assert held([(str(n), same[:20]) for n in range(9999)])
 
 
+def test_a_repeated_value_is_found_at_any_address():
+    # Objects are remembered by their addresses. Some of these tuples share a place with their text.
+    texts = ["x" * (20_000 + n) for n in range(200)]
+    for value in [(1, text) for text in texts]:
+        assert loops.Pairs().add_final([(n, value) for n in range(20)]) == 4
+
+
 def test_lists_and_bytes_that_pairs_share_are_for_pickle_too():
     texts = [f"word {n}" for n in range(1500)]
     for value in (texts, b"x" * 5000, ("a" * 20_000, "b" * 20_000)):
