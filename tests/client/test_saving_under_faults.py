@@ -210,6 +210,43 @@ def test_a_save_is_taken_for_dead_at_each_request(s3, proxy, mode, other_mode, s
         assert folder.lines() in expected, error
 
 
+@pytest.mark.parametrize("has_bulk_deletes", [True, False])
+def test_a_late_delete_spares_a_newer_file_of_the_same_name(s3, server, proxy, has_bulk_deletes):
+    folder = Folder(s3, "overwrite")
+    errors = []
+
+    def answer(request):
+        if request.path.endswith("?delete") and not has_bulk_deletes:
+            return refusal(501, "NotImplemented")
+        if request.is_deletion and "part-00000" in f"{request.path}{request.body}" and not errors:
+            errors.append(folder.save(OTHER, "overwrite"))
+            store_manifest.contested.clear()  # the next save is that of another script
+            errors.append(folder.save(["a", "b", "c"], "overwrite"))
+        return request.forward()
+
+    proxy.answer = answer
+    error = folder.save(NEW, "overwrite", proxy)
+    assert errors == ["", ""]
+    assert folder.read(server) == ["a", "b", "c"]
+    assert folder.lines("part-00000") == ["a"]
+    assert "has just written there" in error
+
+
+def test_a_late_empty_file_spares_a_newer_file_of_the_same_name(s3, proxy):
+    """Other files are committed as uploads, which the save that takes over aborts."""
+    folder = Folder(s3, "error")
+
+    def answer(request):
+        if request.command == "PUT" and request.path.endswith("part-00000.txt"):
+            folder.save(NEW, "error")
+        return request.forward()
+
+    proxy.answer = answer
+    with pytest.raises(MapReduceError, match="taken the folder over"):
+        save([[]], open_destination(folder.address, proxy.options), "lines")
+    assert folder.lines() == NEW
+
+
 def test_simultaneous_appends_keep_all_rows(s3, proxy, monkeypatch):
     monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", WAIT_S)
     folder = Folder(s3, "append")

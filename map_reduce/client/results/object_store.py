@@ -22,7 +22,7 @@ from map_reduce.errors import InputError, OutputError
 from map_reduce.messages import Storage
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.readers.storage import changes, remote, uploads
-from map_reduce.readers.storage.file_status import version_checksum
+from map_reduce.readers.storage.file_status import strong_version, version_checksum
 from map_reduce.readers.storage.hdfs import is_unfinished
 from map_reduce.readers.storage.store import S3Store
 from map_reduce.readers.storage.store_errors import describe_store_error
@@ -49,7 +49,7 @@ class StoreDestination(SavePlace):
         self._address = address
         self._path = self._store.path.rstrip("/")
         self._is_s3 = isinstance(self._store, S3Store)
-        self._stamps: dict[str, str] = {}  # of the last listing
+        self._stamps: dict[str, str] = {}  # of the last listing; in S3 they are ETags
         self._marked: dict[str, str] = {}  # the stamps of the earlier files that were checked
         self._uploads: dict[str, Future[uploads.PendingFile]] = {}  # until they are committed
         self._stopped = threading.Event()
@@ -172,7 +172,18 @@ class StoreDestination(SavePlace):
     def _commit(self, name: str) -> None:
         self._check_not_stopped()
         self._manifest.check_held()
-        self._store.repeat(self._uploads[name].result().commit)
+        file = self._uploads[name].result()
+        if self._is_s3 and getattr(file, "loc", None) == 0:
+            # s3fs commits an empty file with a plain write, which a save that takes over cannot
+            # abort. So it needs a condition, or it could empty a file of that save.
+            self._store.repeat(file.discard)
+            create = partial(self._store.call, "touch", self._key(name), Metadata=marks.METADATA)
+            with contextlib.suppress(
+                FileExistsError
+            ):  # the manifest tells whether this save counts
+                changes.send_if(create, IfNoneMatch="*")
+        else:
+            self._store.repeat(file.commit)
         del self._uploads[name]
 
     def _check_not_stopped(self) -> None:
@@ -206,11 +217,17 @@ class StoreDestination(SavePlace):
             if is_folder and "=" in own_name:
                 stamps |= self._list_all(name)
             elif is_folder or is_unfinished(name) or not is_system_file(own_name):
-                stamps[name] = f"{info['size']}:{version_checksum(info)}"
+                stamps[name] = (
+                    strong_version(info)
+                    if self._is_s3
+                    else f"{info['size']}:{version_checksum(info)}"
+                )
         return stamps
 
     def _delete(self, names: Iterable[str]) -> None:
-        changes.delete(self._store, [*map(self._key, names)], self._manifest.check_held)
+        # If this save is taken for dead, a newer file can have the name when the request arrives.
+        versions = {self._key(name): self._stamps[name] for name in names}
+        changes.delete(self._store, [*versions], self._manifest.check_held, versions)
 
     def _describe(self, error: Exception) -> str:
         return describe_store_error(error, self._store.storage, self._address)

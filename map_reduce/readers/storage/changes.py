@@ -1,4 +1,4 @@
-"""Writes files of a store on a condition, and deletes files in bulk.
+"""Writes and deletes files of a store on a condition.
 
 A store that does not accept a condition gets the request again without it. All functions repeat
 their requests, and raise what the library of the store raises.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
@@ -43,14 +43,14 @@ def write_if(store: RemoteStore, key: str, data: bytes, version: str | None) -> 
 
 
 def delete_if(store: RemoteStore, key: str, version: str | None) -> None:
-    """Delete a file if it has this version. Raises as :func:`write_if`."""
-    if isinstance(store, S3Store):
-        bucket, name, _ = store.files.split_path(key)
-        send = partial(store.call, "call_s3", "delete_object", Bucket=bucket, Key=name)
-        with contextlib.suppress(FileNotFoundError):  # the first answer was lost
+    """Delete a file, in S3 only if it has the given version. Raises as :func:`write_if`."""
+    with contextlib.suppress(FileNotFoundError):  # the first answer can have been lost
+        if version and isinstance(store, S3Store):
+            bucket, name, _ = store.files.split_path(key)
+            send = partial(store.call, "call_s3", "delete_object", Bucket=bucket, Key=name)
             _send_if_version(send, version)
-    else:
-        _delete_one(store, key)
+        else:
+            store.call("rm_file", key)
 
 
 def _send_if_version(send: Callable[..., Any], version: str | None) -> Any:
@@ -83,27 +83,33 @@ def if_accepted() -> Iterator[None]:
             raise
 
 
-def delete(store: RemoteStore, keys: Sequence[str], check: Callable[[], object] = bool) -> None:
-    """Delete files, if they exist. ``check`` is called before each batch, and can raise an
-    error."""
+def delete(
+    store: RemoteStore,
+    keys: Sequence[str],
+    check: Callable[[], object] = bool,
+    versions: Mapping[str, str] = {},
+) -> None:
+    """Delete files, if they exist and have their ``versions``. Raises as :func:`write_if`.
+
+    ``check`` is called before each batch, and can raise an error.
+    """
     for start in range(0, len(keys), KEYS_MAX):
         check()
-        batch = keys[start : start + KEYS_MAX]
+        batch = {key: versions.get(key) for key in keys[start : start + KEYS_MAX]}
         if not (isinstance(store, S3Store) and _delete_together(store, batch)):
             with ThreadPoolExecutor(THREADS, "map-reduce-save") as threads:
-                list(threads.map(partial(_delete_one, store), batch))
+                list(threads.map(partial(delete_if, store), batch, batch.values()))
 
 
-def _delete_together(store: RemoteStore, keys: Sequence[str]) -> bool:
+def _delete_together(store: RemoteStore, versions: Mapping[str, str | None]) -> bool:
     """Return whether one request has deleted all files. The ``rm`` of s3fs ignores failures."""
-    split = store.files.split_path
-    objects = {"Objects": [{"Key": split(key)[1]} for key in keys]}
-    with if_accepted():
-        answer = store.call("call_s3", "delete_objects", Bucket=split(keys[0])[0], Delete=objects)
+    from botocore.exceptions import ParamValidationError  # an old botocore knows no ETag here
+
+    objects = []
+    for key, version in versions.items():
+        bucket, name, _ = store.files.split_path(key)
+        objects.append({"Key": name, "ETag": version} if version else {"Key": name})
+    with if_accepted(), contextlib.suppress(ParamValidationError):
+        answer = store.call("call_s3", "delete_objects", Bucket=bucket, Delete={"Objects": objects})
         return not answer.get("Errors")
-    return False  # type: ignore[unreachable]
-
-
-def _delete_one(store: RemoteStore, key: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        store.call("rm_file", key)
+    return False
