@@ -175,10 +175,9 @@ def bar_html(name: str, progress: Progress) -> str:
 def format_counts(progress: Progress) -> str:
     """Return "103/200, 11 failed", or "103 done" if the total is unknown."""
     items = _find_items(progress)
-    unit = " batches" if items.are_batches else ""
-    text = f"{items.done:,}/{items.total:,}{unit}" if items.total else f"{items.done:,}{unit} done"
-    if failed := items.failures.count:  # with batches, each is that of a row or of a whole batch
-        text += f", {format_count(failed, 'error')}" if unit else f", {failed:,} failed"
+    text = f"{items.done:,}/{items.total:,}" if items.total else f"{items.done:,} done"
+    if failed := items.failures.count:
+        text += f", {failed:,} failed"
     if progress.calls is not None and progress.calls.retried:
         text += f", {progress.calls.retried:,} retried"
     return text

@@ -17,8 +17,8 @@ class RunSummary(NamedTuple):
     Attributes:
         rows: those of the input.
         calls: those of functions with limits, retries included.
-        reused: the calls that the cache has saved or, in a run without any, the rows.
-        has_batches: whether a call, and so an error, can be for several rows.
+        reused: the rows whose answers (in a run without calls: outputs) came from the cache.
+        failed: rows and keys, with all rows of a batch that has failed as a whole.
     """
 
     rows: int = 0
@@ -26,16 +26,15 @@ class RunSummary(NamedTuple):
     calls: int = 0
     reused: int = 0
     failed: int = 0
-    has_batches: bool = False
 
     @classmethod
     def of(cls, job: JobStatus | PastJob, time_s: float) -> RunSummary:
         figures = job.figures
         rows = job.progress.records
         # Each stage counts the records that it has reused.
-        reused = figures.calls_reused if figures.calls_needed else min(rows, figures.records_reused)
-        failed = job.tally.records_skipped + job.tally.keys_skipped
-        return cls(rows, time_s, figures.calls_started, reused, failed, figures.has_batches)
+        reused = figures.items_reused if figures.calls_needed else min(rows, figures.records_reused)
+        failed = job.tally.records_skipped + job.tally.keys_skipped + job.tally.extra_failed
+        return cls(rows, time_s, figures.calls_started, reused, failed)
 
     def plus(self, other: RunSummary) -> RunSummary:
         return RunSummary(*map(operator.add, self, other))
@@ -49,9 +48,6 @@ class RunSummary(NamedTuple):
             return f"Stopped after {time} and at least {calls}" if self.calls else ""
         reused = f"{self.reused:,} from the cache"
         failed = f"{self.failed:,} failed"
-        if self.has_batches:  # bare numbers would be read as rows
-            reused = f"{format_count(self.reused, 'call')} saved by the cache"
-            failed = format_count(self.failed, "error")
         parts = (self.calls and calls, self.reused and reused, self.failed and failed)
         details = ", ".join(part for part in parts if part)
         return f"{format_count(self.rows, noun)} in {time}: {details}".removesuffix(": ")

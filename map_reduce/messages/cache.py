@@ -106,6 +106,7 @@ class StoredStage(msgspec.Struct, frozen=True, array_like=True):
         counts: the number of items in each split of its output.
         has_sample: whether there is a sample of its keys.
         records, input_bytes: what it has read from sources.
+        batched_items: as in ``StageEnd``.
     """
 
     edition: CacheKey
@@ -117,6 +118,7 @@ class StoredStage(msgspec.Struct, frozen=True, array_like=True):
     records: Count
     input_bytes: Count
     tokens: ObjectTokens
+    batched_items: Count = 0
 
 
 class CachedStage(msgspec.Struct, frozen=True, array_like=True):

@@ -104,7 +104,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
         in_flight, waiting: those of them whose call runs, and that wait for the rate.
         wanted: how many it could admit, including those that it has.
         started, retried: all its calls so far, and those that were not the first for their record.
-        finished, failures: its records that have an outcome, even if earlier ones have none.
+        finished, failures: its items that have an outcome, even if earlier ones have none.
         beats: grows while the attempt waits for calls, whose time limits it watches itself.
         refused, refused_retries: those of ``started`` and of ``retried`` that got the status 429.
     """

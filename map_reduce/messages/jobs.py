@@ -89,7 +89,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     uploaded_bytes: int = 0  # of input and functions, that the script has sent: one copy
     copied_bytes: int = 0  # the further copies of these, and of the outputs of all stages
     shuffle_moved_bytes: int = 0  # shuffled_bytes after compression
-    has_batches: bool = False  # whether some of the calls are for several items
+    items_reused: int = 0  # as calls_reused, but each item of a batch counts
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -217,7 +217,6 @@ class ItemProgress(msgspec.Struct, frozen=True, array_like=True):
     done: int = 0
     total: int = 0
     failures: Failures = Failures()
-    are_batches: bool = False  # nobody counts the items in them
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):

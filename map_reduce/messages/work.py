@@ -96,6 +96,7 @@ class OutputPart(msgspec.Struct, frozen=True, array_like=True):
     is_as_job: bool = False  # a pipeline has written this file as a job would
     is_staged: bool = False  # it only lists files: see ``execution/pipeline/staging.py``
     span: PartSpan | None = None  # only if its stage streams, or writes files and is divided
+    batched_items: Count = 0  # the items in its records, if these are batches for calls
 
     @property
     def size_bytes(self) -> int:
@@ -449,6 +450,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     calls_started: Count = 0  # of a function with a concurrency, a rate or retries
     calls_retried: Count = 0
     writing_s: float = 0.0  # of grouping_s, in encoding and writing results
+    extra_items: Count = 0  # how many more items than records_in, if each is a batch for a call
+    items_reused: Count = 0  # the items of calls whose results came from the cache
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -174,30 +174,39 @@ def test_a_failed_run_says_what_it_has_paid(server, screen, way):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("dedupe", [False, True])
-def test_the_bar_says_if_it_counts_batches(server, screen, tmp_path, dedupe):
+@pytest.mark.filterwarnings("ignore:.*skipped")
+@pytest.mark.parametrize("action", ["collect", "stream"])
+@pytest.mark.parametrize(
+    ("kind", "failed"), [({}, 4), ({"per_item": True}, 1), ({"dedupe": True}, 1)]
+)
+def test_the_bar_counts_the_items_of_batches(server, screen, tmp_path, action, kind, failed):
     def ask(batch):
-        eventually((tmp_path / "gate").exists)
-        return batch
+        if 9 in batch:
+            eventually((tmp_path / "gate").exists)
+        return [1 / (number - 5) for number in batch]
 
-    asked = server.read(range(6)).map_batches(ask, 3, concurrency=2, dedupe=dedupe)
-    open_gate_at(" batches, ", screen, tmp_path / "gate", asked.collect)
-    assert re.search(r"0/\d batches, ", screen.getvalue())
+    numbers = server.read([range(10)], options=SKIP).flat_map(list)
+    run = getattr(numbers.map_batches(ask, 4, concurrency=2, **kind), action)
+    counts = f"8/10, {failed} failed"
+    *_, summary = open_gate_at(counts, screen, tmp_path / "gate", lambda: list(run()))
+    assert counts in screen.getvalue()
+    assert summary.endswith(f" calls, {failed} failed")
 
 
 @pytest.mark.filterwarnings("ignore:.*given the default")
-def test_batches_are_not_shown_as_rows(screen, tmp_path, monkeypatch):
+def test_the_summary_counts_the_rows_of_batches(screen, tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))
     with ServerInterface("inline", quiet=True, progress=True) as inline, redirect_stderr(screen):
-        for texts in "1234", "1234x":
+        for texts in "1234", "1234", "1234x":
             rows = inline.read([{"text": text} for text in texts], options=Options(cache=True))
             rows.with_column(
-                "n", lambda texts: [*map(int, texts)], "text", batch_size=2, default=0
-            ).collect()
-    summary = visible_lines(screen.getvalue())[-2]
-    assert re.fullmatch("5 rows in .*: 1 call, 2 calls saved by the cache, 1 error", summary)
-    progress = Progress(items=ItemProgress(3, 8, Failures(5), are_batches=True))
-    assert progress_bar.format_counts(progress) == "3/8 batches, 5 errors"
+                "n", lambda texts: [*map(int, texts)], "text", batch_size=8, default=0
+            ).sort("n").collect()
+    assert re.findall(r"(\d) rows in .*: (.*)", screen.getvalue()) == [
+        ("4", "1 call"),
+        ("4", "4 from the cache"),
+        ("5", "1 call, 4 from the cache, 1 failed"),
+    ]
 
 
 @pytest.mark.long

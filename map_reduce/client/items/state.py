@@ -53,7 +53,7 @@ def describe_loop(
     metrics = scheduler.metrics.summarise(len(scheduler.nodes), scheduler.slots)
     if scheduler.has_cache:
         needed, reused = ledger.items_done - ledger.items_copied, ledger.items_reused
-        metrics = replace(metrics, calls_needed=needed, calls_reused=reused)
+        metrics = replace(metrics, calls_needed=needed, calls_reused=reused, items_reused=reused)
     tally = replace(ledger.tally.shown(), steps=_list_steps(identity, ledger, metrics.map_s.total))
     if tally.records_skipped and not ledger.results:
         tally = replace(tally, total_loss="records")

@@ -90,11 +90,11 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
     for number, stage in stages.items():
         if (call := stage.call) is None:
             continue
-        method, _, name = call.label.text.rpartition(") at ")[0].partition("(")
+        name = call.label.text.rpartition(") at ")[0].partition("(")[2]
         if missing := [one.name for n, one in found.items() if n in needs[number] and one.calls]:
             found[number] = StepEstimate(name, depends_on=tuple(missing))
             continue
-        output = plan.CountCalls(has_batches=call.policy.per_item or method.endswith("map_batches"))
+        output = plan.CountCalls(call.has_batches)
         dry = _plan_dry_run(runner, planned, needs[number], output)
         handle = runner.start(dry, options, f"estimate for {stage.name}")
         try:

@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -124,7 +124,8 @@ class AttemptCalls:
         self._thread_id = threading.get_ident()
         self._last_errors: list[BaseException | None] = []  # of a record, or of a batch's items
         self._records_kept = 0.0
-        self._records_reused = 0
+        self._extra_failed = 0
+        self._counts: Counter[str] = Counter()  # fields of Counts, since the last piece
         self._answers = UsedAnswers()
         self._warnings: Warnings = ()
         self._streak = FailureStreak()
@@ -253,6 +254,8 @@ class AttemptCalls:
     def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
         kind = BatchCall if self._managed.per_item else RecordCall
         call = kind(number, origin, self._managed.pick(without_place(record)))
+        if self._calls.limits.has_batches:
+            call.length = len(call.item)
         if (seeder := self._managed.seeder) is not None:
             call.seed = seeder.name_call(record.place)
             if self._calls.limits.concurrency <= 1:
@@ -288,6 +291,7 @@ class AttemptCalls:
             raise FunctionError(f"Retry(on=…) raised {format_error(error)}") from error
         write_printed(call.printed)
         self._last_errors = [call.error]
+        self._counts["extra_items"] += call.length - 1
         if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):
             self._end_piece_if_due(number + 1)
         if call.error is not None:
@@ -298,6 +302,7 @@ class AttemptCalls:
                     "for with calls_max, or if the service seems to be down",
                     subject="a whole batch",
                 )
+            self._extra_failed += call.length - 1
             raise call.error
         if self._managed.per_item:
             self._last_errors = [one.error for one in call.result if type(one) is FailedItem]
@@ -305,7 +310,8 @@ class AttemptCalls:
                 self._records_kept += 1 - len(self._last_errors) / len(call.result)
         for name, amount in call.counters.items():
             counter(name).add(amount)
-        self._records_reused += call.is_cached
+        self._counts["records_reused"] += call.is_cached
+        self._counts["items_reused"] += call.count_cached()
         limits = self._calls.limits
         if limits.cache_key and not (self._managed.dedupes or self._warnings):
             self._warnings = self._answers.add(limits.step, call.list_answer_ids())
@@ -370,7 +376,7 @@ class AttemptCalls:
         assert status is not None
         counts = replace(
             output.counts,
-            records_reused=self._records_reused,
+            **self._counts,
             calls_started=status.started - self._started,
             calls_retried=status.retried - self._retried,
         )
@@ -380,8 +386,11 @@ class AttemptCalls:
             warnings=warnings,
             answers=self._answers.of_attempt(),
             records_kept=self._records_kept,
+            extra_failed=self._extra_failed,
         )
         self._records_kept = 0.0
+        self._extra_failed = 0
         self._started, self._retried = status.started, status.retried
-        self._records_reused, self._answers = 0, UsedAnswers()
+        self._counts.clear()
+        self._answers = UsedAnswers()
         return replace(output, counts=counts, tally=tally, streak=self._streak)

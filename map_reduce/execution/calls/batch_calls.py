@@ -96,6 +96,12 @@ class BatchCall(RecordCall):
             )
         return results
 
+    def count_failed(self) -> int:
+        return super().count_failed() or sum(type(part.result) is FailedItem for part in self.parts)
+
+    def count_cached(self) -> int:
+        return super().count_cached() or sum(part.is_cached for part in self.parts)
+
     def list_answer_ids(self) -> list[int]:
         return [call.answer_id for call in (self, *self.parts) if call.answer_id]
 

@@ -179,7 +179,9 @@ class Dispatcher(CallRunner):
             self._journal.add(row)
         if call.error is not None and (self._rules.stops_at_error or is_about_the_job(call.error)):
             self._is_admitting = False
-        self._finished += 1
-        if call.error is not None:
-            self._failures += Failures(1, self._failures.first or call.describe_error())
+        self._finished += call.length
+        if failed := call.count_failed():
+            # The map loop describes the bad items of a batch that has good ones.
+            first = "" if call.error is None else self._failures.first or call.describe_error()
+            self._failures += Failures(failed, first)
         self._buffer.put(call)

@@ -49,6 +49,7 @@ class RecordCall:
         answer_id: that of its row in a journal; 0 if it has none.
         seed: decides its random numbers, if the job has a seed.
         set_seeds: seeds the generators for it, if no other call runs beside it.
+        length: the number of its items, if it is a batch.
     """
 
     number: int
@@ -66,6 +67,7 @@ class RecordCall:
     answer_id: int = 0
     seed: str = ""
     set_seeds: Callable[[], None] | None = None
+    length: int = 1
 
     @property
     def origin_digest(self) -> bytes:
@@ -83,6 +85,14 @@ class RecordCall:
     def conclude(self, result: Any, error: BaseException | None) -> None:
         """Take what a call has returned or raised."""
         self.result, self.error = result, error
+
+    def count_failed(self) -> int:
+        """Return how many of its items have no result."""
+        return 0 if self.error is None else self.length
+
+    def count_cached(self) -> int:
+        """Return how many of its items have their results from an earlier run."""
+        return self.length if self.is_cached else 0
 
     def describe_error(self) -> str:
         """Return its error and its item in one line, without secrets."""

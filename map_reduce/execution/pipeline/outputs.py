@@ -11,10 +11,13 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from msgspec.structs import replace
+
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.pipeline.packing import PackedItems, pack_items, unpack_items
+from map_reduce.execution.placed import without_place
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.serialization import (
     dump_lists,
@@ -83,6 +86,19 @@ class ItemWriter(PairWriter):
         if self._is_packed and bytes in kinds_of(values):
             return dumps(([], PackedItems(values)))
         return dump_lists([], values)
+
+
+class BatchWriter(ItemWriter):
+    """Writes the batches for a stage of calls, and counts their items for its progress bar."""
+
+    _items = 0
+
+    def flush(self) -> None:
+        self._items += sum(len(without_place(batch)) for batch in self.values)
+        super().flush()
+
+    def finish(self) -> OutputPart:
+        return replace(super().finish(), batched_items=self._items)
 
 
 class ReversingWriter(ItemWriter):

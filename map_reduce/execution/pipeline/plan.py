@@ -135,6 +135,11 @@ class CallItems(ItemOperation, frozen=True):
         return None if self.rule is None else self.rule.columns
 
     @property
+    def has_batches(self) -> bool:
+        """Whether its function gets lists. With a seed, only the label can say that."""
+        return self.policy.per_item or self.label.text.partition("(")[0].endswith("map_batches")
+
+    @property
     def stand_in(self) -> Callable[[], Any] | None:
         """Returns the result for an item without a stored answer, if the step only looks answers
         up. It does so with ``calls_max=0`` and a default."""
@@ -600,8 +605,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
 def limits_of(call: CallItems) -> CallLimits:
     """Return what a job's master needs to know of a step with calls."""
     policy = call.policy
-    has_batches = call.batch_size > 1 or getattr(call, "step_method", "") == "map_batches"
-    stage = call.stage if isinstance(call, CallOnce) and not has_batches else 0
+    stage = call.stage if isinstance(call, CallOnce) and not call.has_batches else 0
     return CallLimits(
         policy.concurrency,
         policy.rate_per_s,
@@ -609,7 +613,7 @@ def limits_of(call: CallItems) -> CallLimits:
         calls_spent=policy.calls_spent,
         step=call.label.text,
         items_stage=stage,
-        has_batches=has_batches,
+        has_batches=call.has_batches,
     )
 
 

@@ -44,6 +44,7 @@ def describe_end(
         end.progress.records - before.records,
         end.progress.input_bytes_done - before.input_bytes_done,
         tokens,
+        end.batched_items,
     )
 
 

@@ -27,6 +27,7 @@ class ProgressCounter:
         self._time_left = TimeLeftEstimator(reduces)
         self._records_total = records_total
         self.records = 0
+        self.extra_items = 0  # as in Counts, of committed tasks
         self.input_bytes = 0
         self.attempts_failed = 0
         self._input_bytes_total = input_bytes_total
@@ -36,10 +37,12 @@ class ProgressCounter:
 
     def add(self, counts: Counts) -> None:
         self.records += counts.records_in
+        self.extra_items += counts.extra_items
         self.input_bytes += counts.bytes_in
 
     def take_back(self, counts: Counts) -> None:
         self.records -= counts.records_in
+        self.extra_items -= counts.extra_items
         self.input_bytes -= counts.bytes_in
 
     def close(self, now_s: float) -> None:

@@ -85,7 +85,7 @@ class RunningAttempts:
 
     def count_items(self, total: int, failures: Failures) -> ItemProgress:
         """Return the stage's items, given the failures of the attempts that have ended."""
-        done = self._progress.records
+        done = self._progress.records + self._progress.extra_items
         for attempt in self.attempts.values():
             if (report := attempt.report) is None:
                 continue
@@ -95,8 +95,7 @@ class RunningAttempts:
             own = report.failures
             if (calls := report.calls) is not None:
                 # A slow call keeps the map loop from seeing the outcomes of later records.
-                piece_records = attempt.task.place[1] - attempt.id.first
-                done += max(0, calls.finished - piece_records) - attempt.counts.records_in
+                done += max(0, calls.finished - attempt.piece_items) - attempt.counts.records_in
                 own = replace(calls.failures + own, count=max(calls.failures.count, own.count))
             failures += replace(own, count=max(0, own.count - attempt.piece_skips))
         return ItemProgress(done, total, failures)
@@ -116,6 +115,7 @@ class RunningAttempts:
         rest.known_bad = tuple(bad for bad in rest.known_bad if bad.position >= rest.first)
         attempt.size_bytes = rest.size_bytes
         attempt.piece_bytes += piece.bytes_in
+        attempt.piece_items += piece.records_in + piece.extra_items
         self._count(attempt, counts.records_in - piece.records_in, counts.bytes_in - piece.bytes_in)
 
     def behind_others(self, attempt: Attempt, now_s: float) -> None:

@@ -266,7 +266,8 @@ class JobScheduler:
         self.ledger.reduces_per_slot = 0 if on or stage.reduces_quickly else REDUCE_TASKS_PER_SLOT
         counts = [*map(count_split_records, spec.splits)]
         records = sum(filter(None, counts))
-        self._records_total = 0 if None in counts else records
+        total = 0 if None in counts else records
+        self._items_total = total if stage.batched_items is None else stage.batched_items
         self._progress = ProgressCounter(
             spec.input_bytes,
             now_s - elapsed_s,
@@ -367,9 +368,7 @@ class JobScheduler:
         progress = self._progress.show(self.phase, self.ledger, now_s)
         if self.ending is not None:
             return progress
-        items = self._running.count_items(self._records_total, self.retry_policy.failures)
-        if (limits := self.ledger.stage.calls) is not None:
-            items = replace(items, are_batches=limits.has_batches)
+        items = self._running.count_items(self._items_total, self.retry_policy.failures)
         return replace(progress, items=items, calls=self.calls and self.calls.progress())
 
     @property
@@ -871,7 +870,7 @@ class JobScheduler:
                 self._lose(attempt, "a piece of its output does not fit", stop=True)
                 return None
             self._running.move_on(attempt, rest, piece.counts)
-            attempt.piece_skips += piece.tally.records_skipped
+            attempt.piece_skips += piece.tally.records_skipped + piece.tally.extra_failed
             self._accept(task, attempt, piece)
             if self.ending is not None:
                 return None

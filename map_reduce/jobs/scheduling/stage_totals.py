@@ -91,7 +91,6 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
         slots=current.slots,
         partitions=max(earlier.partitions, current.partitions),
         cache=current.cache,
-        has_batches=earlier.has_batches or current.has_batches,
     )
 
 

@@ -224,12 +224,20 @@ class StageSequence:
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
             saved_items=self._saved_items,
             has_default=stage.has_default,
+            batched_items=self._batched_items,
         )
         if stage.has_default and not spec.rules.skips:
             spec = replace(spec, rules=replace(spec.rules, skips=True, skips_share_max=1.0))
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
         return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks
+
+    @property
+    def _batched_items(self) -> int | None:
+        stage = self._current
+        if stage.calls is None or not stage.calls.has_batches:
+            return None
+        return self._ends[stage.inputs[0].stage - 1].batched_items
 
     @property
     def _saved_items(self) -> int:
@@ -332,6 +340,7 @@ class StageSequence:
             self.progress(ending.progress),
             ending.tally,
             self.figures(ending.figures),
+            sum(part.batched_items for part in ending.parts),
         )
 
     def _reused_end(self, cached: CachedStage, stored: StoredStage, ending: JobEnd) -> StageEnd:
@@ -345,6 +354,7 @@ class StageSequence:
             self.progress(progress),
             ending.tally,
             self.figures(figures),
+            stored.batched_items,
         )
 
     def to_store(self, end: StageEnd) -> tuple[CachedStage, StoredStage] | None:
@@ -419,9 +429,8 @@ class StageSequence:
             if self._reused is not None:
                 needed = self._reused.summary.records
                 reused = needed
+                current = replace(current, items_reused=self._batched_items or needed)
             current = replace(current, calls_needed=needed, calls_reused=reused)
-        if limits is not None:
-            current = replace(current, has_batches=limits.has_batches)
         earlier = self._ends[-1].figures
         total = stage_totals.add_figures(earlier, current, self._stored_input)
         if self._is_hidden:

@@ -90,6 +90,7 @@ def compute_figures(
         reduce_s=_wall(finals if reduces else ()),
         cache=input_figures.cache,
         records_reused=sum(count.records_reused for count in maps),
+        items_reused=sum(count.items_reused for count in maps),
         entries_unusable=sum(count.entries_unusable for count in maps),
         calls_started=sum(count.calls_started for count in maps),
         calls_retried=sum(count.calls_retried for count in maps),

@@ -192,7 +192,8 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
 class StageEnd(msgspec.Struct, frozen=True, array_like=True):
     """The output of a stage that is not its job's last, as it is stored in a block.
 
-    ``summary`` is about this stage; the fields after it include all earlier stages.
+    ``progress``, ``tally`` and ``figures`` include all earlier stages. ``batched_items`` is the sum
+    of those of its parts; 0 if they were not counted.
     """
 
     parts: tuple[OutputPart, ...]
@@ -201,6 +202,7 @@ class StageEnd(msgspec.Struct, frozen=True, array_like=True):
     progress: Progress
     tally: Tally
     figures: Figures
+    batched_items: int = 0
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

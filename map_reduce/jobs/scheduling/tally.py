@@ -63,6 +63,7 @@ class JobTally:
         self._defaults = 0  # only whole stages have any
         self._uncertain = 0
         self._items_lost = 0
+        self._extra_failed = 0
         self._errors: Counter[str] = Counter()
         self._total_loss = ""
         self._has_printed = False
@@ -87,7 +88,7 @@ class JobTally:
     def failures(self) -> Failures:
         """What was skipped, with the first record that has arrived."""
         first = next((kept[0].line for kept in self._kept.values()), "")
-        return Failures(self.records_skipped + self.keys_skipped, first)
+        return Failures(self.records_skipped + self.keys_skipped + self._extra_failed, first)
 
     def add(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """Add a task's tally. Returns what to subtract if its output is lost.
@@ -112,6 +113,7 @@ class JobTally:
         self._defaults += tally.defaults
         self._uncertain += tally.uncertain
         self._items_lost += tally.items_lost
+        self._extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
         self._total_loss = self._total_loss or tally.total_loss
         self._has_printed |= tally.has_printed
@@ -166,6 +168,7 @@ class JobTally:
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost
+        self._extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
             self._steps.take_back(tally.steps)
@@ -203,6 +206,7 @@ class JobTally:
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,
+            extra_failed=self._extra_failed,
         )
 
     def final(self) -> Tally:

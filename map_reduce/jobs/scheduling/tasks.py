@@ -61,6 +61,7 @@ class StageTasks(NamedTuple):
         step_items: the number of items of its step, if it gets only the different ones; else 0.
         saved_items: how many of its items the reduce tasks before it have saved already.
         has_default: as in ``Stage``.
+        batched_items: the items in its records, or 0 if unknown; None unless these are batches.
     """
 
     number: int = 0
@@ -79,6 +80,7 @@ class StageTasks(NamedTuple):
     begins_small: bool = False
     saved_items: int = 0
     has_default: bool = False
+    batched_items: int | None = None
 
     @property
     def can_have_pieces(self) -> bool:
@@ -109,7 +111,8 @@ class Attempt(msgspec.Struct, eq=False):
     bytes_done: int = 0
     progressed_s: float = 0.0  # when bytes_done last grew
     piece_bytes: int = 0  # of the input of its committed pieces
-    piece_skips: int = 0  # the records that these have skipped
+    piece_skips: int = 0  # the items that have failed in these
+    piece_items: int = 0  # and all their items
     report: Running | None = None  # the latest one
     slots_offered: int = 0  # how many can share its records; 0 until it is told of idle slots
 
