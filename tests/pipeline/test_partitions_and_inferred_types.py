@@ -104,6 +104,8 @@ def test_a_type_that_depends_on_the_folders_that_are_read(server, tmp_path):
     assert (found, "as text here, but as ints" in text) == (0, True)
     found, [text] = count("month=1?", "10")
     assert (found, "never equal '10'" in text) == (0, True)
+    assert "partitions={'month': str}" in text
+    assert count("month=1?", "10", partitions={"month": str}) == (1, [])
     assert count("month=1?", 10) == count("*", 10, partitions={"month": int}) == (1, [])
 
 

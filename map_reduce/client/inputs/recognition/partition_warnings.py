@@ -72,8 +72,11 @@ def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], b
         return
     if not (used := [name for name in used if not find_name(name, own)]):
         return
+    # If a step has a value as text, any other type would end the warning and still never equal it.
     types = {
-        name: _infer_type(name, columns[name]) for name in problems if not find_name(name, own)
+        name: "str" if columns[name] & texts else _infer_type(name, columns[name])
+        for name in problems
+        if not find_name(name, own)
     }
     listed = ", ".join(f"{name!r}: {kind}" for name, kind in (named | types).items())
     reader = _READERS.get(rows.kind, "Parquet")
