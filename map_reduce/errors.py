@@ -51,8 +51,11 @@ are public and because pickled exceptions refer to :func:`made`, :func:`give_att
 
 from __future__ import annotations
 
+import copy
 import itertools
 import reprlib
+import sys
+import traceback
 from collections.abc import Iterable
 from contextlib import suppress
 from types import GetSetDescriptorType, MemberDescriptorType
@@ -72,6 +75,17 @@ class UserCodeError(MapReduceError):
     """User code failed. ``original`` is its exception, if it could be sent back."""
 
     original: BaseException | None = None
+
+    def _render_traceback_(self) -> list[str]:
+        """Return the text for IPython, with two lines for each frame that the message lacks."""
+        frames = [
+            frame
+            for frame in traceback.extract_tb(self.__traceback__)[1:]  # the first is IPython's
+            if f"line {frame.lineno}, in {frame.name}" not in str(self)
+        ]
+        # The shell's own formatter would keep the error alive, with the variables of its frames.
+        formatter = copy.copy(sys.modules["IPython"].get_ipython().SyntaxTB)
+        return ["".join(formatter.structured_traceback(type(self), self, frames))]
 
 
 class MapError(UserCodeError):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import builtins
 import re
 from collections.abc import Callable
 from typing import Any
@@ -25,18 +24,13 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
     if not (isinstance(error_type, type) and issubclass(error_type, errors.MapReduceError)):
         return errors.JobError(f"{failure.kind}: {failure.message}")
     if issubclass(error_type, errors.UserCodeError):
-        from map_reduce.execution.error_text import format_frames  # late: for a failed job
-        from map_reduce.pickling.own_objects import take_error
+        from map_reduce.pickling.own_objects import take_error  # late: only a failed job needs it
 
         cause = take_error(failure.exception)  # inline: a debugger can enter its frames
         if cause is None:
             cause = _unpickle_cause(failure)
-        frames = getattr(cause, "__traceback__", None)
-        text = _describe(failure, cause)
-        # IPython prints real frames at length. Commands and logs can have only the message.
-        if hasattr(builtins, "__IPYTHON__"):
-            text = text.replace("\n".join(["", *format_frames(frames)]), "")
-        return errors.with_type_of(error_type, name_cells(text), cause).with_traceback(frames)
+        error = errors.with_type_of(error_type, name_cells(_describe(failure, cause)), cause)
+        return error.with_traceback(getattr(cause, "__traceback__", None))
     return error_type(failure.message)
 
 

@@ -13,18 +13,21 @@ import os
 import sys
 from collections.abc import Callable
 from functools import wraps
+from traceback import walk_tb
 from types import FunctionType, TracebackType
 from typing import ParamSpec, TypeVar
 
 from map_reduce.errors import CallLimitError, ConfigError, InputError, OutputError, UserCodeError
+from map_reduce.util.environment import PACKAGE_FOLDER
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 USER_ERRORS = (UserCodeError, InputError, OutputError, ConfigError, CallLimitError)
 
-_WORKER_CAUSES = ("WorkerTraceback", "RemoteTraceback")
-"""The executor and ``Pool`` raise the function's own exception, with one of these as its cause."""
+_PASSING_FUNCTIONS = ("call_public", "_get_result")
+"""The executor and ``Pool`` raise the function's own exception, which can have any type. It differs
+from a fault of the library in that it has no frame of the library below one of these."""
 
 
 def shows_everything() -> bool:
@@ -57,7 +60,11 @@ class ShortTraceback:
             return
         # After Ctrl-C, the frames would push what the run has paid off the screen.
         is_of_user = isinstance(error, (*USER_ERRORS, KeyboardInterrupt))
-        if is_of_user or type(error.__cause__).__name__ in _WORKER_CAUSES:
+        innermost = ""
+        for frame, _ in walk_tb(error.__traceback__):
+            if frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
+                innermost = frame.f_code.co_name
+        if is_of_user or innermost in _PASSING_FUNCTIONS:
             remove_library_frames(error)
             if sys.version_info < (3, 11):  # it would put the former traceback back
                 raise error
@@ -75,11 +82,11 @@ def with_short_traceback(method: Callable[P, T]) -> Callable[P, T]:
     """Surround one method with :class:`ShortTraceback`."""
 
     @wraps(method)
-    def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+    def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
         with ShortTraceback():
             return method(*arguments, **keywords)
 
-    return call
+    return call_public
 
 
 def name_cells(text: str) -> str:

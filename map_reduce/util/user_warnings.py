@@ -19,9 +19,9 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar
-from functools import partial
 from itertools import islice
 from types import FrameType
+from typing import Any
 
 from map_reduce.errors import MapReduceWarning, shortened
 from map_reduce.util.environment import PACKAGE_FOLDER
@@ -42,7 +42,8 @@ Warnings = tuple[tuple[str, str], ...]
 class WarningLog:
     """The warnings of one run, or of one attempt."""
 
-    def __init__(self, *, raises: bool) -> None:
+    def __init__(self, *, raises: bool, is_shown: bool = True) -> None:
+        self.is_shown = is_shown
         self._raises = raises
         self._texts: dict[str, str] = {}
 
@@ -65,6 +66,9 @@ _log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=
 _process_logs: list[WarningLog] = []
 """A worker process has one, for the warnings that belong to no attempt, such as those that arise
 while it loads its job's functions. They hold for all of its attempts, so each reports them."""
+
+_registry: Any = {}
+"""Here Python notes the prepared warnings that it has shown, so that a loop shows each once."""
 
 
 def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
@@ -93,9 +97,9 @@ def log_warnings_of_process() -> None:
 
 
 @contextmanager
-def logged_warnings(*, raises: bool) -> Iterator[WarningLog]:
+def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningLog]:
     """Collect the warnings of this thread. If ``raises``, each subject is also raised, once."""
-    log = WarningLog(raises=raises)
+    log = WarningLog(raises=raises, is_shown=is_shown)
     token = _log.set(log)
     try:
         yield log
@@ -118,7 +122,13 @@ def context_for_warnings() -> Context:
 
 def no_warnings() -> AbstractContextManager[WarningLog]:
     """Leave out the warnings of this thread, for work that is repeated later."""
-    return logged_warnings(raises=False)
+    return logged_warnings(raises=False, is_shown=False)
+
+
+def are_warnings_shown() -> bool:
+    """Whether this thread is outside :func:`no_warnings`, so that a costly check is of use."""
+    log = _log.get()
+    return log is None or log.is_shown
 
 
 def warnings_so_far() -> Warnings:
@@ -140,11 +150,11 @@ def raise_warning(text: str) -> None:
     warnings.warn(text, MapReduceWarning, stacklevel=_find_user_frame()[0])
 
 
-def prepare_warning(text: str) -> Callable[[], None]:
-    """Return a function with which any thread can warn at the user's current line."""
+def prepare_warning() -> Callable[..., None]:
+    """Return a :func:`warn` with which any thread can warn at the user's current line."""
     frame = _find_user_frame()[1]
     place = frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", "<string>")
-    return partial(warnings.warn_explicit, text, MapReduceWarning, *place)
+    return lambda text, **_: warnings.warn_explicit(text, MapReduceWarning, *place, _registry)
 
 
 def _find_user_frame() -> tuple[int, FrameType]:

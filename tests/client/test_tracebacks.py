@@ -5,6 +5,8 @@ import re
 import sqlite3
 import sys
 import traceback
+import weakref
+from concurrent.futures import Future
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +15,8 @@ import pytest
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client.failures import to_exception
+from map_reduce.client.items.queued_calls import FutureRecipient
+from map_reduce.client.items.run import LoopRun
 from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import BadRecordsError, FunctionError, InputTypeError, MapReduceWarning
@@ -91,14 +95,56 @@ def test_an_object_that_cannot_be_sent_is_reported_once(server, run):
             assert PACKAGE_FOLDER not in text
 
 
-def test_inline_the_last_frame_is_that_of_the_function(monkeypatch):
-    monkeypatch.setattr("builtins.__IPYTHON__", True, raising=False)
+@pytest.mark.parametrize("run", [loop, executor, pool])
+def test_inline_the_last_frame_is_that_of_the_function(run):
     inline = ServerInterface("inline", quiet=True)
     with inline, pytest.raises(ZeroDivisionError) as caught:
-        loop(inline, invert, [0])
+        run(inline, invert, [0])
     assert caught.traceback[-1].locals == {"number": 0}
-    assert shown(caught.value).count("1 / number") == 2  # in the error and in its cause
     assert PACKAGE_FOLDER not in shown(caught.value)
+
+
+@pytest.fixture
+def ipython(monkeypatch):
+    """A shell whose formatter gives the names of the frames."""
+    formatter = SimpleNamespace(structured_traceback=lambda *given: [one.name for one in given[2]])
+    module = SimpleNamespace(get_ipython=lambda: SimpleNamespace(SyntaxTB=formatter))
+    monkeypatch.setitem(sys.modules, "IPython", module)
+    monkeypatch.setattr("builtins.__IPYTHON__", True, raising=False)
+
+
+def test_ipython_gets_only_the_frames_that_the_message_lacks(ipython):
+    inline = ServerInterface("inline", quiet=True)
+    with inline, pytest.raises(ZeroDivisionError, match="1 / number") as caught:
+        loop(inline, invert, [0])
+    [names] = caught.value._render_traceback_()
+    assert names.startswith("loop")
+    assert "invert" not in names
+
+
+def test_ipython_gets_no_frames_of_a_future(server, ipython):
+    with server.executor() as executor:
+        future = executor.submit(invert, 0)
+        with pytest.raises(ZeroDivisionError) as caught:
+            future.result()
+    assert "_base.py" not in shown(caught.value)
+    assert type(future) is Future
+    assert not vars(caught.value)
+
+
+def test_in_ipython_a_result_is_freed_with_its_future(ipython):
+    future = Future()
+    FutureRecipient(future).take(0, [1])
+    reference = weakref.ref(future)
+    del future
+    assert reference() is None
+
+
+def test_a_fault_of_the_library_keeps_its_frames_in_a_future(server, ipython, monkeypatch):
+    monkeypatch.setattr(LoopRun, "receive", None)
+    with server.executor() as executor, pytest.raises(TypeError) as caught:
+        executor.submit(invert, 1).result()
+    assert caught.traceback[-1].name == "_receive"
 
 
 @pytest.mark.parametrize("allowed", ["skip:5", "skip:20%"])
@@ -171,6 +217,13 @@ def test_cells_have_their_own_names(monkeypatch):
     bad = BadRecord("map(f) at 39.py:3", "0", "ValueError")
     [(_, warning)] = list_warnings("job", Tally(records_skipped=1, skipped=(bad,)))
     assert "map(f) at In[8]:3" in warning
+
+
+@pytest.mark.parametrize("run", [executor, pool])
+def test_a_warning_of_a_worker_names_the_line_of_the_user(server, run):
+    with pytest.warns(MapReduceWarning) as caught:
+        run(server, warn, ["in a worker"])
+    assert caught[0].filename == __file__
 
 
 def test_a_warning_in_a_method_of_a_pool_names_the_line_of_the_user(server):

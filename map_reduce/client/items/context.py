@@ -33,7 +33,9 @@ class LoopContext(NamedTuple):
     pipelines: Callable[[], PipelineRunner]
     report_level: int = logging.INFO
 
-    def report_end(self, state: PastJob, warned: set[str]) -> None:
+    def report_end(
+        self, state: PastJob, warned: set[str], warn: Callable[..., None] = warn
+    ) -> None:
         """Raise the warnings of a loop that is done, except for the subjects in ``warned``. Show
         its summary where the progress bar was, or else log its report."""
         if state.tally.warnings or state.skipped:

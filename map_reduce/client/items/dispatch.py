@@ -48,6 +48,7 @@ from map_reduce.messages.jobs import ItemProgress
 from map_reduce.messages.tally import BadRecord
 from map_reduce.session.cluster import Session
 from map_reduce.system import processes
+from map_reduce.util.user_warnings import prepare_warning
 
 BATCHES_PER_SLOT = 2
 """One runs, and one waits for the slot."""
@@ -108,6 +109,7 @@ class CallDispatcher(BaseDispatcher):
     def __init__(self, context: LoopContext, job: Job, pool: PoolArguments) -> None:
         self.session = context.session
         self._context = context
+        self._warn = prepare_warning()  # the receiver's stack has no line of the user
         self._job = job
         self._workers_max = pool.workers_max
         self._prints_here = pool.prints_here
@@ -309,7 +311,8 @@ class CallDispatcher(BaseDispatcher):
             except Exception as error:  # noqa: BLE001  no future may be left without an end
                 self._abort_run(run, error)
         if run is not None and (state := run.finish()) is not None:
-            self._context.report_end(state, {left_out_subject(run.id)})  # futures have these errors
+            # The futures have the errors of skipped calls.
+            self._context.report_end(state, {left_out_subject(run.id)}, self._warn)
 
     def _receive(self, run: LoopRun) -> None:
         arrived = run.receive(TURN_S)

@@ -80,7 +80,7 @@ class MapLoop:
         self._taken: list[int] = []  # the first items of outcomes that the run still counts
         self._taken_bytes = 0
         self._items_fed = 0
-        self._warn_of_input: Callable[[], None] | None = None
+        self._warn_of_input: Callable[[str], None] | None = None
 
     def results(self, ordered: bool) -> Iterator[Any]:
         """Yield the results. An error of the input is raised after those of the items before it."""
@@ -107,11 +107,7 @@ class MapLoop:
 
     def _watch_input(self) -> None:
         self._input.on_arrival = self._run.wake
-        self._warn_of_input = prepare_warning(
-            f"{self._name} has waited {INPUT_WAIT_S_MAX:g} seconds for its input to yield the next "
-            "item, and cannot return results until then. If the input is slow, or waits for these "
-            "results, pass read_in_thread=True to server.map"
-        )
+        self._warn_of_input = prepare_warning()
         self._run.watch(self._check_input)
 
     def _check_input(self) -> None:
@@ -125,7 +121,11 @@ class MapLoop:
         if is_blocking and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
             warn = self._warn_of_input
             self._warn_of_input = None
-            warn()
+            warn(
+                f"{self._name} has waited {INPUT_WAIT_S_MAX:g} seconds for its input to yield the "
+                "next item, and cannot return results until then. If the input is slow, or waits "
+                "for these results, pass read_in_thread=True to server.map"
+            )
 
     def _yield_results(self, ordered: bool) -> Iterator[Any]:
         items = self._input

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -13,6 +14,7 @@ from map_reduce.client.tracebacks import (
     ShortTraceback,
     name_cells,
     remove_library_frames,
+    with_short_traceback,
 )
 from map_reduce.errors import UserCodeError
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
@@ -88,6 +90,12 @@ class FutureRecipient:
 
     def __init__(self, future: futures.Future[Any]) -> None:
         self._future = future
+        self._short_result = None
+        # IPython takes 16 lines for the frames of ``result``. A subclass would change the future's
+        # type, and a mark on the exception would change its attributes.
+        if hasattr(builtins, "__IPYTHON__"):
+            self._short_result = with_short_traceback(future.result)
+            future.result = self._short_result  # type: ignore[method-assign]
 
     def begin(self) -> bool:
         return self._future.set_running_or_notify_cancel()
@@ -101,6 +109,8 @@ class FutureRecipient:
         if is_error:
             self._future.set_exception(value)
         else:
+            if self._future.result is self._short_result:
+                del self._future.result  # its cycle of references would keep the value alive
             self._future.set_result(value)
 
 

@@ -39,20 +39,18 @@ def present_results(
     generator.__qualname__ = _NAME  # type: ignore[attr-defined]
     is_counted = all(map(has_exact_length, iterables))
     if not is_counted or count_items(iterables):  # zip([], results) rightly reads nothing
-        weakref.finalize(
-            generator, _warn_if_unread, weakref.ref(results), prepare_warning(_NEVER_READ)
-        )
+        weakref.finalize(generator, _warn_if_unread, weakref.ref(results), prepare_warning())
     if can_skip or not is_counted:
         return generator
     return cast("Generator[T, None, None]", _GeneratorWithLength(generator, unread))
 
 
-def _warn_if_unread(find_results: Callable[[], Any], warn: Callable[[], None]) -> None:
+def _warn_if_unread(find_results: Callable[[], Any], warn: Callable[[str], None]) -> None:
     """Run when the user's generator is dropped, or at exit. Only that generator holds the results,
     so they are gone if it was closed."""
     results = find_results()
     if results is not None and inspect.getgeneratorstate(results) == inspect.GEN_CREATED:
-        warn()
+        warn(_NEVER_READ)
 
 
 def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:
