@@ -9,6 +9,7 @@ import msgspec
 
 from map_reduce.messages import ENDED, CallProgress, Progress, TimeLeft
 from map_reduce.messages.jobs import ItemProgress
+from map_reduce.util.plurals import format_count
 
 GAP_S_MAX = 0.5
 """If a client neither asked nor waited for an answer for longer than this, it has not seen when the
@@ -102,7 +103,7 @@ def format_position(stages: Sequence[StageInfo]) -> str:
     if stage is None:
         return ""
     if stage.state in ("done", "skipped") or stages[0].state == "waiting":
-        return f"{len(stages)} stage{'s' if len(stages) > 1 else ''}"
+        return format_count(len(stages), "stage")
     return f"stage {stage.label} of {len(stages)}"
 
 

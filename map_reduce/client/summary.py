@@ -46,8 +46,10 @@ class RunSummary(NamedTuple):
         calls = format_count(self.calls, "call")
         if not is_done:  # workers are stopped before they report their last calls
             return f"Stopped after {time} and at least {calls}" if self.calls else ""
-        reused = f"{self.reused:,} from the cache"
-        failed = f"{self.failed:,} failed"
-        parts = (self.calls and calls, self.reused and reused, self.failed and failed)
+        parts = (
+            self.calls and calls,
+            self.reused and f"{self.reused:,} from the cache",
+            self.failed and f"{self.failed:,} failed",
+        )
         details = ", ".join(part for part in parts if part)
         return f"{format_count(self.rows, noun)} in {time}: {details}".removesuffix(": ")

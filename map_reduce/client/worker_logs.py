@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from operator import itemgetter
 
 from map_reduce.client.items.queued_calls import WorkerTraceback
+from map_reduce.client.progress_bar import above_bars
 from map_reduce.messages import WrittenLine
 from map_reduce.pickling.log_records import PackedRecord
 from map_reduce.pickling.log_settings import find_standard_stream
@@ -77,8 +78,8 @@ class RecordEmitter:
         with ExitStack() as stack:
             if handler.lock is not None:
                 stack.enter_context(handler.lock)
-            if stream and (bars := getattr(sys.modules.get("tqdm"), "tqdm", None)) is not None:
-                stack.enter_context(bars.external_write_mode(file=getattr(sys, stream)))
+            if stream:
+                stack.enter_context(above_bars(getattr(sys, stream)))
             if text is not None:
                 record.message = packed.message  # as a formatter does
                 usual = handler.format

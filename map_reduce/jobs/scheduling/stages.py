@@ -429,7 +429,8 @@ class StageSequence:
             if self._reused is not None:
                 needed = self._reused.summary.records
                 reused = needed
-                current = replace(current, items_reused=self._batched_items or needed)
+                items = self._batched_items
+                current = replace(current, items_reused=needed if items is None else items)
             current = replace(current, calls_needed=needed, calls_reused=reused)
         earlier = self._ends[-1].figures
         total = stage_totals.add_figures(earlier, current, self._stored_input)
