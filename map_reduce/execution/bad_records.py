@@ -132,6 +132,7 @@ class BadRecordFilter:
         self._unconfirmed = 0  # of those; they do not count against the limit yet
         self._further_items = 0  # of those; they never count against it
         self._items_lost = 0
+        self._items_rescued = 0
         self._unread_bytes = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
@@ -170,7 +171,9 @@ class BadRecordFilter:
         is_further = isinstance(reason, UserCodeFailure) and reason.is_further_item
         self._skipped["map" if is_further else phase] += 1
         self._further_items += is_further
-        self._items_lost += reason.items_lost if isinstance(reason, UserCodeFailure) else 0
+        if isinstance(reason, UserCodeFailure):
+            self._items_lost += reason.items_lost
+            self._items_rescued += reason.items_rescued
         if type(given.value) is UnreadableInput:
             self._unread_bytes += given.value.size_bytes
         kind = shortened(self._file.add(phase, bad, given, reason))
@@ -262,5 +265,6 @@ class BadRecordFilter:
             left_out=tuple(self._positions),
             items_lost=self._items_lost,
             further_items=self._further_items,
+            items_rescued=self._items_rescued,
             unread_bytes=self._unread_bytes,
         )

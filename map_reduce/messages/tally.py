@@ -185,6 +185,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     ``has_printed``: a node keeps printed lines that nobody sees without asking.
     ``records_kept``: the sum of the good fractions of batches that have bad items.
     ``defaults``: how many of the skipped records have kept their places, because of ``default=``.
+    ``items_rescued``: the good items of records and keys that a limit has counted for a bad item.
     ``extra_failed``: a batch that fails as a whole is one bad record; these are its other items.
     """
 
@@ -209,6 +210,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     has_printed: bool = False
     records_kept: float = 0.0
     defaults: int = 0
+    items_rescued: int = 0
     extra_failed: int = 0
 
     def without_frames(self) -> "Tally":

@@ -73,11 +73,49 @@ def test_a_shuffled_join_skips_the_same_pairs(read, monkeypatch):
     assert run(joined(read).map(check)) == (GOOD, BAD, len(GOOD))
 
 
+def check_later(number):
+    if key(number) == 1 or number > 100:
+        raise ValueError(number)
+    return number
+
+
+LATER = {
+    "sort": lambda items: items.sort().map(check_later),
+    "key": lambda items: items.group_by(abs).map(lambda group: check_later(group[0])),
+    "call": lambda items: items.map(check_later, concurrency=2),
+    "two stages": lambda items: (
+        items.sort().map(lambda n: check_later(n) if n < 15 else n).sort().map(check_later)
+    ),
+}
+
+
 @pytest.mark.parametrize("make", [joined, grouped])
 class TestAfterABorder:
     def test_the_limit_holds(self, read, make):
         with pytest.raises(BadRecordsError):
             make(read, rule="skip:1").map(lambda number: 1 / (number // 2)).collect()
+
+    @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
+    @pytest.mark.parametrize("later", LATER)
+    def test_the_other_items_of_a_counted_source_may_fail_later(self, read, make, later, rule):
+        numbers = make(read, [0, 2, *range(1, 30, 3)], rule=rule, cache=True).map(check)
+        pipeline = LATER[later](numbers)
+        for _ in range(2):
+            handle = pipeline.start()
+            assert (sorted(handle.result()), handle.skipped_total) == ([0, 2], 10)
+        assert sorted(pipeline.take(5)) == [0, 2]
+
+    @pytest.mark.parametrize("later", LATER)
+    def test_no_more_may_fail_later_than_these(self, read, make, later):
+        numbers = make(read, [0, 1, 4, 101], rule="skip:1").map(check)
+        with pytest.raises(BadRecordsError):
+            LATER[later](numbers).collect()
+
+    @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
+    def test_a_later_step_that_always_fails_is_not_excused(self, read, make, rule):
+        counts = make(read, rule=rule).map(check).count_by(key)
+        with pytest.raises(BadRecordsError):
+            counts.map(lambda pair: pair.typo).collect()
 
     def test_all_that_was_made_of_a_bad_item_is_dropped(self, read, make):
         copies = make(read).flat_map(lambda number: [0] * 20 + [number]).map(check)

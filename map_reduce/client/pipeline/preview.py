@@ -122,6 +122,7 @@ class _Preview:
             options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
         self._runner = runner
         self._options = options
+        self._skipped = 0  # by the rounds that are over
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
         self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))
@@ -195,7 +196,7 @@ class _Preview:
                 if (given := len(items)) != limit:
                     break
             _, tally = self._tallies[number, index]
-            self._options = _with_skips_left(self._options, JobTally(tally).skipped)
+            self._skipped += JobTally(tally).skipped
 
     def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
         """Yield the items of a stage with ``dedupe``. A round calls only what none before has."""
@@ -229,7 +230,7 @@ class _Preview:
                 for answered in _first_items(handle, None):
                     answers.update(equal_items.split_answers(answered) if size else [answered])
                 _, tally = self._tallies[number, 2 * taken]
-                self._options = _with_skips_left(self._options, JobTally(tally).skipped)
+                self._skipped += JobTally(tally).skipped
             if failed := [one for one in repeated if answers[one[0]] is None]:
                 # A job makes bad records of them, so that they count and can be listed.
                 records = [equal_items.with_answer(item, None) for _, _, item in failed]
@@ -239,7 +240,7 @@ class _Preview:
                     replace(calling, feeds=(copies,)), _Round(copies, (split,)), None
                 )
                 self._finish_round(number, 2 * taken + 1, handle)
-                self._options = _with_skips_left(self._options, handle.skipped_total)
+                self._skipped += handle.skipped_total
                 handle.release()
             keeps_origins = stage.for_nodes().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
@@ -291,7 +292,10 @@ class _Preview:
         feed, pieces, source, converters = round_
         feed = feed if stage.call is None else stage.feeds[0]  # it knows the calls so far
         stages: tuple[PlannedStage, ...] = ()
-        options = self._options
+        # As in a whole run, each rescued item excuses one later failure (see ``JobTally``).
+        tallies = self._tallies.values() if source is None else ()
+        rescued = sum(tally.items_rescued for _, tally in tallies)
+        options = _with_skips_left(self._options, self._skipped - rescued)
         if stage.call is None:
             options = replace(options, cache=False)  # its tasks end early
         else:
@@ -345,7 +349,7 @@ def _first_items(handle: PipelineHandle[Any], count: int | None) -> list[Any]:
 def _with_skips_left(options: Options, skipped: int) -> Options:
     if options.skip is None or options.skip.up_to is None:
         return options
-    return replace(options, on_bad_record=Skip(up_to=options.skip.up_to - skipped))
+    return replace(options, on_bad_record=Skip(up_to=max(0, options.skip.up_to - skipped)))
 
 
 def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:

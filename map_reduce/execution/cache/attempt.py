@@ -290,5 +290,6 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         errors=rank_errors(errors),
         items_lost=sum(tally.items_lost for tally in tallies),
         unread_bytes=sum(tally.unread_bytes for tally in tallies),
+        items_rescued=sum(tally.items_rescued for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
     )

@@ -70,7 +70,7 @@ class _Run:
 
     Attributes:
         wanted: the stream ends after the record that completes this many items.
-        start: where the items of the current record begin; negative if some have gone on.
+        start: where the items of the current record begin; -n if n of them have gone on.
         counters: as they were before the current record.
         bad_items: the failures of single items of the current record, which is then the last one.
         needs_repeat: whether the current record has failed, and has to be mapped again.
@@ -86,6 +86,10 @@ class _Run:
         self.current: Any = None
         self.counters: dict[str, int] = {}
         self.is_exhausted = False
+
+    def count_current(self) -> int:
+        """Return how many items the current record has given so far."""
+        return len(self.items) - self.start
 
     def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
         """Yield the inputs, and note where the items and the counts of each begin."""
@@ -207,8 +211,11 @@ class GoodRecords:
             try:
                 items += islice(stream, length)
                 if len(items) < count + length:
-                    is_all_bad = run.bad_items and len(items) == run.start
-                    return self._fail(cursor, run, run.bad_items[0]) if is_all_bad else None
+                    if not run.bad_items:
+                        return None
+                    first = run.bad_items[0]
+                    first.items_rescued = run.count_current()
+                    return None if first.items_rescued else self._fail(cursor, run, first)
                 length = choose_length(items[count:], start_s)
                 is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
                 if not (is_full and bad_records.can_repeat):
@@ -224,7 +231,7 @@ class GoodRecords:
                 bad_records.restore_counters(run.counters)
                 run.bad_items.clear()
             else:
-                run.start = -1
+                run.start = -run.count_current()
             yield items[:]
             items.clear()
             if rehearses:

@@ -163,8 +163,10 @@ class SkippingReduce:
         rest = iter(self._function(key, values))
         first = [*islice(rest, FLATTENED_AT_A_TIME if self._streams else None)]
         has_returned = True
-        if self._bad_items and not first:
-            raise self._bad_items[0]
+        if self._bad_items:
+            if not first:
+                raise self._bad_items[0]
+            self._bad_items[0].items_rescued = len(first)
         return chain(first, rest)
 
     def _try(

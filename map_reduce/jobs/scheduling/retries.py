@@ -135,8 +135,8 @@ class RetryPolicy:
             return None  # by an attempt that began before this was known, such as a backup
         task.known_bad += (suspect,)
         known = [skipped_record.bad for skipped_record in task.known_bad]
-        if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
-            return self._too_many(known)
+        if 0 <= self._count_skips_left(task) < len(known):
+            return self._too_many(self._ledger.tally.skipped + len(known), known)
         if len(known) > KNOWN_BAD_MAX:
             what = f"{len(known)} records of one task each caused an attempt to fail, and at most"
             return too_many_bad(f"{what} {KNOWN_BAD_MAX} may be", known)
@@ -146,16 +146,23 @@ class RetryPolicy:
         """What an attempt at the task on this node can skip, or None if nothing."""
         if not self._rules.skips:
             return None
-        left = self._rules.skips_max
         confirmed = task.evidence.confirmed
         if task.evidence.nodes:
             confirmed = task.evidence.confirmed_for(node.member, self._fit_nodes(task))
         return Skipping(
-            max(0, left - self._ledger.tally.skipped) if left >= 0 else -1,
+            self._count_skips_left(task),
             task.known_bad,
             tuple(sorted(confirmed)),
             any(other is not node for other in self._nodes.able(task.readers_only)),
         )
+
+    def _count_skips_left(self, task: Task) -> int:
+        """Return how many records or keys the task may skip; -1 if no number limits them."""
+        if self._rules.skips_max < 0:
+            return -1
+        tally = self._ledger.tally
+        excuses = tally.count_rescued(task.phase) - tally.count_excused(task.phase)
+        return max(0, self._rules.skips_max - tally.skipped) + excuses
 
     def excess(self, ledger: Ledger) -> Failure | None:
         """The job's failure if its user code has counted or skipped more than allowed, else None.
@@ -170,26 +177,29 @@ class RetryPolicy:
             return None
         mapped = not ledger.maps_missing
         reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
-        if rules.skips_max >= 0:
-            return self._too_many([]) if tally.skipped > rules.skips_max else None
-        records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
-        records_skipped -= tally.further_items - ledger.stage.earlier.further_items
-        keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
-        for whole, skipped, total, what in (
-            (mapped, records_skipped - tally.records_kept, records, "records"),
-            (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
+        keys = ledger.keys + tally.count_failed("reduce")
+        for phase, is_done, total, kept, what in (
+            ("map", mapped, records, tally.records_kept, "records"),
+            ("reduce", reduced, keys, 0, "keys"),
         ):
-            if whole and skipped > rules.skips_share_max * total:
+            skipped = tally.count_failed(phase) - kept
+            skipped_in_job = tally.skipped
+            if is_done and skipped == total:  # nothing is left, so the step itself is at fault
+                skipped_in_job += tally.count_excused(phase)
+            else:
+                skipped -= tally.count_excused(phase)
+            if 0 <= rules.skips_max < skipped_in_job:
+                return self._too_many(skipped_in_job)
+            if rules.skips_max < 0 and is_done and skipped > rules.skips_share_max * total:
                 part = f"{round(skipped, 2):.12g} of {total} {what} ({100 * skipped / total:.3g} %)"
                 allowed = f"at most {100 * rules.skips_share_max:g} % may be"
                 examples = tally.shown().skipped
                 return too_many_bad(f"{part} cannot be processed, and {allowed}", examples)
         return None
 
-    def _too_many(self, known: Sequence[BadRecord]) -> Failure:
+    def _too_many(self, count: int, known: Sequence[BadRecord] = ()) -> Failure:
         tally = self._ledger.tally
-        count = tally.skipped + len(known)
         noun = "record or key" if count == 1 else "records and keys"
         many = f"{count} {noun} cannot be processed"
         limit = f"at most {self._rules.skips_max} may be"

@@ -224,6 +224,7 @@ class StageSequence:
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
             saved_items=self._saved_items,
             has_default=stage.has_default,
+            reads_stages=any(_list_read_stages([stage])),
             batched_items=self._batched_items,
         )
         if stage.has_default and not spec.rules.skips:

@@ -2,6 +2,10 @@
 
 A task's tally is added when the task is committed, and subtracted when its output is lost. So
 each committed task is counted exactly once.
+
+A limit counts a row or group once, however many of its items fail after a join or ``rebalance()``.
+Its good items are *rescued*, and can still fail in a later phase. Items do not carry their source
+through a shuffle, so each rescued item *excuses* one later failure, which the limit does not count.
 """
 
 from __future__ import annotations
@@ -49,9 +53,14 @@ class JobTally:
 
     Args:
         earlier: the tally of the job's earlier stages, which the sums include.
+        reads_stages: whether items of earlier stages can reach this one.
     """
 
-    def __init__(self, earlier: Tally = NO_TALLY) -> None:
+    def __init__(self, earlier: Tally = NO_TALLY, reads_stages: bool = False) -> None:
+        self._earlier = earlier
+        self._rescued_input = earlier.items_rescued if reads_stages else 0
+        self._rescued: Counter[str] = Counter()  # by phase
+        self._rescued_by_maps = 0
         self._stacks: dict[str, float] = {}
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
@@ -82,7 +91,29 @@ class JobTally:
     @property
     def skipped(self) -> int:
         """The records and keys that count against a limit."""
-        return self.records_skipped - self.further_items + self.keys_skipped
+        return self.records_skipped + self.keys_skipped - self.further_items - self._excused
+
+    @property
+    def _excused(self) -> int:
+        return self.count_excused("map") + self.count_excused("reduce")
+
+    def count_failed(self, phase: str) -> int:
+        """Return how many records ("map") or keys ("reduce") have failed in this stage."""
+        earlier = self._earlier
+        if phase == "reduce":
+            return self.keys_skipped - earlier.keys_skipped
+        further_items = self.further_items - earlier.further_items
+        return self.records_skipped - earlier.records_skipped - further_items
+
+    def count_excused(self, phase: str) -> int:
+        """Return how many failures of a phase can be those of rescued items."""
+        return min(self.count_failed(phase), self.count_rescued(phase))
+
+    def count_rescued(self, phase: str) -> int:
+        """Return how many rescued items can reach a phase."""
+        if phase == "map":
+            return self._rescued_input
+        return self._rescued_input - self.count_excused("map") + self._rescued_by_maps
 
     @property
     def failures(self) -> Failures:
@@ -107,6 +138,9 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self.further_items += tally.further_items
+        self._rescued[phase] += tally.items_rescued
+        # It does not fall when a map output is lost, since reduce tasks can have read that already.
+        self._rescued_by_maps = max(self._rescued_by_maps, self._rescued["map"])
         self.records_kept += tally.records_kept
         self.unread_bytes += tally.unread_bytes
         self._unread_share = max(self._unread_share, tally.unread_share)
@@ -164,6 +198,7 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
+        self._rescued[phase] -= tally.items_rescued
         self.records_kept -= tally.records_kept
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
@@ -202,7 +237,8 @@ class JobTally:
             total_loss=self._total_loss,
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
-            further_items=self.further_items,
+            further_items=self.further_items + self._excused,
+            items_rescued=self._rescued.total() - self._excused,
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,

@@ -39,3 +39,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     some = shops.filter(lambda row: row["city"] != "Pune")
     pairs = some.join(server.read(Csv("few.csv")), on="shop", merge=True)
     show_run("after a filter", pairs.aggregate("shop", total=(rent, reducers.sum)))
+    numbers = server.read([0, 1], options=Options(on_bad_record="skip:1"))
+    pairs = numbers.join(server.read([0, 2, 1]), on=lambda n: n % 2, how="left")
+    halves = pairs.map(lambda pair: 2 // pair[1])
+    print("in two stages", halves.sort().map(lambda n: 1 / (n - 1)).collect())
