@@ -33,6 +33,9 @@ class RunningTask:
 
 _TASK: ContextVar[RunningTask | None] = ContextVar("the running task", default=None)
 
+DOWNLOADS: ContextVar[Path | None] = ContextVar("the folder for downloads", default=None)
+"""Where the running task shares downloads with the other tasks of its job on this node."""
+
 
 def running_task() -> RunningTask:
     """Return the task that this thread runs."""

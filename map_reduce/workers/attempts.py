@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,8 +15,10 @@ from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.lanes import LaneAnswers
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.names import checked_job
 from map_reduce.messages.work import Failed, LaneWork, MapOutput, MapWork, Outcome, StartAttempt
-from map_reduce.workers.interface import OutputData
+from map_reduce.util.running_task import DOWNLOADS
+from map_reduce.workers.interface import OutputData, downloads_folder
 
 
 def run_order(
@@ -35,7 +38,13 @@ def run_order(
 
         return run_lane(*arguments, answer), None
     small = bytearray()
-    outcome, path = run_attempt(*arguments, gauge, small)
+    folder = downloads_folder(output.parents[1], checked_job(order.attempt.job_id))
+    # A worker_user can write only into the folder of its own process.
+    token = DOWNLOADS.set(folder if os.access(folder.parent, os.W_OK) else None)
+    try:
+        outcome, path = run_attempt(*arguments, gauge, small)
+    finally:
+        DOWNLOADS.reset(token)
     is_small = path is None and isinstance(outcome, MapOutput) and outcome.kept is None
     return outcome, bytes(small) if is_small else path
 

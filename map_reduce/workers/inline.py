@@ -43,7 +43,14 @@ from map_reduce.workers.attempts import find_call_status, run_order, with_calls_
 from map_reduce.workers.call_link import CallLink, LaneLink
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.frames import REPORT_INTERVAL_S
-from map_reduce.workers.interface import Assignment, OutputData, entry_path, matches, output_path
+from map_reduce.workers.interface import (
+    Assignment,
+    OutputData,
+    downloads_folder,
+    entry_path,
+    matches,
+    output_path,
+)
 
 if TYPE_CHECKING:
     from map_reduce.execution.cache.state_guard import StateGuard
@@ -143,6 +150,7 @@ class InlinePool:
         with self._lock:
             self._begun_jobs.discard(job_id)
             self._guards.pop(job_id, None)
+        remove_tree(downloads_folder(self._scratch, job_id))
         inline.end_job(job_id)
 
     def submit(self, task: Assignment) -> None:

@@ -170,6 +170,11 @@ class Assignment(msgspec.Struct, eq=False):
         return scratch / f"output-{self.number}"
 
 
+def downloads_folder(scratch: Path, job_id: str) -> Path:
+    """The folder that a job's workers create to share downloads. Deleted after the job."""
+    return scratch / f"downloads-{job_id.encode().hex()}"
+
+
 def output_path(folder: Path, number: int) -> Path:
     """The file for an attempt's output, in the folder of its process."""
     return folder / f"output-{number}"

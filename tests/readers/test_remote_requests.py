@@ -92,7 +92,7 @@ def test_requests_are_bounded(monkeypatch):
 
 
 def test_a_huge_row_group_is_not_held_whole(monkeypatch):
-    monkeypatch.setattr(files, "GROUP_BYTES_MAX", 500_000)
+    monkeypatch.setattr(rows, "RUN_BYTES_MAX", 500_000)
     monkeypatch.setattr(files, "REMOTE_BUFFER_BYTES", 20_000)
     store(TABLE, len(TABLE))
     assert read() == TABLE.to_pylist()

@@ -18,6 +18,7 @@ from map_reduce.messages.splits import FileText
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.connections import PendingRequest
 from map_reduce.readers.storage.remote import open_store_of
+from map_reduce.readers.storage.shared_ranges import SharedRanges
 from map_reduce.readers.storage.store_errors import vanished_error
 
 RANGE_BYTES_MIN, RANGE_BYTES_MAX = 256 << 10, 8 << 20
@@ -60,6 +61,7 @@ class RemoteFile:
         self._range_bytes = RANGE_BYTES_MIN
         self._next_range: tuple[int, int, float, PendingRequest[bytes]] | None = None
         self._unchecked = False
+        self._shared = SharedRanges(split)
         self.is_encoded = False
 
     def read(self, size: int = -1, /) -> bytes:
@@ -130,11 +132,25 @@ class RemoteFile:
         call for a table also fetches its footer, or all of a small file."""
         if self._is_table and not self._data and (total := self._split.file_size):
             self._data_start = max(0, total - FOOTER_BYTES) if total > RANGE_BYTES_MIN else 0
-            self._data = self._fetch(self._data_start, total)
+            footer = range(self._data_start, total)
+            if self._split.end - self._split.start < total:  # the other parts need it too
+                self._data = self.read_shared(footer, footer.start, len(footer))
+            if len(self._data) < len(footer):
+                self._data = self._fetch(footer.start, total)
         end = min(offset + size, self._split.file_size)
         if self._data_start <= offset and end <= self._data_start + len(self._data):
             return self._data[offset - self._data_start : end - self._data_start]
         return self._fetch(offset, end) if end > offset else b""
+
+    def read_shared(self, whole: range, offset: int, size: int) -> bytes:
+        """See :meth:`SharedRanges.read`."""
+        return self._shared.read(whole, offset, size, self._download)
+
+    def _download(self, whole: range) -> bytes:
+        """Fetch a range for all workers. The others do not ask the store, so it is checked now."""
+        data = self._fetch(whole.start, whole.stop)
+        self._check_ranges()
+        return b"" if self.is_encoded else data
 
     def check_unchanged(self, split: FileText) -> None:
         """See :class:`OpenFile`. Reads the beginning first, or the footer of a table, because the
@@ -144,9 +160,12 @@ class RemoteFile:
         elif not self._data and split.end > split.start:
             self.read(1)
             self.seek(split.start)
+        self._check_ranges()
+
+    def _check_ranges(self) -> None:
         if self._unchecked:
-            status = self._store.check_ranges(split)
-            self.is_encoded = status is not None and status.is_encoded(split.format)
+            status = self._store.check_ranges(self._split)
+            self.is_encoded = status is not None and status.is_encoded(self._split.format)
             self._unchecked = False
 
     def close(self) -> None:

@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate, pairwise
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.messages.splits import FileText
@@ -32,6 +32,10 @@ from map_reduce.readers.tables.chunk_reader import ChunkReader
 from map_reduce.readers.tables.partition_columns import parse_partition_columns
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.util.column_names import find_name
+from map_reduce.util.running_task import DOWNLOADS
+
+if TYPE_CHECKING:
+    from map_reduce.readers.storage.range_reader import RemoteFile
 
 BUFFER_BYTES = 1 << 20
 
@@ -40,8 +44,8 @@ REMOTE_BUFFER_BYTES = 8 << 20
 """How much to read at a time for each column. More for stores, where each read is a request."""
 
 
-GROUP_BYTES_MAX = 128 << 20
-"""If more of a remote row group is needed, its large chunks are read one buffer at a time."""
+SHARED_BYTES_MIN = 1 << 20
+"""If a smaller group is cut, fetching it twice costs less than a request of its own."""
 
 
 CODE_BYTES_MAX = 1.5
@@ -144,7 +148,7 @@ class TableFile:
     def keep_dictionaries(self, columns: list[str]) -> None:
         """Let :meth:`read` give these columns as dictionaries, if that saves time."""
 
-    def plan_requests(self, file: OpenFile, start: int, end: int, run_bytes: int) -> None:
+    def plan_requests(self, file: RemoteFile, start: int, end: int, run_bytes: int) -> None:
         """Let :meth:`read` fetch the selected columns between two places in few requests."""
 
     def _list_groups(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
@@ -280,16 +284,21 @@ class _ParquetTable(TableFile):
         if chosen := [*filter(has_few_values, columns)]:
             self._file = self._open(metadata=self._file.metadata, read_dictionary=chosen)
 
-    def plan_requests(self, file: OpenFile, start: int, end: int, run_bytes: int) -> None:
+    def plan_requests(self, file: RemoteFile, start: int, end: int, run_bytes: int) -> None:
         names = {*(self.names if self._columns is None else self._columns)}
         leaves = [at for at, path in enumerate(self._file.reader.column_paths) if path[0] in names]
         chunks: list[range] = []
-        for group, _, after in self._list_groups(start, end):
-            own = [_locate_chunk(self._groups[group].column(at)) for at in leaves]
-            is_whole = after <= end and sum(map(len, own)) <= GROUP_BYTES_MAX
-            bytes_max = run_bytes if is_whole else REMOTE_BUFFER_BYTES
-            chunks += (chunk for chunk in own if len(chunk) <= bytes_max)
-        self._source.read_at = ChunkReader(file, chunks, run_bytes).read_at
+        shared_groups = []
+        for group, begin, after in self._list_groups(start, end):
+            own = [_locate_chunk(self._groups[group].column(at), self.places[-1]) for at in leaves]
+            is_cut = (begin < start or end < after) and after - begin > SHARED_BYTES_MIN
+            if not is_cut and sum(map(len, own)) <= run_bytes:
+                chunks += own
+            elif DOWNLOADS.get():
+                shared_groups.append(own)
+            else:  # larger chunks are read one buffer at a time
+                chunks += (one for one in own if len(one) <= min(run_bytes, REMOTE_BUFFER_BYTES))
+        self._source.read_at = ChunkReader(file, chunks, shared_groups, run_bytes).read_at
 
     def _list_chunks(self, column: str) -> list[Any]:
         """Return the metadata of a column in each group; [] if it is nested."""
@@ -317,9 +326,9 @@ class _ParquetTable(TableFile):
             yield batch
 
 
-def _locate_chunk(chunk: Any) -> range:
+def _locate_chunk(chunk: Any, file_size: int) -> range:
     start = chunk.dictionary_page_offset or chunk.data_page_offset
-    return range(start, start + chunk.total_compressed_size)
+    return range(file_size)[start : start + chunk.total_compressed_size]  # it can be damaged
 
 
 class _ArrowTable(TableFile):

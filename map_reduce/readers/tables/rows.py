@@ -17,7 +17,7 @@ from typing import Any, cast
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.frames import bad_row_error, rows_of
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
-from map_reduce.readers.storage.local import OpenFile, is_address
+from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.tables.chunk_reader import RUN_BYTES_MAX
 from map_reduce.readers.tables.files import batch_bytes, open_table, reporting_damage
 from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
@@ -125,7 +125,7 @@ class TableRows(RecordKind):
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
-            if is_address(split.path):
+            if not isinstance(file, OpenFile):
                 run_bytes = RUN_BYTES_MAX if may_grow else piece_bytes  # a sample needs little
                 table.plan_requests(file, split.start, split.end, run_bytes)
             for batch, place in table.batches(split.start, split.end, piece_bytes, rows_max):

@@ -34,9 +34,9 @@ from pathlib import Path
 from map_reduce.errors import Refused
 from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, WrittenLine
 from map_reduce.system import processes
-from map_reduce.system.files import discard_file
+from map_reduce.system.files import discard_file, remove_tree
 from map_reduce.system.machine import CgroupMemory, has_memory_for, read_process_memory
-from map_reduce.workers.interface import Assignment, OutputData, matches
+from map_reduce.workers.interface import Assignment, OutputData, downloads_folder, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.idle import HOLDING_IDLE_S_MAX, IdleWorkers
 from map_reduce.workers.pool.slot import Slot
@@ -225,6 +225,8 @@ class ProcessWorkerPool:
             if not further:
                 self._tasks.queue.end_job(job_id)
                 self._idle.end_job(job_id)
+        if not further:
+            remove_tree(downloads_folder(self._spawner.launch.scratch, job_id))
 
     def withdraw(self, attempt: AttemptId) -> bool:
         """Stop an attempt if it still waits in the queue. Returns whether it was stopped."""

@@ -21,6 +21,7 @@ from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store_errors import FolderError
 from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util.redaction import redact_address
+from map_reduce.util.user_warnings import are_warnings_shown
 
 _SCHEMES_WITHOUT_LOGS = ("http:", "https:", "hf:")
 """There, the beginning of a file's address need not be a folder that can be listed."""
@@ -49,7 +50,7 @@ def find_all_files(
 
     distinct = list(dict.fromkeys(addresses))
     found = dict(zip(distinct, in_threads(find_or_error, distinct), strict=True))
-    if table:
+    if table and are_warnings_shown():
         named = sorted(
             address for address, one in found.items() if not (one.is_listed or one.files[0].error)
         )
