@@ -49,6 +49,8 @@ def digest_variable(value: Any, package: str) -> int:
     """Return the digest that a worker compares with the script's. It only decides on a warning."""
     if type(value) is re.Pattern:  # one that is joined from a set has another order in each process
         value = value.flags, sorted(value.pattern)
+    elif type(value) is str and "(?" in value and "|" in value:  # such a pattern, not yet compiled
+        value = sorted(value)
     return digest_state(value, package)
 
 

@@ -100,10 +100,19 @@ def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
     assert "shop.config.options has a different value in the workers" in done.stderr
 
 
-@pytest.mark.parametrize(("in_worker", "count"), [("b|a", 0), ("a|c", 1)])
-def test_a_pattern_from_a_set_causes_no_warning(in_worker, count, monkeypatch, recwarn):
-    monkeypatch.setitem(globals(), "PATTERN", re.compile(in_worker))
-    digest = comparison.digest_variable(re.compile(r"a|b"), "")
+@pytest.mark.parametrize(
+    ("in_script", "in_worker", "count"),
+    [
+        (re.compile(r"a|b"), re.compile(r"b|a"), 0),
+        (re.compile(r"a|b"), re.compile(r"a|c"), 1),
+        ("(?P<word>a|b)", "(?P<word>b|a)", 0),
+        ("(?P<word>a|b)", "(?P<word>a|c)", 1),
+        ("name|age", "age|name", 1),
+    ],
+)
+def test_a_pattern_from_a_set_causes_no_warning(in_script, in_worker, count, monkeypatch, recwarn):
+    monkeypatch.setitem(globals(), "PATTERN", in_worker)
+    digest = comparison.digest_variable(in_script, "")
     comparison._compare({("PATTERN",): digest}, sys.modules[__name__])
     assert len(recwarn) == count
 
