@@ -25,6 +25,7 @@ from map_reduce.system import machine
 from map_reduce.system.files import (
     DELETABLE,
     discard_file,
+    disk_bytes,
     lasting_temporary_folder,
     lock_file,
     open_descriptor,
@@ -36,6 +37,12 @@ from map_reduce.system.names import host_name
 from map_reduce.util.fs import LOCK_NAME
 
 PREFIX = "map-reduce-"
+
+FREE_DISK_SHARE = 0.1
+"""How much of the free space the downloads of a job can take."""
+
+RESERVED_BYTES = 2 << 30
+"""This does not count as free, because many workers can begin a download at the same time."""
 
 
 def temporary_folder() -> str:
@@ -65,6 +72,17 @@ def temporary_path() -> Iterator[str]:
         yield path
     finally:
         discard_file(path)
+
+
+def make_room(folder: Path, size_bytes: int) -> bool:
+    """Delete the oldest downloads in a folder that is full. Returns whether a new one fits."""
+    room_bytes = FREE_DISK_SHARE * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
+    kept_bytes = 0
+    for path in sorted(folder.iterdir(), key=os.path.getmtime, reverse=True):
+        kept_bytes += os.path.getsize(path)
+        if kept_bytes > room_bytes:
+            discard_file(path)
+    return room_bytes > 0
 
 
 class ScratchFolder:

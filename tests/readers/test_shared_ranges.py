@@ -22,7 +22,6 @@ from map_reduce.client.inputs.files import cutting
 from map_reduce.errors import InputChangedError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.messages.splits import FileText, TextFormat
-from map_reduce.readers.storage import shared_ranges
 from map_reduce.readers.storage.range_reader import RemoteFile
 from map_reduce.readers.storage.shared_ranges import SharedRanges
 from map_reduce.readers.tables import rows
@@ -43,8 +42,8 @@ def folder(tmp_path):
 
 
 def leave_room(monkeypatch, size_bytes: int) -> None:
-    free_bytes = shared_ranges.RESERVED_BYTES + size_bytes / shared_ranges.FREE_DISK_SHARE
-    monkeypatch.setattr(shared_ranges, "disk_bytes", lambda folder: (0, free_bytes))
+    free_bytes = scratch.RESERVED_BYTES + size_bytes / scratch.FREE_DISK_SHARE
+    monkeypatch.setattr(scratch, "disk_bytes", lambda folder: (0, free_bytes))
 
 
 def test_readers_share_a_download_of_the_same_version(folder):
@@ -113,7 +112,11 @@ def read(splits) -> list[dict]:
 def test_a_cut_group_costs_about_as_much_as_in_pyarrow(source, sizes, where, tmp_path, monkeypatch):
     endpoint = source.storage_options["endpoint_url"]
     files = fs.S3FileSystem(
-        access_key=KEY, secret_key=SECRET, region=REGION, endpoint_override=endpoint
+        access_key=KEY,
+        secret_key=SECRET,
+        region=REGION,
+        endpoint_override=endpoint,
+        request_timeout=60,
     )
     parquet.read_table("books/a/b/c.parquet", filesystem=files)
     requests_max = 2 * len(sizes) + 3  # each folder above the file is checked once for a Delta log

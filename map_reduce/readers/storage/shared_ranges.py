@@ -12,21 +12,15 @@ import hashlib
 import logging
 import os
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 
 from map_reduce.messages.splits import FileText
-from map_reduce.system.files import DELETABLE, discard_file, disk_bytes, lock_file, read_at
+from map_reduce.system.files import DELETABLE, lock_file, read_at
 from map_reduce.util.running_task import DOWNLOADS
+from map_reduce.util.scratch import make_room
 
 log = logging.getLogger(__name__)
-
-FREE_DISK_SHARE = 0.1
-"""How much of the free space the downloads of a job can take."""
-
-RESERVED_BYTES = 2 << 30
-"""This does not count as free, because many workers can begin a download at the same time."""
 
 
 class SharedRanges:
@@ -51,21 +45,10 @@ class SharedRanges:
             folder.mkdir(exist_ok=True)
             with open(path, mode, buffering=0, opener=DELETABLE) as file:
                 lock_file(file.fileno(), wait=True)  # the holder's request has a time limit
-                if not file.seek(0, os.SEEK_END) and _make_room(folder, len(whole)):
+                if not file.seek(0, os.SEEK_END) and make_room(folder, len(whole)):
                     file.write(b"\0")
                     file.write(download(whole))
                 return read_at(file.fileno(), size, 1 + offset - whole.start)
-        except OSError as error:
+        except (OSError, MemoryError) as error:
             log.debug("cannot share a download in %s: %s", folder, error)
             return b""
-
-
-def _make_room(folder: Path, size_bytes: int) -> bool:
-    """Delete the oldest ranges if there are too many. Returns whether a new one fits."""
-    room_bytes = FREE_DISK_SHARE * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
-    kept_bytes = 0
-    for path in sorted(folder.iterdir(), key=os.path.getmtime, reverse=True):
-        kept_bytes += os.path.getsize(path)
-        if kept_bytes > room_bytes:
-            discard_file(path)
-    return room_bytes > 0

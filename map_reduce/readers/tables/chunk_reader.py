@@ -13,17 +13,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from map_reduce.errors import InputUnreadableError
-
-if TYPE_CHECKING:
-    from map_reduce.readers.storage.range_reader import RemoteFile
 
 RUN_BYTES_MAX = 32 << 20
 
 GAP_BYTES_MAX = 8 << 10
 """Unneeded bytes between two chunks that cost less than another request."""
+
+
+class RangeSource(Protocol):
+    """A remote file (``storage/range_reader.py``)."""
+
+    def read_at(self, offset: int, size: int) -> bytes: ...
+
+    def read_shared(self, whole: range, offset: int, size: int) -> bytes: ...
 
 
 def _list_runs(chunks: Iterable[range], run_bytes: float) -> list[list[range]]:
@@ -46,7 +51,7 @@ class ChunkReader:
 
     def __init__(
         self,
-        file: RemoteFile,
+        file: RangeSource,
         chunks: list[range],
         shared_groups: list[list[range]],
         run_bytes: int,

@@ -22,20 +22,17 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate, pairwise
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.storage.unpacking import detect_packing
-from map_reduce.readers.tables.chunk_reader import ChunkReader
+from map_reduce.readers.tables.chunk_reader import ChunkReader, RangeSource
 from map_reduce.readers.tables.partition_columns import parse_partition_columns
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.util.column_names import find_name
 from map_reduce.util.running_task import DOWNLOADS
-
-if TYPE_CHECKING:
-    from map_reduce.readers.storage.range_reader import RemoteFile
 
 BUFFER_BYTES = 1 << 20
 
@@ -148,7 +145,7 @@ class TableFile:
     def keep_dictionaries(self, columns: list[str]) -> None:
         """Let :meth:`read` give these columns as dictionaries, if that saves time."""
 
-    def plan_requests(self, file: RemoteFile, start: int, end: int, run_bytes: int) -> None:
+    def plan_requests(self, file: RangeSource, start: int, end: int, run_bytes: int) -> None:
         """Let :meth:`read` fetch the selected columns between two places in few requests."""
 
     def _list_groups(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
@@ -284,7 +281,7 @@ class _ParquetTable(TableFile):
         if chosen := [*filter(has_few_values, columns)]:
             self._file = self._open(metadata=self._file.metadata, read_dictionary=chosen)
 
-    def plan_requests(self, file: RemoteFile, start: int, end: int, run_bytes: int) -> None:
+    def plan_requests(self, file: RangeSource, start: int, end: int, run_bytes: int) -> None:
         names = {*(self.names if self._columns is None else self._columns)}
         leaves = [at for at, path in enumerate(self._file.reader.column_paths) if path[0] in names]
         chunks: list[range] = []
