@@ -78,13 +78,18 @@ class UserCodeError(MapReduceError):
 
     def _render_traceback_(self) -> list[str]:
         """Return the text for IPython, with two lines for each frame that the message lacks."""
+        shell = sys.modules["IPython"].get_ipython()
+        if shell is None:  # a shell that a program has made for itself is not registered
+            return traceback.format_exception(self)
+        if shell.InteractiveTB.mode != "Context":  # the user has chosen another with %xmode
+            return [*shell.InteractiveTB.structured_traceback(type(self), self, self.__traceback__)]
         frames = [
             frame
             for frame in traceback.extract_tb(self.__traceback__)[1:]  # the first is IPython's
             if f"line {frame.lineno}, in {frame.name}" not in str(self)
         ]
         # The shell's own formatter would keep the error alive, with the variables of its frames.
-        formatter = copy.copy(sys.modules["IPython"].get_ipython().SyntaxTB)
+        formatter = copy.copy(shell.SyntaxTB)
         return ["".join(formatter.structured_traceback(type(self), self, frames))]
 
 

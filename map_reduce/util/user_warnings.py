@@ -21,7 +21,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar
 from itertools import islice
 from types import FrameType
-from typing import Any
 
 from map_reduce.errors import MapReduceWarning, shortened
 from map_reduce.util.environment import PACKAGE_FOLDER
@@ -66,9 +65,6 @@ _log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=
 _process_logs: list[WarningLog] = []
 """A worker process has one, for the warnings that belong to no attempt, such as those that arise
 while it loads its job's functions. They hold for all of its attempts, so each reports them."""
-
-_registry: Any = {}
-"""Here Python notes the prepared warnings that it has shown, so that a loop shows each once."""
 
 
 def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
@@ -153,8 +149,15 @@ def raise_warning(text: str) -> None:
 def prepare_warning() -> Callable[..., None]:
     """Return a :func:`warn` with which any thread can warn at the user's current line."""
     frame = _find_user_frame()[1]
-    place = frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", "<string>")
-    return lambda text, **_: warnings.warn_explicit(text, MapReduceWarning, *place, _registry)
+    module = frame.f_globals.get("__name__", "<string>")
+    place = frame.f_code.co_filename, frame.f_lineno, module
+
+    def warn_there(text: str, **_: object) -> None:
+        # With the module's own registry, a loop warns once, and each run of a cell warns again.
+        registry = vars(sys.modules.get(module, sys)).setdefault("__warningregistry__", {})
+        warnings.warn_explicit(text, MapReduceWarning, *place, registry)
+
+    return warn_there
 
 
 def _find_user_frame() -> tuple[int, FrameType]:

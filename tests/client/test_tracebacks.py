@@ -5,6 +5,7 @@ import re
 import sqlite3
 import sys
 import traceback
+import warnings
 import weakref
 from concurrent.futures import Future
 from contextlib import closing
@@ -22,7 +23,7 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import BadRecordsError, FunctionError, InputTypeError, MapReduceWarning
 from map_reduce.messages import BadRecord, Failure, Tally
 from map_reduce.util.environment import PACKAGE_FOLDER
-from map_reduce.util.user_warnings import warn
+from map_reduce.util.user_warnings import prepare_warning, warn
 
 
 @pytest.fixture(scope="module")
@@ -108,9 +109,31 @@ def test_inline_the_last_frame_is_that_of_the_function(run):
 def ipython(monkeypatch):
     """A shell whose formatter gives the names of the frames."""
     formatter = SimpleNamespace(structured_traceback=lambda *given: [one.name for one in given[2]])
-    module = SimpleNamespace(get_ipython=lambda: SimpleNamespace(SyntaxTB=formatter))
-    monkeypatch.setitem(sys.modules, "IPython", module)
+    usual = SimpleNamespace(mode="Context", structured_traceback=lambda *_: ["as usual"])
+    shell = SimpleNamespace(SyntaxTB=formatter, InteractiveTB=usual)
+    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
     monkeypatch.setattr("builtins.__IPYTHON__", True, raising=False)
+    return shell
+
+
+def test_ipython_keeps_the_mode_that_the_user_has_chosen(ipython):
+    ipython.InteractiveTB.mode = "Verbose"
+    assert FunctionError("wrong")._render_traceback_() == ["as usual"]
+
+
+def test_a_shell_that_is_not_registered_gets_plain_text(ipython):
+    sys.modules["IPython"].get_ipython = lambda: None
+    assert "FunctionError: wrong" in FunctionError("wrong")._render_traceback_()[-1]
+
+
+def test_a_prepared_warning_is_shown_once_in_each_run_of_a_cell():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("default")
+        for _ in range(2):
+            globals().pop("__warningregistry__", None)  # as IPython does before each cell
+            for _ in range(3):
+                prepare_warning()("never read")
+    assert len(caught) == 2
 
 
 def test_ipython_gets_only_the_frames_that_the_message_lacks(ipython):
