@@ -73,7 +73,7 @@ class _PyarrowSource:
 
     closed = False
 
-    def __init__(self, file: OpenFile, size: int) -> None:
+    def __init__(self, file: OpenFile | RangeSource, size: int) -> None:
         self.read_at = file.read_at
         self._size = size
         self._position = 0
@@ -359,7 +359,9 @@ class _ArrowTable(TableFile):
             yield batch.slice(start, rows)
 
 
-def open_table(file: OpenFile, split: FileText, columns: tuple[str, ...]) -> TableFile:
+def open_table(
+    file: OpenFile | RangeSource, split: FileText, columns: tuple[str, ...]
+) -> TableFile:
     """Open a file. Raises InputUnreadableError if it is no such file, or lacks columns."""
     path, size = split.path, split.file_size
     is_remote = not isinstance(file, OpenFile)

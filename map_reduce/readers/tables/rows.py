@@ -18,7 +18,7 @@ from map_reduce.messages.splits import FileText
 from map_reduce.readers.frames import bad_row_error, rows_of
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.storage.local import OpenFile
-from map_reduce.readers.tables.chunk_reader import RUN_BYTES_MAX
+from map_reduce.readers.tables.chunk_reader import RUN_BYTES_MAX, RangeSource
 from map_reduce.readers.tables.files import batch_bytes, open_table, reporting_damage
 from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
@@ -71,7 +71,7 @@ class TableRows(RecordKind):
 
     def pieces(
         self,
-        file: OpenFile,
+        file: OpenFile | RangeSource,
         split: FileText,
         piece_bytes: int,
         needed: tuple[str, ...] | None = None,
