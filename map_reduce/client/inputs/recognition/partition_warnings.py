@@ -167,7 +167,7 @@ def _read_own_columns(files: FileInput) -> Collection[str] | None:
                 if whole.end and get_record_kind(files.format).is_table:
                     from map_reduce.readers.tables.files import open_table  # it needs pyarrow
 
-                    table = open_table(file, whole, ())  # type: ignore[arg-type]  # or a remote one
+                    table = open_table(file, whole, ())
                     noted = json.loads((table.metadata or {}).get(TYPES_KEY, b"[]"))
                     return [*table.names, *(name for name, *_ in noted)]
             with closing(read_text_streams(whole, BEGINNING_BYTES)) as texts:
