@@ -446,6 +446,9 @@ class JobControl(StoredInput):
         self.wait()
         return self._monitor.status(tally=True).tally
 
+    def _count_rescued(self) -> int:
+        return self._monitor.status(tally=True).tally.items_rescued
+
     def _check_not_released(self) -> None:
         if self._monitor.is_released:
             raise JobError(f"the results of job {self.id} were released, so they no longer exist")

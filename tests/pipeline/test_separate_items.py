@@ -117,6 +117,20 @@ class TestAfterABorder:
         with pytest.raises(BadRecordsError):
             counts.map(lambda pair: pair.typo).collect()
 
+    @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
+    def test_they_may_also_fail_after_persist(self, read, make, rule):
+        kept = make(read, [0, 2, *range(1, 30, 3)], rule=rule).map(check).persist()
+        assert sorted(kept.map(check_later).collect()) == [0, 2]
+        assert sorted(kept.map(check_later).take(5)) == [0, 2]
+
+    def test_the_limit_holds_after_persist(self, read, make):
+        kept = make(read, [0, 1, 4, 101, 102], rule="skip:1").map(check).persist()
+        assert kept.count() == 4
+        with pytest.raises(BadRecordsError):
+            kept.map(check_later).collect()
+        with pytest.raises(BadRecordsError):
+            kept.map(check_later).take(5)
+
     def test_all_that_was_made_of_a_bad_item_is_dropped(self, read, make):
         copies = make(read).flat_map(lambda number: [0] * 20 + [number]).map(check)
         assert run(copies) == ([0] * 20 * len(GOOD) + GOOD, BAD, 21 * len(GOOD))

@@ -122,7 +122,7 @@ class _Preview:
             options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
         self._runner = runner
         self._options = options
-        self._skipped = 0  # by the rounds that are over
+        self._skipped = 0  # by the rounds that are over, less what the sources excuse
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
         self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))
@@ -257,6 +257,8 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
+                if source.stored is not None:
+                    self._skipped -= source.stored._count_rescued()
                 warn_of_named_partitions(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):

@@ -147,6 +147,7 @@ class PipelineRunner:
                 shared_stages=shared_stages,
                 begins_small=begins_small,
                 call_columns=planned.call_columns,
+                items_rescued=sum(data._count_rescued() for data in stored),
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
@@ -202,6 +203,7 @@ class PipelineRunner:
         shared_stages: int = 0,
         begins_small: bool = False,
         call_columns: CallColumns = (),
+        items_rescued: int = 0,
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
@@ -224,6 +226,7 @@ class PipelineRunner:
             has_loop=has_loop,
             is_awaited=is_awaited,
             begins_small=begins_small,
+            items_rescued=items_rescued,
         )
         if begins_small:
             inputs = [with_few_chunks(data) for data in inputs]

@@ -224,7 +224,7 @@ class StageSequence:
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
             saved_items=self._saved_items,
             has_default=stage.has_default,
-            reads_stages=any(_list_read_stages([stage])),
+            reads_stages=plan.items_rescued > 0 or any(_list_read_stages([stage])),
             batched_items=self._batched_items,
         )
         if stage.has_default and not spec.rules.skips:
@@ -249,9 +249,11 @@ class StageSequence:
     def _earlier_tally(self) -> Tally:
         if self._ends:
             return self._ends[-1].tally
-        names = () if self._spec.plan is None else self._spec.plan.source_names
+        plan = self._spec.plan
+        names = () if plan is None else plan.source_names
+        rescued = 0 if plan is None else plan.items_rescued
         reads = (StepFigures("read", number, f"read {name}") for number, name in enumerate(names))
-        return Tally(warnings=self._spec.warnings, steps=tuple(reads))
+        return Tally(warnings=self._spec.warnings, steps=tuple(reads), items_rescued=rescued)
 
     @property
     def _current(self) -> Stage:

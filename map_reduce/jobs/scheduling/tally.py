@@ -238,7 +238,8 @@ class JobTally:
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
             further_items=self.further_items + self._excused,
-            items_rescued=self._rescued.total() - self._excused,
+            # A stage from the cache can have used more excuses than this run has.
+            items_rescued=max(0, self._rescued.total() - self._excused),
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,

@@ -61,7 +61,7 @@ class StageTasks(NamedTuple):
         step_items: the number of items of its step, if it gets only the different ones; else 0.
         saved_items: how many of its items the reduce tasks before it have saved already.
         has_default: as in ``Stage``.
-        reads_stages: whether it reads the output of an earlier stage.
+        reads_stages: whether it can get the rescued items of an earlier stage or job.
         batched_items: the items in its records, or 0 if unknown; None unless these are batches.
     """
 

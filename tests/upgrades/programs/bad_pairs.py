@@ -43,3 +43,6 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     pairs = numbers.join(server.read([0, 2, 1]), on=lambda n: n % 2, how="left")
     halves = pairs.map(lambda pair: 2 // pair[1])
     print("in two stages", halves.sort().map(lambda n: 1 / (n - 1)).collect())
+    pairs = numbers.join(server.read([0, 2, 2, 1]), on=lambda n: n % 2, how="left")
+    kept = pairs.map(lambda pair: 2 // pair[1]).persist()
+    print("in two jobs", kept.map(lambda n: 1 / (n - 1)).collect())
