@@ -54,6 +54,7 @@ class EarlierJob(NamedTuple):
     skipped: list[Skipped]
     skipped_total: int
     bad_records: BadRecords | MapReduceError  # an error if they could not be fetched
+    items_rescued: int  # as in ``Tally``
 
 
 @with_short_tracebacks
@@ -475,7 +476,9 @@ class JobControl(StoredInput):
             bad_records = self.bad_records()
         except MapReduceError as error:  # it must not cost the results; bad_records raises it
             bad_records = error
-        return EarlierJob(self.counters, self.skipped, self.skipped_total, bad_records)
+        return EarlierJob(
+            self.counters, self.skipped, self.skipped_total, bad_records, self._count_rescued()
+        )
 
     def _keep_bad_records(self) -> None:
         """Fetch the bad records of a job that has succeeded, before they are deleted with it."""

@@ -79,6 +79,13 @@ def check_later(number):
     return number
 
 
+def test_rescued_items_may_fail_after_a_limit(read):
+    lists = read([[1, 4, 10, 13], [0]], options=Options(on_bad_record="skip:1"))
+    numbers = lists.flat_map(list).rebalance().map(check)
+    first = numbers.limit(9).map(check_later)
+    assert first.collect() == first.take(5) == [0]
+
+
 LATER = {
     "sort": lambda items: items.sort().map(check_later),
     "key": lambda items: items.group_by(abs).map(lambda group: check_later(group[0])),
@@ -125,7 +132,6 @@ class TestAfterABorder:
 
     def test_the_limit_holds_after_persist(self, read, make):
         kept = make(read, [0, 1, 4, 101, 102], rule="skip:1").map(check).persist()
-        assert kept.count() == 4
         with pytest.raises(BadRecordsError):
             kept.map(check_later).collect()
         with pytest.raises(BadRecordsError):

@@ -84,7 +84,8 @@ class Persisted:
                 handle = start()
                 try:
                     handle.wait()
-                    finished.append(handle._as_earlier_job())
+                    # Each action asks the handle for the rescued items, so they do not count here.
+                    finished.append(handle._as_earlier_job()._replace(items_rescued=0))
                 except BaseException:
                     handle.release()
                     raise

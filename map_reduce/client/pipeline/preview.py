@@ -122,7 +122,8 @@ class _Preview:
             options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
         self._runner = runner
         self._options = options
-        self._skipped = 0  # by the rounds that are over, less what the sources excuse
+        # What the finished rounds have skipped, less what the items of earlier jobs excuse.
+        self._skipped = -sum(job.items_rescued for job in planned.earlier_jobs)
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
         self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))

@@ -132,6 +132,7 @@ class PipelineRunner:
             # Beginning with few tasks is safe only if these can be divided when they prove long
             # (docs/decisions/0065-small-work-begins-small.md).
             begins_small = can_widen and can_begin_small(plan, options)
+            rescued_before_limits = sum(job.items_rescued for job in planned.earlier_jobs)
             return self.submit(
                 plan,
                 inputs,
@@ -147,7 +148,7 @@ class PipelineRunner:
                 shared_stages=shared_stages,
                 begins_small=begins_small,
                 call_columns=planned.call_columns,
-                items_rescued=sum(data._count_rescued() for data in stored),
+                items_rescued=rescued_before_limits + sum(data._count_rescued() for data in stored),
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
