@@ -371,6 +371,8 @@ def _with_both_types(kind: type[Culprit], message: str, original: BaseException)
         return _again, (kind, message, type(original), original.args, attributes_of(original))
 
     members = {"__module__": kind.__module__, "__str__": text, "__reduce__": reduced}
+    if isinstance(original, SyntaxError):  # Python shows its ``msg`` and its notes, not its text
+        members["__notes__"] = message.splitlines()[1:2]  # the step and the item
     for user_type in type(original).__mro__:
         if issubclass(kind, user_type):
             return None
@@ -401,10 +403,13 @@ def _again(
 
 def _forwarding_properties(kind: type) -> dict[str, property]:
     """Return properties for attributes that are not in the exception's ``__dict__``, such as
-    ``errno``; they read the original."""
+    ``errno``; they are those of the original."""
 
     def field(name: str) -> property:
-        return property(lambda self: getattr(self.original, name))
+        return property(
+            lambda self: getattr(self.original, name),
+            lambda self, value: setattr(self.original, name, value),  # IPython sets ``filename``
+        )
 
     return {name: field(name) for name in slots_of(kind)}
 

@@ -1,5 +1,6 @@
 """The user's errors show the user's frames, and faults of the library show all."""
 
+import ast
 import linecache
 import re
 import sqlite3
@@ -253,3 +254,14 @@ def test_a_warning_in_a_method_of_a_pool_names_the_line_of_the_user(server):
     with server.pool() as pool, pytest.warns(MapReduceWarning) as caught:
         pool.map(str, map(warn, ["while the pool reads its items"]))
     assert caught[0].filename == __file__
+
+
+@pytest.mark.parametrize("run", [loop, action])
+def test_a_syntax_error_names_its_item_in_a_note(server, run):
+    with pytest.raises(SyntaxError) as caught:
+        run(server, ast.literal_eval, ["1", "[1,,"])
+    error = caught.value
+    assert "item 1" in error.__notes__[0]
+    assert error.msg == "invalid syntax"
+    error.filename = "<string>"  # as IPython does
+    assert error.filename == "<string>"
