@@ -210,3 +210,8 @@ def test_an_unusable_result_costs_only_its_item(read, make, name):
     handle = UNUSABLE[name](counted).start()
     assert sorted(handle.result()) == GOOD
     assert (handle.skipped_total, handle.counters["seen"]) == (len(BAD), len(GOOD))
+
+
+def test_rescued_items_may_fail_after_two_earlier_jobs(read):
+    numbers = joined(read, [0, 1, 4, 10, 13], rule="skip:1").map(check)
+    assert numbers.persist().limit(9).map(check_later).collect() == [0]

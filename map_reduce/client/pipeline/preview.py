@@ -124,6 +124,7 @@ class _Preview:
         self._options = options
         # What the finished rounds have skipped, less what the items of earlier jobs excuse.
         self._skipped = -sum(job.items_rescued for job in planned.earlier_jobs)
+        self._rescued_input = 0  # the rescued items of stored sources
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
         self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))
@@ -148,7 +149,10 @@ class _Preview:
 
     def list_jobs(self) -> list[EarlierJob]:
         """Return the rounds that count, stage by stage."""
-        return [self._jobs[key] for key in sorted(self._jobs)]
+        jobs = [self._jobs[key] for key in sorted(self._jobs)]
+        if jobs:
+            jobs[0] = jobs[0]._replace(items_rescued=jobs[0].items_rescued + self._rescued_input)
+        return jobs
 
     def warn_of_left_out(self, *, has_items: bool) -> None:
         """Warn once for all rounds. The warning names the first job that has left something out."""
@@ -259,7 +263,7 @@ class _Preview:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
                 if source.stored is not None:
-                    self._skipped -= source.stored._count_rescued()
+                    self._rescued_input += source.stored._count_rescued()
                 warn_of_named_partitions(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
@@ -297,7 +301,7 @@ class _Preview:
         stages: tuple[PlannedStage, ...] = ()
         # As in a whole run, each rescued item excuses one later failure (see ``JobTally``).
         tallies = self._tallies.values() if source is None else ()
-        rescued = sum(tally.items_rescued for _, tally in tallies)
+        rescued = self._rescued_input + sum(tally.items_rescued for _, tally in tallies)
         options = _with_skips_left(self._options, self._skipped - rescued)
         if stage.call is None:
             options = replace(options, cache=False)  # its tasks end early
