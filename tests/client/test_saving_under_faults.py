@@ -232,6 +232,18 @@ def test_a_late_delete_spares_a_newer_file_of_the_same_name(s3, server, proxy, h
     assert "has just written there" in error
 
 
+def test_a_store_can_reject_the_etags_of_a_bulk_delete(s3, proxy):
+    def answer(request):
+        if request.is_deletion and b"<ETag>" in request.body:
+            return refusal(412, "PreconditionFailed")
+        return request.forward()
+
+    folder = Folder(s3, "overwrite")
+    proxy.answer = answer
+    assert folder.save(NEW, "overwrite", proxy) == ""
+    assert folder.lines() == NEW
+
+
 def test_a_late_empty_file_spares_a_newer_file_of_the_same_name(s3, proxy):
     """Other files are committed as uploads, which the save that takes over aborts."""
     folder = Folder(s3, "error")

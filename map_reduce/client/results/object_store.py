@@ -178,9 +178,7 @@ class StoreDestination(SavePlace):
             # abort. So it needs a condition, or it could empty a file of that save.
             self._store.repeat(file.discard)
             create = partial(self._store.call, "touch", self._key(name), Metadata=marks.METADATA)
-            with contextlib.suppress(
-                FileExistsError
-            ):  # the manifest tells whether this save counts
+            with contextlib.suppress(FileExistsError):  # the manifest tells if this save counts
                 changes.send_if(create, IfNoneMatch="*")
         else:
             self._store.repeat(file.commit)

@@ -109,7 +109,8 @@ def _delete_together(store: RemoteStore, versions: Mapping[str, str | None]) -> 
     for key, version in versions.items():
         bucket, name, _ = store.files.split_path(key)
         objects.append({"Key": name, "ETag": version} if version else {"Key": name})
-    with if_accepted(), contextlib.suppress(ParamValidationError):
+    # If the store fails the whole request for an ETag, single deletes also try it with quotes.
+    with contextlib.suppress(ParamValidationError, FileExistsError), if_accepted():
         answer = store.call("call_s3", "delete_objects", Bucket=bucket, Delete={"Objects": objects})
         return not answer.get("Errors")
     return False
