@@ -51,11 +51,9 @@ are public and because pickled exceptions refer to :func:`made`, :func:`give_att
 
 from __future__ import annotations
 
-import copy
 import itertools
 import reprlib
 import sys
-import traceback
 from collections.abc import Iterable
 from contextlib import suppress
 from types import GetSetDescriptorType, MemberDescriptorType
@@ -78,6 +76,9 @@ class UserCodeError(MapReduceError):
 
     def _render_traceback_(self) -> list[str]:
         """Return the text for IPython, with two lines for each frame that the message lacks."""
+        import copy  # late: a script loads this module before it starts its workers
+        import traceback
+
         shell = sys.modules["IPython"].get_ipython()
         if shell is None:  # a shell that a program has made for itself is not registered
             return traceback.format_exception(self)
