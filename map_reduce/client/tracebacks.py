@@ -13,7 +13,6 @@ import os
 import sys
 from collections.abc import Callable
 from functools import wraps
-from traceback import walk_tb
 from types import FunctionType, TracebackType
 from typing import ParamSpec, TypeVar
 
@@ -61,9 +60,11 @@ class ShortTraceback:
         # After Ctrl-C, the frames would push what the run has paid off the screen.
         is_of_user = isinstance(error, (*USER_ERRORS, KeyboardInterrupt))
         innermost = ""
-        for frame, _ in walk_tb(error.__traceback__):
-            if frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
-                innermost = frame.f_code.co_name
+        entry = error.__traceback__  # importing ``traceback`` would delay the start of workers
+        while entry is not None:
+            if entry.tb_frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
+                innermost = entry.tb_frame.f_code.co_name
+            entry = entry.tb_next
         if is_of_user or innermost in _PASSING_FUNCTIONS:
             remove_library_frames(error)
             if sys.version_info < (3, 11):  # it would put the former traceback back
