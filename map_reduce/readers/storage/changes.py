@@ -48,7 +48,12 @@ def delete_if(store: RemoteStore, key: str, version: str | None) -> None:
         if version and isinstance(store, S3Store):
             bucket, name, _ = store.files.split_path(key)
             send = partial(store.call, "call_s3", "delete_object", Bucket=bucket, Key=name)
-            _send_if_version(send, version)
+            try:
+                _send_if_version(send, version)
+            except FileExistsError:
+                # SeaweedFS fails the condition for a missing file too. This call tells them apart.
+                store.call("call_s3", "head_object", Bucket=bucket, Key=name)
+                raise
         else:
             store.call("rm_file", key)
 
