@@ -57,10 +57,13 @@ def test_the_script_may_hold_the_interpreter_for_longer_than_a_request_may_take(
     over, holds = threading.Event(), []
 
     def hold() -> None:
+        length = 1_000_000
         while not over.is_set():
-            began_s = time.monotonic()
-            sum(range(4_000_000))  # one call into C, in which no other thread runs
-            holds.append(time.monotonic() - began_s)
+            began_s = time.thread_time()
+            sum(range(length))  # one call into C, in which no other thread runs
+            holds.append(time.thread_time() - began_s)
+            if max(holds) <= TIMEOUT_S:  # how long it has to be depends on the processor
+                length += length // 4
 
     thread = threading.Thread(target=hold)
     thread.start()
