@@ -149,7 +149,7 @@ class PipelineStages(NamedTuple):
     has_loop: bool = False
     begins_small: bool = False
     is_awaited: bool = False
-    items_rescued: int = 0
+    items_rescued: tuple[int, ...] = ()
 
 
 def submit(

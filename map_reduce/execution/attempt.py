@@ -617,6 +617,8 @@ class _Attempt:
             watch()
         counters = tuple(sorted(self._counters.items()))
         tally = Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
+        if self._tracker.steps is not None:
+            tally = self._tracker.steps.add_fan_out(tally)
         return replace(tally, warnings=warnings_so_far())
 
     def _counts(

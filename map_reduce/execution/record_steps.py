@@ -29,6 +29,8 @@ class StepCount:
         has_moved: set when a call of its function begins. The watcher thread clears it, and starts
             the time limit again.
         generator_s: how long the generator of its current call has run, without later steps.
+        fan_out: the most items that it has made of one.
+        takes_batches: whether its function gets lists of items.
     """
 
     def __init__(self, label: StepLabel) -> None:
@@ -37,6 +39,13 @@ class StepCount:
         self.latest = 0
         self.has_moved = False
         self.generator_s = 0.0
+        self.fan_out = 1
+        self.takes_batches = False
+
+    def note_results(self, item: Any, length: int) -> None:
+        """Note the number of results for an item. A batch that does not grow multiplies nothing."""
+        if length > self.fan_out and not (self.takes_batches and length <= len(item)):
+            self.fan_out = length
 
 
 def count_other_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:

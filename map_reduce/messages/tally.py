@@ -186,7 +186,11 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     ``records_kept``: the sum of the good fractions of batches that have bad items.
     ``defaults``: how many of the skipped records have kept their places, because of ``default=``.
     ``items_rescued``: the good items of records and keys that a limit has counted for a bad item.
+    For a stage, it is the most items of its output that can come from such records and keys.
     ``extra_failed``: a batch that fails as a whole is one bad record; these are its other items.
+    ``fan_out``: the most results that one item can have given in an attempt. ``side_matches``: the
+    most of its items that one rescued item of a broadcast side can have matched. ``fewest_kept``:
+    the fewest items that a step of a job has left by dropping others; 0 if none is known.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -212,6 +216,9 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     defaults: int = 0
     items_rescued: int = 0
     extra_failed: int = 0
+    fan_out: int = 1
+    side_matches: int = 0
+    fewest_kept: int = 0
 
     def without_frames(self) -> "Tally":
         """Return the tally for the cache, which stores none of the user's code."""

@@ -112,7 +112,7 @@ class TestAfterABorder:
             assert (sorted(handle.result()), handle.skipped_total) == ([0, 2], 10)
         assert sorted(pipeline.take(5)) == [0, 2]
 
-    @pytest.mark.parametrize("later", LATER)
+    @pytest.mark.parametrize("later", ["sort", "key", "call"])
     def test_no_more_may_fail_later_than_these(self, read, make, later):
         numbers = make(read, [0, 1, 4, 101], rule="skip:1").map(check)
         with pytest.raises(BadRecordsError):
@@ -120,9 +120,10 @@ class TestAfterABorder:
 
     @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
     def test_a_later_step_that_always_fails_is_not_excused(self, read, make, rule):
-        counts = make(read, rule=rule).map(check).count_by(key)
-        with pytest.raises(BadRecordsError):
-            counts.map(lambda pair: pair.typo).collect()
+        counts = make(read, rule=rule, cache=rule == "skip:1").map(check).count_by(key)
+        for items in counts, counts, counts.sort().limit(2):
+            with pytest.raises(BadRecordsError):
+                items.map(lambda pair: pair.typo).collect()
 
     @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
     def test_they_may_also_fail_after_persist(self, read, make, rule):
@@ -215,3 +216,66 @@ def test_an_unusable_result_costs_only_its_item(read, make, name):
 def test_rescued_items_may_fail_after_two_earlier_jobs(read):
     numbers = joined(read, [0, 1, 4, 10, 13], rule="skip:1").map(check)
     assert numbers.persist().limit(9).map(check_later).collect() == [0]
+
+
+def copies(number):
+    return [number] * 5
+
+
+def partners(read):
+    return read([0, 1, 2, 101, 104] * 5)
+
+
+MULTIPLYING = {
+    "list": lambda items, read: items.sort().flat_map(copies),
+    "generator": lambda items, read: items.sort().flat_map(lambda n: iter(copies(n))),
+    "group": lambda items, read: items.group_by(abs).flat_map(lambda group: copies(group[0])),
+    "batch": lambda items, read: items.map_batches(lambda some: some * 5, size=1),
+    "call": lambda items, read: items.flat_map(copies, concurrency=2),
+    "dedupe": lambda items, read: items.flat_map(copies, dedupe=True),
+    "persisted": lambda items, read: items.persist().flat_map(copies),
+    "left": lambda items, read: items.sort().join(partners(read), on=abs, how="left").map(max),
+    "right": lambda items, read: partners(read).join(items, on=abs, how="semi"),
+    "shuffled": lambda items, read: (
+        items.join(partners(read), on=abs, how="outer").filter(lambda p: None not in p).map(max)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", MULTIPLYING)
+class TestMultipliedRescuedItems:
+    def pipeline(self, read, name, numbers, **options):
+        def read_alike(items):
+            return read(items, options=Options(on_bad_record="skip:1", **options))
+
+        items = joined(read, numbers, rule="skip:1", **options).map(check)
+        return MULTIPLYING[name](items, read_alike).map(check_later, concurrency=2)
+
+    @pytest.mark.filterwarnings("ignore:.*equal items received copies")
+    def test_all_their_copies_may_fail(self, read, name):
+        pipeline = self.pipeline(read, name, [0, 1, 2, 4], cache=True)
+        for items in pipeline.collect(), pipeline.collect(), pipeline.take(20):
+            assert sorted(items) == copies(0) + copies(2)
+
+    def test_the_copies_of_other_items_exceed_the_limit(self, read, name):
+        with pytest.raises(BadRecordsError):
+            self.pipeline(read, name, [0, 1, 4, 101, 104]).collect()
+
+
+def test_the_rows_that_match_a_rescued_item_may_fail_at_once(read):
+    side = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
+    rows = read([0, 1] * 5, options=Options(on_bad_record="skip:1"))
+    assert rows.join(side, on=abs, how="semi").map(check_later).collect() == [0] * 5
+
+
+@pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
+@pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
+@pytest.mark.parametrize("later", LATER)
+def test_a_whole_stage_may_fail_if_only_rescued_items_reach_it(read, later, rule):
+    numbers = joined(read, rule=rule, cache=True).map(check).sort().filter(lambda n: key(n) == 1)
+    assert LATER[later](numbers).collect() == LATER[later](numbers).collect() == []
+
+
+def test_other_failures_do_not_use_up_the_allowance_of_rescued_items(read):
+    numbers = joined(read, [0, 1, 2, 4], rule="skip:34%").map(check)
+    assert numbers.sort().filter(lambda n: 1 / n).sort().map(check_later).collect() == [2]

@@ -122,9 +122,9 @@ class _Preview:
             options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
         self._runner = runner
         self._options = options
-        # What the finished rounds have skipped, less what the items of earlier jobs excuse.
-        self._skipped = -sum(job.items_rescued for job in planned.earlier_jobs)
-        self._rescued_input = 0  # the rescued items of stored sources
+        self._skipped = 0  # by the finished rounds
+        self._rescued_before = sum(job.items_rescued for job in planned.earlier_jobs)
+        self._fan_out: dict[int, int] = {}  # as in ``Tally``, of the stages with ``dedupe``
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
         self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))
@@ -149,10 +149,7 @@ class _Preview:
 
     def list_jobs(self) -> list[EarlierJob]:
         """Return the rounds that count, stage by stage."""
-        jobs = [self._jobs[key] for key in sorted(self._jobs)]
-        if jobs:
-            jobs[0] = jobs[0]._replace(items_rescued=jobs[0].items_rescued + self._rescued_input)
-        return jobs
+        return [self._jobs[key] for key in sorted(self._jobs)]
 
     def warn_of_left_out(self, *, has_items: bool) -> None:
         """Warn once for all rounds. The warning names the first job that has left something out."""
@@ -245,12 +242,14 @@ class _Preview:
                     replace(calling, feeds=(copies,)), _Round(copies, (split,)), None
                 )
                 self._finish_round(number, 2 * taken + 1, handle)
-                self._skipped += handle.skipped_total
+                _, tally = self._tallies[number, 2 * taken + 1]
+                self._skipped += JobTally(tally).skipped
                 handle.release()
             keeps_origins = stage.for_nodes().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
                 if (answer := answers[digest]) is not None or stage.has_default:
                     results = take(equal_items.with_answer(item, answer), call.rule, answer is None)
+                    self._fan_out[number] = max(self._fan_out.get(number, 1), len(results))
                     yield from ((origin, one) if keeps_origins else one for one in results)
 
     def _list_rounds(self, number: int) -> Iterator[_Round]:
@@ -262,8 +261,6 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
-                if source.stored is not None:
-                    self._rescued_input += source.stored._count_rescued()
                 warn_of_named_partitions(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
@@ -299,10 +296,7 @@ class _Preview:
         feed, pieces, source, converters = round_
         feed = feed if stage.call is None else stage.feeds[0]  # it knows the calls so far
         stages: tuple[PlannedStage, ...] = ()
-        # As in a whole run, each rescued item excuses one later failure (see ``JobTally``).
-        tallies = self._tallies.values() if source is None else ()
-        rescued = self._rescued_input + sum(tally.items_rescued for _, tally in tallies)
-        options = _with_skips_left(self._options, self._skipped - rescued)
+        options = _with_skips_left(self._options, self._skipped)
         if stage.call is None:
             options = replace(options, cache=False)  # its tasks end early
         else:
@@ -314,7 +308,15 @@ class _Preview:
         stored = [] if source is None or source.stored is None else [source.stored]
         name = name_plan(plan, "first items" if source is None else source.name)
         sample = SampleInput(pieces, (), 1.0, "", converters or {})
-        return self._runner.submit(plan, [sample], options, name, stored)
+        rescued = stored[0]._count_rescued() if stored else self._count_rescued(feed.input.stage)
+        return self._runner.submit(plan, [sample], options, name, stored, items_rescued=(rescued,))
+
+    def _count_rescued(self, number: int) -> int:
+        """Return how many items of a stage so far, or for 0 of a source, can be rescued ones."""
+        if not number:
+            return self._rescued_before
+        rounds = (tally for (stage, _), (_, tally) in self._tallies.items() if stage == number)
+        return self._fan_out.get(number, 1) * sum(tally.items_rescued for tally in rounds)
 
 
 def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:

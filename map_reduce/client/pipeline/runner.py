@@ -133,6 +133,10 @@ class PipelineRunner:
             # (docs/decisions/0065-small-work-begins-small.md).
             begins_small = can_widen and can_begin_small(plan, options)
             rescued_before_limits = sum(job.items_rescued for job in planned.earlier_jobs)
+            rescued = [
+                rescued_before_limits if source.stored is None else source.stored._count_rescued()
+                for source in sources
+            ]
             return self.submit(
                 plan,
                 inputs,
@@ -148,7 +152,7 @@ class PipelineRunner:
                 shared_stages=shared_stages,
                 begins_small=begins_small,
                 call_columns=planned.call_columns,
-                items_rescued=rescued_before_limits + sum(data._count_rescued() for data in stored),
+                items_rescued=tuple(rescued),
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
@@ -204,7 +208,7 @@ class PipelineRunner:
         shared_stages: int = 0,
         begins_small: bool = False,
         call_columns: CallColumns = (),
-        items_rescued: int = 0,
+        items_rescued: tuple[int, ...] = (),
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()

@@ -239,10 +239,9 @@ class CachedAttempt:
         counts, tally, split = piece.output.counts, piece.output.tally, self._cache.split
         records = counts.records_in
         if piece.settled is not None:
-            records, tally = (
-                records - 1,
-                replace(piece.settled, counters=tally.counters, warnings=tally.warnings),
-            )
+            records -= 1
+            kept = "counters", "warnings", "items_rescued", "fan_out", "side_matches"
+            tally = replace(piece.settled, **{name: getattr(tally, name) for name in kept})
             last = first + records
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
             delete_file(path)
@@ -291,5 +290,7 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         items_lost=sum(tally.items_lost for tally in tallies),
         unread_bytes=sum(tally.unread_bytes for tally in tallies),
         items_rescued=sum(tally.items_rescued for tally in tallies),
+        fan_out=max((tally.fan_out for tally in tallies), default=1),
+        side_matches=sum(tally.side_matches for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
     )

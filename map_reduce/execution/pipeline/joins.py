@@ -214,6 +214,12 @@ def join_group(
     return ((left, right) for left in left_items for right in right_items)
 
 
+def count_sides(values: list[Any]) -> tuple[int, int]:
+    """Return how many of the tagged items of a key are right ones, and how many are left ones."""
+    first_left = bisect_left(values, LEFT, key=_TAG)
+    return first_left, len(values) - first_left
+
+
 def probe_stored(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
     """Return a probe that takes (key, item) pairs. ``probe`` joins such pairs by their keys."""
     if operation.keeps_keys:

@@ -314,7 +314,18 @@ class _StageProgram:
 
         sides = [self._stages[side - 1] for side in output.sides]
         load = partial(ShuffledJoin, output, [*map(_written_key, sides)], task.samples)
-        return self._once("join", load).begin_task([side.packs for side in sides])
+        join = self._once("join", load).begin_task([side.packs for side in sides])
+        if (meter := task.meter) is None or not task.rescued_sides:
+            return join
+        have_rescued = [side in task.rescued_sides for side in output.sides]
+
+        def measured(key: Any, values: list[Any]) -> Iterable[Any]:
+            # An item of one side gives a pair for each item of the other.
+            partners = itertools.compress(joins.count_sides(values), have_rescued)
+            meter.output_fan_out = max(meter.output_fan_out, *partners)
+            return join(key, values)
+
+        return measured
 
     def _load_side(self, operation: plan.ProbeBroadcast, task: StageTask) -> BroadcastJoin:
         from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
@@ -335,7 +346,9 @@ class _StageProgram:
         return _expands(operations)
 
     def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
-        probe, lookup, check = self._load_side(operation, task).begin_task(operation)
+        has_rescued = operation.stage in task.rescued_sides
+        matches = task.meter.matches if task.meter and has_rescued else None
+        probe, lookup, check = self._load_side(operation, task).begin_task(operation, matches)
         if lookup is None or task.note_step:
             chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
         else:

@@ -12,6 +12,7 @@ the innermost operation that has a frame, or else for the input or the output of
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from itertools import pairwise
@@ -24,7 +25,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.step_marks import ROWS_READ, find_running_label
 from map_reduce.execution.record_steps import StepCount
-from map_reduce.messages.tally import StepFigures
+from map_reduce.messages.tally import COUNT_MAX, StepFigures, Tally
 from map_reduce.messages.work import Counts
 from map_reduce.util.redaction import redact_links
 
@@ -130,10 +131,14 @@ class StepMeter:
 
     Attributes:
         has_shortcut: whether records can become pairs without the operations, one for one.
+        matches: by key, how many items have matched a side of a join that has rescued items.
+        output_fan_out: the most pairs that a shuffled join has made of one item of such a side.
     """
 
     def __init__(self, steps: StepMap, stage: plan.PlannedStage, feed: plan.Feed | None) -> None:
         self.has_shortcut = False
+        self.matches: Counter[object] = Counter()
+        self.output_fan_out = 1
         self._map, self._stage, self._feed = steps, stage, feed
         self._rest = steps.steps[(stage.call or stage.output).label.number]
         self._reader = self._rest if feed is None or stage.call else steps.reader_of(stage, feed)
@@ -157,6 +162,23 @@ class StepMeter:
             count.items_out = 0
         if self._feed is not None:  # each pass of a map task has a new chain
             self._running.clear()
+
+    def add_fan_out(self, tally: Tally) -> Tally:
+        """Return the tally of some records with the figures for ``scheduling/rescued_items.py``."""
+        by_part = Counter[int]()
+        for count in self._running:
+            by_part |= Counter({count.label.number: count.fan_out})
+        # Items were counted as rescued before they joined a batch.
+        batched = [count.label.number for count in self._running if count.takes_batches]
+        later = [most for part, most in by_part.items() if batched and part >= min(batched)]
+        matches = max(self.matches.values(), default=0)
+        self.matches.clear()
+        return replace(
+            tally,
+            items_rescued=min(COUNT_MAX, tally.items_rescued * math.prod(later)),
+            fan_out=min(COUNT_MAX, self.output_fan_out * math.prod(by_part.values())),
+            side_matches=matches,
+        )
 
     def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:
         """Add time to the step that runs in these frames, the innermost first."""

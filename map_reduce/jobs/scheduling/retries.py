@@ -158,10 +158,11 @@ class RetryPolicy:
 
     def _count_skips_left(self, task: Task) -> int:
         """Return how many records or keys the task may skip; -1 if no number limits them."""
-        if self._rules.skips_max < 0:
-            return -1
         tally = self._ledger.tally
-        excuses = tally.count_rescued(task.phase) - tally.count_excused(task.phase)
+        # Only the end of a task shows how many of its records match a rescued item.
+        if self._rules.skips_max < 0 or tally.rescued.broadcast:
+            return -1
+        excuses = tally.rescued.count_input(task.phase) - tally.count_excused(task.phase)
         return max(0, self._rules.skips_max - tally.skipped) + excuses
 
     def excess(self, ledger: Ledger) -> Failure | None:
@@ -185,7 +186,9 @@ class RetryPolicy:
         ):
             skipped = tally.count_failed(phase) - kept
             skipped_in_job = tally.skipped
-            if is_done and skipped == total:  # nothing is left, so the step itself is at fault
+            is_total_loss = is_done and skipped == total
+            if is_total_loss and tally.fewest_kept > tally.rescued.count_input(phase):
+                # The items of the other rows have all failed too, so the step itself is at fault.
                 skipped_in_job += tally.count_excused(phase)
             else:
                 skipped -= tally.count_excused(phase)

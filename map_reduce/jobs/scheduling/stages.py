@@ -224,7 +224,7 @@ class StageSequence:
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
             saved_items=self._saved_items,
             has_default=stage.has_default,
-            reads_stages=plan.items_rescued > 0 or any(_list_read_stages([stage])),
+            rescued=self._count_rescued(stage, plan.items_rescued),
             batched_items=self._batched_items,
         )
         if stage.has_default and not spec.rules.skips:
@@ -232,6 +232,19 @@ class StageSequence:
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
         return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks
+
+    def _count_rescued(self, stage: Stage, by_source: tuple[int, ...]) -> tuple[int, int]:
+        """Return how many rescued items the stage can map, and get in broadcast sides."""
+        if self._reused is not None:  # it has no tasks, so this becomes the count of its output
+            return self._reused.tally.items_rescued, 0
+        mapped = 0
+        for read in filter(self._is_needed, stage.inputs):
+            if read.stage:
+                mapped += self._ends[read.stage - 1].tally.items_rescued
+            elif by_source:
+                mapped += by_source[read.source]
+        sides = self._side_inputs(stage)
+        return mapped, sum(side.items_rescued for side in sides if not side.is_sample)
 
     @property
     def _batched_items(self) -> int | None:
@@ -251,9 +264,8 @@ class StageSequence:
             return self._ends[-1].tally
         plan = self._spec.plan
         names = () if plan is None else plan.source_names
-        rescued = 0 if plan is None else plan.items_rescued
         reads = (StepFigures("read", number, f"read {name}") for number, name in enumerate(names))
-        return Tally(warnings=self._spec.warnings, steps=tuple(reads), items_rescued=rescued)
+        return Tally(warnings=self._spec.warnings, steps=tuple(reads))
 
     @property
     def _current(self) -> Stage:
@@ -315,10 +327,11 @@ class StageSequence:
 
     def _side_inputs(self, stage: Stage) -> Iterator[SideInput]:
         needed = filter(self._is_needed, stage.inputs)
-        for number in sorted({number for read in needed for number in read.broadcasts}):
-            yield SideInput(number, self._refs[number - 1])
-        for number in stage.samples:
-            yield SideInput(number, self._refs[number - 1], is_sample=True)
+        broadcasts = sorted({number for read in needed for number in read.broadcasts})
+        for numbers, is_sample in (broadcasts, False), (stage.samples, True):
+            for number in numbers:
+                rescued = self._ends[number - 1].tally.items_rescued
+                yield SideInput(number, self._refs[number - 1], is_sample, rescued)
 
     def stage_end(self, ending: JobEnd, ledger: Ledger) -> StageEnd | None:
         """Return what later stages need of the current one, or None if the job ends with it."""

@@ -2,10 +2,6 @@
 
 A task's tally is added when the task is committed, and subtracted when its output is lost. So
 each committed task is counted exactly once.
-
-A limit counts a row or group once, however many of its items fail after a join or ``rebalance()``.
-Its good items are *rescued*, and can still fail in a later phase. Items do not carry their source
-through a shuffle, so each rescued item *excuses* one later failure, which the limit does not count.
 """
 
 from __future__ import annotations
@@ -16,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from map_reduce.jobs.scheduling.rescued_items import RescuedItems, count_fewest_kept
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNT_MAX,
@@ -53,14 +50,12 @@ class JobTally:
 
     Args:
         earlier: the tally of the job's earlier stages, which the sums include.
-        reads_stages: whether items of earlier stages can reach this one.
+        rescued: the arguments of :class:`RescuedItems` for this stage.
     """
 
-    def __init__(self, earlier: Tally = NO_TALLY, reads_stages: bool = False) -> None:
+    def __init__(self, earlier: Tally = NO_TALLY, rescued: tuple[int, int] = (0, 0)) -> None:
         self._earlier = earlier
-        self._rescued_input = earlier.items_rescued if reads_stages else 0
-        self._rescued: Counter[str] = Counter()  # by phase
-        self._rescued_by_maps = 0
+        self.rescued = RescuedItems(*rescued)
         self._stacks: dict[str, float] = {}
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
@@ -107,13 +102,14 @@ class JobTally:
 
     def count_excused(self, phase: str) -> int:
         """Return how many failures of a phase can be those of rescued items."""
-        return min(self.count_failed(phase), self.count_rescued(phase))
+        failed = max(0, self.count_failed(phase))  # a reused stage brings its own excuses
+        return min(failed, self.rescued.count_input(phase))
 
-    def count_rescued(self, phase: str) -> int:
-        """Return how many rescued items can reach a phase."""
-        if phase == "map":
-            return self._rescued_input
-        return self._rescued_input - self.count_excused("map") + self._rescued_by_maps
+    @property
+    def fewest_kept(self) -> int:
+        """As in ``Tally``."""
+        steps = () if self._steps is None else self._steps.shown()
+        return count_fewest_kept(steps, self._earlier.fewest_kept)
 
     @property
     def failures(self) -> Failures:
@@ -138,9 +134,7 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self.further_items += tally.further_items
-        self._rescued[phase] += tally.items_rescued
-        # It does not fall when a map output is lost, since reduce tasks can have read that already.
-        self._rescued_by_maps = max(self._rescued_by_maps, self._rescued["map"])
+        self.rescued.add(phase, tally)
         self.records_kept += tally.records_kept
         self.unread_bytes += tally.unread_bytes
         self._unread_share = max(self._unread_share, tally.unread_share)
@@ -198,7 +192,7 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
-        self._rescued[phase] -= tally.items_rescued
+        self.rescued.add(phase, tally, -1)
         self.records_kept -= tally.records_kept
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
@@ -238,8 +232,8 @@ class JobTally:
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
             further_items=self.further_items + self._excused,
-            # A stage from the cache can have used more excuses than this run has.
-            items_rescued=max(0, self._rescued.total() - self._excused),
+            items_rescued=self.rescued.count_output(),
+            fewest_kept=self.fewest_kept,
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,

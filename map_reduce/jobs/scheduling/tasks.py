@@ -61,7 +61,7 @@ class StageTasks(NamedTuple):
         step_items: the number of items of its step, if it gets only the different ones; else 0.
         saved_items: how many of its items the reduce tasks before it have saved already.
         has_default: as in ``Stage``.
-        reads_stages: whether it can get the rescued items of an earlier stage or job.
+        rescued: the arguments of its ``RescuedItems``.
         batched_items: the items in its records, or 0 if unknown; None unless these are batches.
     """
 
@@ -81,7 +81,7 @@ class StageTasks(NamedTuple):
     begins_small: bool = False
     saved_items: int = 0
     has_default: bool = False
-    reads_stages: bool = False
+    rescued: tuple[int, int] = (0, 0)
     batched_items: int | None = None
 
     @property

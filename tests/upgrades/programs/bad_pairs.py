@@ -46,3 +46,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     pairs = numbers.join(server.read([0, 2, 2, 1]), on=lambda n: n % 2, how="left")
     kept = pairs.map(lambda pair: 2 // pair[1]).persist()
     print("in two jobs", kept.map(lambda n: 1 / (n - 1)).collect())
+    copies = halves.sort().flat_map(lambda n: [n] * 3)
+    print("multiplied", copies.map(lambda n: 1 / (n - 1), concurrency=2).collect())
+    ones = halves.filter(lambda n: n == 1).sort()
+    print("a whole stage", ones.map(lambda n: 1 / (n - 1)).collect())
