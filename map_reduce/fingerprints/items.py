@@ -76,10 +76,12 @@ class ItemDigester:
 
     Attributes:
         tokens: those of the classes, markers and modules in all items so far.
+        has_generated_classes: whether any of these items has one (``generated_classes.py``).
     """
 
     def __init__(self, *, with_code: bool, with_all_tokens: bool = False) -> None:
         self.tokens: set[tuple[str, str]] = set()
+        self.has_generated_classes = False
         self.with_code = with_code
         self._with_all_tokens = with_all_tokens
         self._remembered: dict[Hashable, _Remembered] = {}
@@ -131,6 +133,7 @@ class ItemDigester:
         with walk.watch_lookups() as reached:
             parts = complete_parts(walk) if self.with_code else walk.finish()
         self._has_unnamed_markers |= bool(walk.unnamed_markers)
+        self.has_generated_classes |= walk.has_generated_classes
         self.tokens.update(walk.list_tokens())
         self._lookups = self._make_walk()
         self._lookups.borrow_lookups(walk)

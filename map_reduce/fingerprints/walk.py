@@ -102,6 +102,8 @@ class Walk(ValueDigester):
         self.tokens = TokenList()
         self.unnamed_markers: list[Any] = []
         """Those in the items that no global variable has."""
+        self.has_generated_classes = False
+        """See ``generated_classes.py``."""
         self._is_input = is_input
         self._parts: dict[str, bytes] = {}
         self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
@@ -235,7 +237,11 @@ class Walk(ValueDigester):
         if is_installed(value):
             self.note_name(module, value.__name__)
             return first_name_of(module), value.__qualname__
-        self._note_module(module)
+        is_own = module in MAIN_NAMES or is_user_module(sys.modules.get(module))
+        if is_own or type(value) is types.FunctionType:
+            self._note_module(module)
+        else:
+            self._note_generated_class(module)
         name = self._make_name(_qualify(module, value.__qualname__))
         self._docstrings.append(value.__doc__ if type(value.__doc__) is str else None)
         if type(value) is types.FunctionType:
@@ -253,6 +259,10 @@ class Walk(ValueDigester):
         module = sys.modules.get(name)
         if module is not None and name not in MAIN_NAMES:
             (self.modules if is_user_module(module) else self.packages).add(name)
+
+    def _note_generated_class(self, module: str) -> None:
+        self.has_generated_classes = True
+        self._note_module(module)
 
     def _describe_class(self, kind: type) -> Iterator[Any]:
         self._bases.append(kind)

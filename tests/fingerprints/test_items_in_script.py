@@ -253,3 +253,27 @@ def test_a_pipeline_finds_the_answers_of_a_loop(run_kinds):
 def test_stored_answers_have_the_present_classes_after_a_move_and_an_edit(tmp_path):
     run(tmp_path / "earlier", ANSWERS, 1, "store")
     run(tmp_path / "moved", ANSWERS, 2, "load")
+
+
+ROWS = """
+import sys, uuid, pandas
+from map_reduce import Options, ServerInterface
+
+def ask(item):
+    return uuid.uuid4().hex
+
+frame = pandas.DataFrame({"a": [1, 2]})
+items = [frame] * int(sys.argv[1]) + [*frame.itertuples()]  # a frame imports pandas in the worker
+with ServerInterface("embedded", slots=1) as server:
+    if sys.argv[2] == "loop":
+        print([*server.map(ask, items, retry=1, options=Options(cache=True))][-2:])
+    else:
+        print(server.read(items, options=Options(cache=True)).map(ask, retry=1).collect()[-2:])
+"""
+
+
+@pytest.mark.parametrize(("frames", "way"), [("01", "pipeline"), ("10", "loop")])
+def test_rows_of_pandas_keep_their_answers_whatever_a_worker_has_imported(tmp_path, frames, way):
+    versions = Versions(tmp_path)
+    first = versions.script(None, ROWS, frames[0], "pipeline")
+    assert versions.script(None, ROWS, frames[1], way) == first

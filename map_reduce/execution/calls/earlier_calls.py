@@ -69,7 +69,7 @@ class EarlierCalls:
         if find is not None:
             # Its own digester keeps the tokens of this process from competing with the job's.
             digester = ItemDigester(with_code=not managed.has_version)
-            self._lookup = AnswerLookup(find, digester, tokens, pickle.loads)
+            self._lookup = AnswerLookup(find, digester, tokens, pickle.loads, self._digester)
         self._origin: Origin | None = None
         self._occurrences: dict[bytes, int] = {}  # of equal records from that origin
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.execution.calls.other_forms import list_other_forms
+from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.fingerprints.passed_on import PassedOnDigester
 from map_reduce.messages.answers import AnswerKey, FindAnswers, StoredAnswer, is_script_digest
@@ -46,9 +47,10 @@ class AnswerLookup:
     """The stored answers of one function, as one process sees them.
 
     Args:
-        digester: has made the digests of the questions.
+        digester: makes further digests, and its tokens count too.
         tokens: those of the function in this run.
         unpickle: loads a result.
+        asker: has made the digests of the questions, if ``digester`` has not.
     """
 
     def __init__(
@@ -57,10 +59,13 @@ class AnswerLookup:
         digester: ItemDigester,
         tokens: ObjectTokens,
         unpickle: Callable[[bytes], Any],
+        asker: ItemDigester | None = None,
     ) -> None:
         self._find = find
         self._digester = digester
+        self._asker = asker or digester
         self._passed_on = PassedOnDigester()
+        self._generated = [GeneratedClassDigester(has_imported=way) for way in (False, True)]
         self._tokens = tokens
         self._unpickle = unpickle
         self._aliases: dict[ObjectTokens, dict[str, str]] = {}
@@ -102,9 +107,13 @@ class AnswerLookup:
     def _list_other_digests(self, question: Question) -> Iterator[bytes]:
         """Yield the further digests under which an item can have an answer."""
         yield from map(self._digester.digest, list_other_forms(question.values))
-        if PROCESS.from_items and self._digester.with_code and question.values:
-            digest = self._passed_on.digest(question.values)
-            if digest != question.key.digest:
+        if not (self._digester.with_code and question.values):
+            return
+        digesters: list[ItemDigester] = [self._passed_on] if PROCESS.from_items else []
+        if self._asker.has_generated_classes:
+            digesters += self._generated
+        for digester in digesters:
+            if (digest := digester.digest(question.values)) != question.key.digest:
                 yield digest
 
     def _follow_other_links(self, key: AnswerKey, link: StoredAnswer) -> FoundAnswer | None:

@@ -127,7 +127,9 @@ class CallLinker:
 
         # Its own digester keeps the tokens of this process from competing with the script's.
         find, digester = self._channel.find, self._make_digester()
-        lookup = stored_answers.AnswerLookup(find, digester, self._tokens, pickle.loads)
+        lookup = stored_answers.AnswerLookup(
+            find, digester, self._tokens, pickle.loads, self._digester
+        )
         questions = [
             stored_answers.Question(AnswerKey(digest, call.origin_digest), values)
             for call, digest, values in wanted
