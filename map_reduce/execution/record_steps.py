@@ -30,7 +30,7 @@ class StepCount:
             the time limit again.
         generator_s: how long the generator of its current call has run, without later steps.
         fan_out: the most items that it has made of one.
-        takes_batches: whether its function gets lists of items.
+        batch_length: that of its current batch; 0 if it takes single items.
     """
 
     def __init__(self, label: StepLabel) -> None:
@@ -40,11 +40,11 @@ class StepCount:
         self.has_moved = False
         self.generator_s = 0.0
         self.fan_out = 1
-        self.takes_batches = False
+        self.batch_length = 0
 
-    def note_results(self, item: Any, length: int) -> None:
-        """Note the number of results for an item. A batch that does not grow multiplies nothing."""
-        if length > self.fan_out and not (self.takes_batches and length <= len(item)):
+    def note_results(self, length: int) -> None:
+        """Note the results of a call. If a batch keeps its length, each item has given one."""
+        if length > self.fan_out and length != self.batch_length:
             self.fan_out = length
 
 

@@ -189,8 +189,10 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     For a stage, it is the most items of its output that can come from such records and keys.
     ``extra_failed``: a batch that fails as a whole is one bad record; these are its other items.
     ``fan_out``: the most results that one item can have given in an attempt. ``side_matches``: the
-    most of its items that one rescued item of a broadcast side can have matched. ``fewest_kept``:
-    the fewest items that a step of a job has left by dropping others; 0 if none is known.
+    most of its items that one rescued item of a broadcast side can have matched. ``items_made``:
+    the results of its last step, before any are combined. ``has_dropped``: whether a step can have
+    given no result for an item. ``has_others``: whether a stage's output surely has more than what
+    comes from rescued items. ``jobs/scheduling/rescued_items.py`` uses these five.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -218,7 +220,9 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     extra_failed: int = 0
     fan_out: int = 1
     side_matches: int = 0
-    fewest_kept: int = 0
+    items_made: int = 0
+    has_dropped: bool = False
+    has_others: bool = False
 
     def without_frames(self) -> "Tally":
         """Return the tally for the cache, which stores none of the user's code."""

@@ -1,6 +1,7 @@
 """After a join or a ``rebalance()``, a bad item costs only itself, whatever the plan is."""
 
 import threading
+from operator import imul
 
 import pytest
 
@@ -120,7 +121,7 @@ class TestAfterABorder:
 
     @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
     def test_a_later_step_that_always_fails_is_not_excused(self, read, make, rule):
-        counts = make(read, rule=rule, cache=rule == "skip:1").map(check).count_by(key)
+        counts = make(read, rule=rule, cache=True).map(check).count_by(key)
         for items in counts, counts, counts.sort().limit(2):
             with pytest.raises(BadRecordsError):
                 items.map(lambda pair: pair.typo).collect()
@@ -231,6 +232,7 @@ MULTIPLYING = {
     "generator": lambda items, read: items.sort().flat_map(lambda n: iter(copies(n))),
     "group": lambda items, read: items.group_by(abs).flat_map(lambda group: copies(group[0])),
     "batch": lambda items, read: items.map_batches(lambda some: some * 5, size=1),
+    "in place": lambda items, read: items.map_batches(lambda some: imul(some, 5), size=1),
     "call": lambda items, read: items.flat_map(copies, concurrency=2),
     "dedupe": lambda items, read: items.flat_map(copies, dedupe=True),
     "persisted": lambda items, read: items.persist().flat_map(copies),
@@ -279,3 +281,17 @@ def test_a_whole_stage_may_fail_if_only_rescued_items_reach_it(read, later, rule
 def test_other_failures_do_not_use_up_the_allowance_of_rescued_items(read):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:34%").map(check)
     assert numbers.sort().filter(lambda n: 1 / n).sort().map(check_later).collect() == [2]
+
+
+def test_a_batch_can_multiply_a_rescued_item_and_drop_others(read):
+    numbers = joined(read, [0, 1, 2, 3, 4, 5, 6], rule="skip:1").map(check).sort().persist()
+    some = numbers.map_batches(lambda batch: [n for n in batch if n < 2] * 2, size=9)
+    assert some.sort().map(check_later).collect() == [0, 0]
+
+
+@pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
+def test_a_wide_bound_does_not_hide_a_step_that_always_fails(read, rule):
+    kept = joined(read, rule=rule).map(check).persist()
+    for items in kept.count_by(key), kept.sort().map_batches(lambda some: some * 2).sort():
+        with pytest.raises(BadRecordsError):
+            items.map(lambda item: item.typo).collect()

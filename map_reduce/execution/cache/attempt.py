@@ -58,6 +58,9 @@ PIECE_S = 4.0
 PIECE_S_SOON = 0.1
 """For work that ``stores_soon``."""
 
+FLOW_FIELDS = "items_rescued", "fan_out", "side_matches", "items_made", "has_dropped"
+"""The fields of a tally that ``StepMeter.add_flow`` fills."""
+
 
 class MappedPiece(NamedTuple):
     """The outcome of mapping some records.
@@ -240,7 +243,7 @@ class CachedAttempt:
         records = counts.records_in
         if piece.settled is not None:
             records -= 1
-            kept = "counters", "warnings", "items_rescued", "fan_out", "side_matches"
+            kept = "counters", "warnings", *FLOW_FIELDS
             tally = replace(piece.settled, **{name: getattr(tally, name) for name in kept})
             last = first + records
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
@@ -292,5 +295,7 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         items_rescued=sum(tally.items_rescued for tally in tallies),
         fan_out=max((tally.fan_out for tally in tallies), default=1),
         side_matches=sum(tally.side_matches for tally in tallies),
+        items_made=sum(tally.items_made for tally in tallies),
+        has_dropped=any(tally.has_dropped for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
     )

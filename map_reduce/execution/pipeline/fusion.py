@@ -228,19 +228,19 @@ def _expand(
                 length = len(results)
                 count.latest = length
                 if length > count.fan_out:  # this saves a call for nearly all items
-                    count.note_results(item, length)
+                    count.note_results(length)
                 passed += length
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
                 count.latest = 0
                 for some in _in_lists(results, label, item, count):
                     count.latest += len(some)
-                    count.note_results(item, count.latest)
                     passed += len(some)
                     yield from some
                     del some  # this reference would count as one of the generator
+                count.note_results(count.latest)
             elif rows:
-                count.note_results(item, len(rows))
+                count.note_results(len(rows))
                 frames.append(rows)
                 return
     finally:
@@ -327,7 +327,7 @@ def _probe(
             except BaseException as error:
                 raise StepFailure(label, item, error) from error
             if result is _SEVERAL:
-                count.note_results(item, len(results))
+                count.note_results(len(results))
                 passed += len(results)
                 yield from results
             else:
@@ -469,9 +469,13 @@ def over_batches(
 ) -> ItemChain:
     """Call the function for each batch that ``fill`` makes of items, and for the incomplete one."""
     expanded = expand(function, label, rest)
-    expanded.counts[0].takes_batches = True
     fill = running_as(label, fill)
-    batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
+
+    def run(batch: list[Any]) -> ItemPairs:
+        expanded.counts[0].batch_length = len(batch)
+        return _without_origin(expanded.one, batch)
+
+    batcher = Batcher(size, get_held, run)
 
     def end() -> ItemPairs:
         yield from batcher.flush()

@@ -214,8 +214,8 @@ def join_group(
     return ((left, right) for left in left_items for right in right_items)
 
 
-def count_sides(values: list[Any]) -> tuple[int, int]:
-    """Return how many of the tagged items of a key are right ones, and how many are left ones."""
+def count_partners(values: list[Any]) -> tuple[int, int]:
+    """Return how many pairs a left item of a key is in, and how many a right one is in."""
     first_left = bisect_left(values, LEFT, key=_TAG)
     return first_left, len(values) - first_left
 

@@ -320,8 +320,7 @@ class _StageProgram:
         have_rescued = [side in task.rescued_sides for side in output.sides]
 
         def measured(key: Any, values: list[Any]) -> Iterable[Any]:
-            # An item of one side gives a pair for each item of the other.
-            partners = itertools.compress(joins.count_sides(values), have_rescued)
+            partners = itertools.compress(joins.count_partners(values), have_rescued)
             meter.output_fan_out = max(meter.output_fan_out, *partners)
             return join(key, values)
 

@@ -160,25 +160,45 @@ class StepMeter:
         """Note that the records since :meth:`keep_counts` are processed again."""
         for count in self._running:
             count.items_out = 0
+        self.matches.clear()
         if self._feed is not None:  # each pass of a map task has a new chain
             self._running.clear()
 
-    def add_fan_out(self, tally: Tally) -> Tally:
+    def add_flow(self, tally: Tally, counts: Counts) -> Tally:
         """Return the tally of some records with the figures for ``scheduling/rescued_items.py``."""
-        by_part = Counter[int]()
+        fan_out = Counter[int]()
         for count in self._running:
-            by_part |= Counter({count.label.number: count.fan_out})
+            count.note_results(count.latest)  # a limit can have stopped its last call
+            fan_out |= Counter({count.label.number: count.fan_out})
         # Items were counted as rescued before they joined a batch.
-        batched = [count.label.number for count in self._running if count.takes_batches]
-        later = [most for part, most in by_part.items() if batched and part >= min(batched)]
-        matches = max(self.matches.values(), default=0)
-        self.matches.clear()
+        batched = [count.label.number for count in self._running if count.batch_length]
+        later = [most for part, most in fan_out.items() if batched and part >= min(batched)]
+        flow = self._list_flow(counts)
+        is_joining = self._feed is None and isinstance(self._stage.output, plan.JoinGroups)
         return replace(
             tally,
             items_rescued=min(COUNT_MAX, tally.items_rescued * math.prod(later)),
-            fan_out=min(COUNT_MAX, self.output_fan_out * math.prod(by_part.values())),
-            side_matches=matches,
+            fan_out=min(COUNT_MAX, self.output_fan_out * math.prod(fan_out.values())),
+            side_matches=max(self.matches.values(), default=0),
+            items_made=flow[-1],
+            has_dropped=is_joining or bool(tally.skipped) or flow != sorted(flow),
         )
+
+    def _list_flow(self, counts: Counts) -> list[int]:
+        """Return how many items have entered the first operation, and how many have left each."""
+        results = Counter[int]()
+        for count in self._running:
+            results[count.label.number] += count.items_out
+        stage, feed = self._stage, self._feed
+        if feed is None:
+            first = results.get(stage.output.label.number, counts.records_out)
+            parts = getattr(stage.later or stage.output, "operations", ())
+        else:
+            first = counts.records_in
+            parts = () if self.has_shortcut else feed.operations
+        # Without the rescued items, a limit would keep others in their place.
+        numbers = [part.label.number for part in parts if not isinstance(part, plan.KeepFirst)]
+        return [first, *(results[number] for number in numbers)]
 
     def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:
         """Add time to the step that runs in these frames, the innermost first."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-from msgspec.structs import replace
-
 from map_reduce.jobs.scheduling.stored import StageEnd
 from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import (
@@ -65,7 +63,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         total_loss="" if earlier.total_loss else total.total_loss,
         further_items=total.further_items - earlier.further_items,
         items_rescued=total.items_rescued,
-        fewest_kept=total.fewest_kept,
+        has_others=total.has_others,
         defaults=total.defaults - earlier.defaults,
         unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,
     )
@@ -75,7 +73,7 @@ def add_tally(earlier: Tally, own: Tally) -> Tally:
     """Return the tally of the earlier stages and a reused one."""
     total = JobTally(earlier)
     total.add("reduce", (0, 0), own)  # as the last phase, whose items excuse nothing in this stage
-    return replace(total.final(), fewest_kept=own.fewest_kept)
+    return total.final()
 
 
 def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[OutputParts, OutputParts]:

@@ -9,26 +9,33 @@ rescued items can reach it (``docs/decisions/0072-a-limit-counts-a-row-once.md``
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from typing import NamedTuple
 
 from map_reduce.messages import COUNT_MAX, Tally
-from map_reduce.messages.tally import StepFigures
 
-_SUMMARIZING = {"aggregate", "count_by", "distinct", "group_by", "limit", "reduce_by_key", "sort"}
-"""These steps can leave few items too, but would leave some without the rescued ones."""
+
+class RescuedInput(NamedTuple):
+    """What a stage gets from earlier stages and jobs.
+
+    Attributes:
+        mapped: how many of its records can be rescued items.
+        broadcast: how many can be in the sides of its joins that every worker has.
+        has_others: whether some of its records surely come from rows that were not counted.
+    """
+
+    mapped: int = 0
+    broadcast: int = 0
+    has_others: bool = False
+
+
+NONE_RESCUED = RescuedInput()
 
 
 class RescuedItems:
-    """The upper bounds for one stage.
+    """The bounds for the two phases of one stage."""
 
-    Args:
-        mapped: how many rescued items the stage can get as records.
-        broadcast: how many can be in the sides of its joins that every worker has.
-    """
-
-    def __init__(self, mapped: int = 0, broadcast: int = 0) -> None:
-        self._mapped = mapped
-        self.broadcast = broadcast
+    def __init__(self, given: RescuedInput) -> None:
+        self.given = given
         self._sums: Counter[tuple[str, str]] = Counter()
         # No bound falls when an output is lost, since reduce tasks can have read that already.
         self._peaks: Counter[tuple[str, str]] = Counter()
@@ -39,12 +46,14 @@ class RescuedItems:
         self._fan_out[phase] = max(self._fan_out.get(phase, 1), tally.fan_out)
         self._sums[phase, "rescued"] += sign * tally.items_rescued
         self._sums[phase, "matches"] += sign * tally.side_matches
+        self._sums[phase, "made"] += sign * tally.items_made
+        self._sums[phase, "dropping"] += sign * tally.has_dropped
         self._peaks |= self._sums
 
     def count_input(self, phase: str) -> int:
         """Return how many records ("map") or keys ("reduce") can have a rescued item."""
         if phase == "map":
-            return self._mapped + self.broadcast * self._peaks["map", "matches"]
+            return self.given.mapped + self.given.broadcast * self._peaks["map", "matches"]
         return self.count_output("map")
 
     def count_output(self, phase: str = "reduce") -> int:
@@ -52,13 +61,13 @@ class RescuedItems:
         passed_on = self.count_input(phase) * self._fan_out[phase]
         return min(COUNT_MAX, passed_on + self._peaks[phase, "rescued"])
 
+    def gets_others(self, phase: str) -> bool:
+        """Whether a phase would surely have some input without the rescued items."""
+        if phase == "map":
+            return self.given.has_others and not self.given.broadcast
+        return self.gives_others("map")
 
-def count_fewest_kept(steps: Iterable[StepFigures], earlier: int) -> int:
-    """Return ``Tally.fewest_kept`` after these steps. ``earlier`` covers stages from the cache."""
-    kept = [
-        step.items_out
-        for step in steps
-        if step.kind == "step" and step.items_in != step.items_out
-        if step.name.partition("(")[0] not in _SUMMARIZING
-    ]
-    return min(filter(None, [*kept, earlier]), default=0)
+    def gives_others(self, phase: str = "reduce") -> bool:
+        """Whether a phase would surely have some results without the rescued items."""
+        passes_them_on = self.gets_others(phase) and not self._sums[phase, "dropping"]
+        return passes_them_on or self._sums[phase, "made"] > self.count_output(phase)

@@ -160,7 +160,7 @@ class RetryPolicy:
         """Return how many records or keys the task may skip; -1 if no number limits them."""
         tally = self._ledger.tally
         # Only the end of a task shows how many of its records match a rescued item.
-        if self._rules.skips_max < 0 or tally.rescued.broadcast:
+        if self._rules.skips_max < 0 or tally.rescued.given.broadcast:
             return -1
         excuses = tally.rescued.count_input(task.phase) - tally.count_excused(task.phase)
         return max(0, self._rules.skips_max - tally.skipped) + excuses
@@ -174,7 +174,7 @@ class RetryPolicy:
         rules, tally = self._rules, ledger.tally
         if counter_problem := tally.counter_problem():
             return too_many_counters(counter_problem)
-        if not rules.skips or not tally.skipped:
+        if not rules.skips or not (tally.records_skipped or tally.keys_skipped):
             return None
         mapped = not ledger.maps_missing
         reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
@@ -186,12 +186,11 @@ class RetryPolicy:
         ):
             skipped = tally.count_failed(phase) - kept
             skipped_in_job = tally.skipped
-            is_total_loss = is_done and skipped == total
-            if is_total_loss and tally.fewest_kept > tally.rescued.count_input(phase):
-                # The items of the other rows have all failed too, so the step itself is at fault.
-                skipped_in_job += tally.count_excused(phase)
-            else:
-                skipped -= tally.count_excused(phase)
+            excused = tally.count_excused(phase)
+            if not (is_done and skipped == total and tally.rescued.gets_others(phase)):
+                skipped -= excused
+            elif excused == total:  # the bound would hide a step that fails for every item
+                skipped_in_job += excused
             if 0 <= rules.skips_max < skipped_in_job:
                 return self._too_many(skipped_in_job)
             if rules.skips_max < 0 and is_done and skipped > rules.skips_share_max * total:

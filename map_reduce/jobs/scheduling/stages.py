@@ -40,6 +40,7 @@ from map_reduce.jobs.scheduling.partitioning import (
     STORED_PARTITION_BYTES,
     partitions_for,
 )
+from map_reduce.jobs.scheduling.rescued_items import RescuedInput
 from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
 from map_reduce.jobs.scheduling.tasks import NO_STAGE, StageTasks
 from map_reduce.messages import (
@@ -233,18 +234,17 @@ class StageSequence:
         uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
         return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks
 
-    def _count_rescued(self, stage: Stage, by_source: tuple[int, ...]) -> tuple[int, int]:
-        """Return how many rescued items the stage can map, and get in broadcast sides."""
-        if self._reused is not None:  # it has no tasks, so this becomes the count of its output
-            return self._reused.tally.items_rescued, 0
-        mapped = 0
-        for read in filter(self._is_needed, stage.inputs):
-            if read.stage:
-                mapped += self._ends[read.stage - 1].tally.items_rescued
-            elif by_source:
-                mapped += by_source[read.source]
-        sides = self._side_inputs(stage)
-        return mapped, sum(side.items_rescued for side in sides if not side.is_sample)
+    def _count_rescued(self, stage: Stage, by_source: tuple[int, ...]) -> RescuedInput:
+        if (reused := self._reused) is not None:  # it has no tasks, so this describes its output
+            return RescuedInput(reused.tally.items_rescued, 0, reused.tally.has_others)
+        reads = [*filter(self._is_needed, stage.inputs)]
+        tallies = [self._ends[read.stage - 1].tally for read in reads if read.stage]
+        of_sources = [by_source[read.source] for read in reads if by_source and not read.stage]
+        return RescuedInput(
+            sum(of_sources) + sum(tally.items_rescued for tally in tallies),
+            sum(side.items_rescued for side in self._side_inputs(stage) if not side.is_sample),
+            any(tally.has_others for tally in tallies),
+        )
 
     @property
     def _batched_items(self) -> int | None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from map_reduce.jobs.scheduling.rescued_items import RescuedItems, count_fewest_kept
+from map_reduce.jobs.scheduling.rescued_items import NONE_RESCUED, RescuedInput, RescuedItems
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNT_MAX,
@@ -50,12 +50,12 @@ class JobTally:
 
     Args:
         earlier: the tally of the job's earlier stages, which the sums include.
-        rescued: the arguments of :class:`RescuedItems` for this stage.
+        rescued: the items of counted rows that can reach this stage.
     """
 
-    def __init__(self, earlier: Tally = NO_TALLY, rescued: tuple[int, int] = (0, 0)) -> None:
+    def __init__(self, earlier: Tally = NO_TALLY, rescued: RescuedInput = NONE_RESCUED) -> None:
         self._earlier = earlier
-        self.rescued = RescuedItems(*rescued)
+        self.rescued = RescuedItems(rescued)
         self._stacks: dict[str, float] = {}
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
@@ -104,12 +104,6 @@ class JobTally:
         """Return how many failures of a phase can be those of rescued items."""
         failed = max(0, self.count_failed(phase))  # a reused stage brings its own excuses
         return min(failed, self.rescued.count_input(phase))
-
-    @property
-    def fewest_kept(self) -> int:
-        """As in ``Tally``."""
-        steps = () if self._steps is None else self._steps.shown()
-        return count_fewest_kept(steps, self._earlier.fewest_kept)
 
     @property
     def failures(self) -> Failures:
@@ -233,7 +227,7 @@ class JobTally:
             items_lost=self._items_lost,
             further_items=self.further_items + self._excused,
             items_rescued=self.rescued.count_output(),
-            fewest_kept=self.fewest_kept,
+            has_others=self.rescued.gives_others(),
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,

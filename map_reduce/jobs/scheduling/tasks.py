@@ -15,6 +15,7 @@ from typing import ClassVar, NamedTuple
 import msgspec
 
 from map_reduce.jobs.scheduling.evidence import NO_EVIDENCE, Evidence
+from map_reduce.jobs.scheduling.rescued_items import NONE_RESCUED, RescuedInput
 from map_reduce.jobs.scheduling.states import (
     FINAL_TASK_TRANSITIONS,
     MAP_TASK_TRANSITIONS,
@@ -61,7 +62,7 @@ class StageTasks(NamedTuple):
         step_items: the number of items of its step, if it gets only the different ones; else 0.
         saved_items: how many of its items the reduce tasks before it have saved already.
         has_default: as in ``Stage``.
-        rescued: the arguments of its ``RescuedItems``.
+        rescued: the items of counted rows that can reach it.
         batched_items: the items in its records, or 0 if unknown; None unless these are batches.
     """
 
@@ -81,7 +82,7 @@ class StageTasks(NamedTuple):
     begins_small: bool = False
     saved_items: int = 0
     has_default: bool = False
-    rescued: tuple[int, int] = (0, 0)
+    rescued: RescuedInput = NONE_RESCUED
     batched_items: int | None = None
 
     @property
