@@ -37,7 +37,8 @@ WAIT_S = 60
 
 
 def slow(*values: Any) -> Any:
-    return pytest.param(*values, marks=pytest.mark.slow)
+    # Such a case makes several saves for each request, which takes minutes on a busy machine.
+    return pytest.param(*values, marks=[pytest.mark.slow, pytest.mark.timeout(600)])
 
 
 class Folder:
