@@ -164,6 +164,23 @@ class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
     ids: tuple[int, ...]
 
 
+class RescuedInput(msgspec.Struct, frozen=True):
+    """What a stage gets from earlier stages and jobs (``jobs/scheduling/rescued_items.py``).
+
+    Attributes:
+        mapped: how many of its records can be rescued items.
+        broadcast: how many can be in the sides of its joins that every worker has.
+        has_others: whether some of its records surely come from rows that were not counted.
+    """
+
+    mapped: int = 0
+    broadcast: int = 0
+    has_others: bool = False
+
+
+NONE_RESCUED = RescuedInput()
+
+
 class Tally(msgspec.Struct, frozen=True, array_like=True):
     """The user-code results of an attempt, or of all attempts of a job whose outputs count.
 

@@ -9,26 +9,9 @@ rescued items can reach it (``docs/decisions/0072-a-limit-counts-a-row-once.md``
 from __future__ import annotations
 
 from collections import Counter
-from typing import NamedTuple
 
 from map_reduce.messages import COUNT_MAX, Tally
-
-
-class RescuedInput(NamedTuple):
-    """What a stage gets from earlier stages and jobs.
-
-    Attributes:
-        mapped: how many of its records can be rescued items.
-        broadcast: how many can be in the sides of its joins that every worker has.
-        has_others: whether some of its records surely come from rows that were not counted.
-    """
-
-    mapped: int = 0
-    broadcast: int = 0
-    has_others: bool = False
-
-
-NONE_RESCUED = RescuedInput()
+from map_reduce.messages.tally import RescuedInput
 
 
 class RescuedItems:

@@ -40,7 +40,6 @@ from map_reduce.jobs.scheduling.partitioning import (
     STORED_PARTITION_BYTES,
     partitions_for,
 )
-from map_reduce.jobs.scheduling.rescued_items import RescuedInput
 from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
 from map_reduce.jobs.scheduling.tasks import NO_STAGE, StageTasks
 from map_reduce.messages import (
@@ -62,7 +61,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
 from map_reduce.messages.stages import label_stages
-from map_reduce.messages.tally import StepFigures
+from map_reduce.messages.tally import RescuedInput, StepFigures
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Maximum size of a broadcast, which every node fetches and every worker unpickles."""

@@ -7,12 +7,12 @@ each committed task is counted exactly once.
 from __future__ import annotations
 
 from collections import Counter
+from functools import cached_property
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from map_reduce.jobs.scheduling.rescued_items import NONE_RESCUED, RescuedInput, RescuedItems
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNT_MAX,
@@ -22,11 +22,12 @@ from map_reduce.messages import (
     BlockRef,
     Tally,
 )
-from map_reduce.messages.tally import AnswerIds, Failures, rank_errors
+from map_reduce.messages.tally import NONE_RESCUED, AnswerIds, Failures, RescuedInput, rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
 
 if TYPE_CHECKING:
     from map_reduce.execution.calls.used_answers import UsedAnswers
+    from map_reduce.jobs.scheduling.rescued_items import RescuedItems
     from map_reduce.jobs.scheduling.step_totals import StepTotals
 
 TaskPosition = tuple[int, int]
@@ -55,7 +56,7 @@ class JobTally:
 
     def __init__(self, earlier: Tally = NO_TALLY, rescued: RescuedInput = NONE_RESCUED) -> None:
         self._earlier = earlier
-        self.rescued = RescuedItems(rescued)
+        self._rescued_input = rescued
         self._stacks: dict[str, float] = {}
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
@@ -84,6 +85,16 @@ class JobTally:
         self.add("", (0, 0), earlier)  # this phase comes before all others
 
     @property
+    def _is_pipeline(self) -> bool:
+        return self._steps is not None or self._rescued_input != NONE_RESCUED
+
+    @cached_property
+    def rescued(self) -> RescuedItems:
+        from map_reduce.jobs.scheduling import rescued_items  # late: few plain jobs ask for it
+
+        return rescued_items.RescuedItems(self._rescued_input)
+
+    @property
     def skipped(self) -> int:
         """The records and keys that count against a limit."""
         return self.records_skipped + self.keys_skipped - self.further_items - self._excused
@@ -103,7 +114,7 @@ class JobTally:
     def count_excused(self, phase: str) -> int:
         """Return how many failures of a phase can be those of rescued items."""
         failed = max(0, self.count_failed(phase))  # a reused stage brings its own excuses
-        return min(failed, self.rescued.count_input(phase))
+        return failed and min(failed, self.rescued.count_input(phase))
 
     @property
     def failures(self) -> Failures:
@@ -128,7 +139,6 @@ class JobTally:
         self.records_skipped += tally.records_skipped
         self.keys_skipped += tally.keys_skipped
         self.further_items += tally.further_items
-        self.rescued.add(phase, tally)
         self.records_kept += tally.records_kept
         self.unread_bytes += tally.unread_bytes
         self._unread_share = max(self._unread_share, tally.unread_share)
@@ -153,6 +163,8 @@ class JobTally:
 
             self._steps = step_totals.StepTotals()
         steps = () if self._steps is None else self._steps.add(tally.steps)
+        if self._is_pipeline:
+            self.rescued.add(phase, tally)
         if phase:
             self.step_bytes_max = max(self.step_bytes_max, STEP_BYTES * len(steps))
         small = replace(tally, skipped=(), stacks=(), warnings=(), answers=None)
@@ -186,7 +198,8 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
-        self.rescued.add(phase, tally, -1)
+        if self._is_pipeline:
+            self.rescued.add(phase, tally, -1)
         self.records_kept -= tally.records_kept
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
@@ -226,8 +239,8 @@ class JobTally:
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
             further_items=self.further_items + self._excused,
-            items_rescued=self.rescued.count_output(),
-            has_others=self.rescued.gives_others(),
+            items_rescued=self.rescued.count_output() if self._is_pipeline else 0,
+            has_others=self._is_pipeline and self.rescued.gives_others(),
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,

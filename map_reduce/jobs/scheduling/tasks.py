@@ -15,7 +15,6 @@ from typing import ClassVar, NamedTuple
 import msgspec
 
 from map_reduce.jobs.scheduling.evidence import NO_EVIDENCE, Evidence
-from map_reduce.jobs.scheduling.rescued_items import NONE_RESCUED, RescuedInput
 from map_reduce.jobs.scheduling.states import (
     FINAL_TASK_TRANSITIONS,
     MAP_TASK_TRANSITIONS,
@@ -38,6 +37,7 @@ from map_reduce.messages import (
     Tally,
 )
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.tally import NONE_RESCUED, RescuedInput
 from map_reduce.messages.work import Unconfirmed
 
 SLOW_LAG = 2.0
