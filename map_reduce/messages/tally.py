@@ -164,7 +164,7 @@ class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
     ids: tuple[int, ...]
 
 
-class RescuedInput(msgspec.Struct, frozen=True):
+class RescuedInput(msgspec.Struct, frozen=True, array_like=True):
     """What a stage gets from earlier stages and jobs (``jobs/scheduling/rescued_items.py``).
 
     Attributes:
