@@ -27,7 +27,8 @@ from map_reduce.client.inputs.files.cutting import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
-from map_reduce.readers.storage import file_systems, time_limits, uploads
+from map_reduce.messages import Storage
+from map_reduce.readers.storage import file_systems, remote, time_limits, uploads
 
 pytestmark = [
     pytest.mark.slow,
@@ -75,8 +76,9 @@ def files(server: Hadoop, tmp_path_factory: pytest.TempPathFactory) -> Any:
     files = file_systems.open_file_system("hdfs", options, (20, 20))
     large = tmp_path_factory.mktemp("words") / "large.txt"
     large.write_bytes(WORDS.encode())
-    # A busy NameNode can refuse any block after the second, and pipe_file does not handle that.
-    uploads.upload(files, large, "/words/large.txt", bool).commit()
+    # A busy NameNode can refuse any block after the second, so repeat the upload as a save does.
+    store = remote.open_store(f"{server.address}/words", Storage())
+    store.repeat(lambda: uploads.upload(files, large, "/words/large.txt", bool)).commit()
     table = io.BytesIO()
     parquet.write_table(pyarrow.table({"city": ["Rome", "Oslo"], "amount": [3, 4]}), table)
     for path, data in {
