@@ -32,6 +32,8 @@ A, B = map(derive_key, "ab")
 def _quick_sync(monkeypatch):
     """The look for leftovers waits for the thread that synchronises entries."""
     monkeypatch.setattr(delayed_sync, "DELAY_S", 0.01)
+    # On Windows, an entry cannot be deleted while that thread has it open.
+    monkeypatch.setattr(delayed_sync, "sync_path", lambda path: None)
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """Runs the tests of ``multiprocessing.Pool`` that come with this interpreter on our class."""
 
+import gc
 import multiprocessing
 import unittest
 
@@ -27,6 +28,7 @@ def test_only_the_listed_differences_fail(monkeypatch):
         case = type(tests.__name__, (tests, unittest.TestCase), {"TYPE": "processes", "Pool": Pool})
         suite.addTests(unittest.defaultTestLoader.loadTestsFromTestCase(case))
     outcome = suite.run(unittest.TestResult())
+    gc.collect()  # a failed test does not close its pool, which its traceback keeps in a cycle
     failed = {
         test.id().rpartition(".")[2]: text for test, text in outcome.errors + outcome.failures
     }
