@@ -2,10 +2,9 @@
 
 Many nodes start at the same time, and the one that all of them join, the *seed*, is killed.
 
-There are two correct outcomes. Usually, all nodes that started form one ideal ring. If only a few
-had joined, they cannot distinguish a death from a broken network: then they are cut off, serve
-nothing and say so. In both cases, nodes that could not join end with a message. There are never
-two rings.
+Usually, all nodes that started form one ideal ring. But a node that has met only the seed has no
+way to find the others, and cannot distinguish a death from a broken network. It is then cut off,
+serves nothing and says so. Nodes that could not join end with a message. There are never two rings.
 """
 
 from __future__ import annotations
@@ -14,9 +13,10 @@ import time
 from typing import NamedTuple
 
 from map_reduce.client.cluster.ring_formatting import format_ring_report
-from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.errors import ClusterError
 from map_reduce.messages import GetPlace, Place
+from map_reduce.ring.census import Census
+from map_reduce.ring.invariants import is_ideal
 from map_reduce.testing.cluster import ChaosCluster
 
 POLL_S = 0.002
@@ -29,11 +29,12 @@ class BootstrapResult(NamedTuple):
     joined: int
     refusals: tuple[str, ...]
     ideal: bool
+    cut_off: int = 0
 
     def __str__(self) -> str:
         if not self.joined:
             return f"{len(self.refusals)} were refused"
-        state = "one ideal ring" if self.ideal else "cut off, serving nothing"
+        state = "one ideal ring" if self.ideal else f"{self.cut_off} cut off, serving nothing"
         return f"{self.joined} joined: {state}; {len(self.refusals)} were refused"
 
 
@@ -59,6 +60,7 @@ def start_while_the_seed_dies(
         cluster.kill(seed)
 
     try:
+        successors_max = session.cluster.successors
         added, refused = cluster.try_to_add(nodes, kill_in_the_middle)
     finally:
         session.close()
@@ -68,15 +70,25 @@ def start_while_the_seed_dies(
     if not added:
         return BootstrapResult(0, refusals, False)
     report = cluster.await_report(
-        lambda report: cluster.is_whole(report) or _all_are_cut_off(report),
-        "one ideal ring, or nobody who serves",
+        lambda report: (
+            cluster.is_whole(report) or is_rightly_cut_off(report.census, successors_max)
+        ),
+        "one ideal ring of all nodes that can find each other",
         timeout_s,
     )
     for node in cluster.running:  # also nodes that the first one does not know
         if not any(place.member.address == node.address for place in report.census.places):
             raise ClusterError(f"{node.address} is in another ring:\n{format_ring_report(report)}")
-    return BootstrapResult(len(added), refusals, cluster.is_whole(report))
+    cut_off = len(report.census.cut_off())
+    return BootstrapResult(len(added), refusals, cluster.is_whole(report), cut_off)
 
 
-def _all_are_cut_off(report: RingReport) -> bool:
-    return len(report.census.cut_off()) == len(report.census.places)
+def is_rightly_cut_off(census: Census, successors_max: int) -> bool:
+    """Whether some nodes are cut off, the rest form one ideal ring, and neither knows the other."""
+    cut_off = census.cut_off()
+    serving = {member: state for member, state in census.ring().items() if member not in cut_off}
+    for place in census.places:
+        other_side = serving if place.cut_off else cut_off
+        if any(member.address in place.contacts for member in other_side):
+            return False
+    return bool(cut_off) and is_ideal(serving, successors_max)

@@ -7,6 +7,7 @@ from small_ring import SmallRing, settled
 from map_reduce.messages.identifiers import Address
 from map_reduce.ring.census import census
 from map_reduce.ring.invariants import compare_with_ideal, find_violations
+from map_reduce.testing.chaos_bootstrap import is_rightly_cut_off
 from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
 
@@ -82,3 +83,28 @@ def test_a_census_in_which_no_node_answers():
     found = perform(census([ADDRESSES[0]]), SmallRing().ask)
     assert found.places == ()
     assert found.ring() == {}
+
+
+def test_a_joiner_that_has_met_only_a_dead_seed_waits_until_it_learns_of_the_ring():
+    def take_census():
+        return perform(census(list(ring.up)), ring.ask)
+
+    seed, stranger, early, late = ADDRESSES[:4]
+    ring = SmallRing()
+    ring.begin(seed)
+    perform(ring.join(early, seed).maintain(), ring.ask)
+    ring.join(late, seed)
+    unknown = ring.join(stranger, seed)
+    del ring.up[seed]
+    ring.rounds(70, reunite=True)
+    assert take_census().cut_off() == (unknown.me,)
+    assert is_rightly_cut_off(take_census(), 4)
+
+    second_ring = ring.begin(ADDRESSES[4])
+    assert not is_rightly_cut_off(take_census(), 4)
+    del ring.up[second_ring.me.address]
+
+    unknown.acquaintances.remember_seeds([early])
+    assert not is_rightly_cut_off(take_census(), 4)
+    ring.rounds(20, reunite=True)
+    assert compare_with_ideal(take_census().ring(), 4) == []
