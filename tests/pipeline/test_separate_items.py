@@ -5,14 +5,15 @@ from operator import imul
 
 import pytest
 
-from map_reduce import Options, counter
-from map_reduce.errors import BadRecordsError
+from map_reduce import Options, counter, reducers
+from map_reduce.errors import BadRecordsError, MapReduceWarning
 from map_reduce.execution.map import holding
 from map_reduce.jobs.scheduling import stages
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.filterwarnings("ignore:.*skipped, as on_bad_record allows"),
+    pytest.mark.filterwarnings("ignore:.*has not counted some failures"),
 ]
 
 NUMBERS = range(60)
@@ -295,3 +296,31 @@ def test_a_wide_bound_does_not_hide_a_step_that_always_fails(read, rule):
     for items in kept.count_by(key), kept.sort().map_batches(lambda some: some * 2).sort():
         with pytest.raises(BadRecordsError):
             items.map(lambda item: item.typo).collect()
+
+
+@pytest.mark.parametrize("cache", [False, True])
+def test_batches_for_calls_do_not_hide_a_step_that_always_fails(read, cache):
+    numbers = joined(read, rule="skip:1", cache=cache).map(check)
+    for items in numbers, numbers.sort():
+        with pytest.raises(BadRecordsError):
+            items.map_batches(lambda some: some.typo, size=10, concurrency=2).collect()
+
+
+@pytest.mark.parametrize("rule", ["skip:1", "skip:34%", "skip"])
+@pytest.mark.parametrize("step", [check_later, abs])
+def test_a_warning_tells_when_a_limit_has_excused_failures(read, rule, step):
+    pipeline = joined(read, rule=rule, cache=True).map(check).sort().map(step).sort()
+    for _ in range(2):
+        with pytest.warns(MapReduceWarning) as caught:
+            pipeline.collect()
+        is_told = any("has not counted" in str(warning.message) for warning in caught)
+        assert is_told == (rule != "skip" and step is check_later)
+
+
+@pytest.mark.parametrize("how", ["left", "inner", "outer"])
+def test_a_second_fault_of_a_row_reaches_the_reducer_in_every_plan(read, how):
+    keys = read([0, 1, 2], options=Options(on_bad_record="skip:1"))
+    numbers = keys.join(read([0, 1, 2, 4]), on=key, how=how).map(lambda pair: check(pair[1]))
+    pairs = numbers.map(lambda number: ("total", "n/a" if number == 1 else number))
+    with pytest.raises(BadRecordsError, match="total"):
+        pairs.reduce_by_key(reducers.sum).collect()

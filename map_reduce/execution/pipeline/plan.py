@@ -276,6 +276,12 @@ class ResultRule(PlanFunction, frozen=True):
         return self(record, self.default())
 
 
+def makes_batches(operation: ItemOperation) -> bool:
+    """Whether its results are the batches for a stage of calls."""
+    packs = getattr(operation, "function", None) is keep_batch
+    return packs or isinstance(operation, RecutBatches)
+
+
 def has_default(operation: ItemOperation | None) -> bool:
     """Whether an operation belongs to a step with ``default=``."""
     rule = operation.rule if isinstance(operation, CallItems | TakeAnswers) else None

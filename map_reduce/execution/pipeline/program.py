@@ -573,17 +573,11 @@ def _divide(
     batched = rest = len(operations)
     for number, operation in reversed([*enumerate(operations)]):
         is_batched = isinstance(operation, plan.MapBatches)
-        if _makes_batches(operation):
+        if plan.makes_batches(operation):
             batched = rest = number
         elif is_batched and has_batches:
             batched = number
     return operations[:batched], operations[batched:rest], operations[rest:]
-
-
-def _makes_batches(operation: plan.ItemOperation) -> bool:
-    """Whether its results are the batches for a stage of calls."""
-    packs = getattr(operation, "function", None) is plan.keep_batch
-    return packs or isinstance(operation, plan.RecutBatches)
 
 
 def _is_border(operation: plan.ItemOperation) -> bool:
@@ -771,7 +765,7 @@ def _choose_writer(
             writer = partial(outputs.SamplingWriter, packs=stage.packs)
         case plan.StoreItems(with_origins=True):
             writer = outputs.PairWriter
-        case plan.StoreItems() if any(map(_makes_batches, stage.operations)):
+        case plan.StoreItems() if any(map(plan.makes_batches, stage.operations)):
             writer = outputs.BatchWriter
         case plan.SortGroups(reverse=True):
             writer = partial(

@@ -196,8 +196,13 @@ class StepMeter:
         else:
             first = counts.records_in
             parts = () if self.has_shortcut else feed.operations
-        # Without the rescued items, a limit would keep others in their place.
-        numbers = [part.label.number for part in parts if not isinstance(part, plan.KeepFirst)]
+        # Without the rescued items, a limit would keep others in their place. Batches are fewer
+        # than their items, but hold them all.
+        numbers = [
+            part.label.number
+            for part in parts
+            if not (isinstance(part, plan.KeepFirst) or plan.makes_batches(part))
+        ]
         return [first, *(results[number] for number in numbers)]
 
     def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:

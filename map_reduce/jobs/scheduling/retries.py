@@ -198,6 +198,8 @@ class RetryPolicy:
                 allowed = f"at most {100 * rules.skips_share_max:g} % may be"
                 examples = tally.shown().skipped
                 return too_many_bad(f"{part} cannot be processed, and {allowed}", examples)
+        if rules.skips_max >= 0 or rules.skips_share_max < 1:
+            tally.warn_of_excuses()
         return None
 
     def _too_many(self, count: int, known: Sequence[BadRecord] = ()) -> Failure:

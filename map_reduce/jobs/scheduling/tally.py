@@ -42,6 +42,13 @@ STACKS_KEPT_MAX = 5000
 STEP_BYTES = 30
 """The size of the metrics of a step in a message, without its name."""
 
+EXCUSED_WARNING = (
+    "excused failures",
+    "The limit of on_bad_record has not counted some failures, because they may come from a row "
+    "or group that it has already counted after a join or rebalance(). They may also have another "
+    "cause, so check pipeline.start().bad_records()",
+)
+
 
 class JobTally:
     """Sums of tallies. Attributes are for reading.
@@ -115,6 +122,11 @@ class JobTally:
         """Return how many failures of a phase can be those of rescued items."""
         failed = max(0, self.count_failed(phase))  # a reused stage brings its own excuses
         return failed and min(failed, self.rescued.count_input(phase))
+
+    def warn_of_excuses(self) -> None:
+        """Say so if the job's limit has not counted some failures of this stage."""
+        if self._excused:
+            self._warnings = join_warnings(self._warnings, (EXCUSED_WARNING,))
 
     @property
     def failures(self) -> Failures:
