@@ -144,6 +144,9 @@ class Node:
         self._transport = transport
         self._closers = ExitStack()  # runs all of them in reverse, even if one fails
         self._alone = alone
+        # An upgrade can replace the files while this node runs. And on a slow disk, each request
+        # for the status would time out, and its repetition would read them all again.
+        self._code_digest = "" if self._alone else digest_code()
         self._expires_at_s = expires_at_s
         self._loops: list[PeriodicThread] = []
         self._job_loops: Sequence[PeriodicThread] = ()  # they sleep while the node has no job
@@ -397,7 +400,7 @@ class Node:
             successors=successors,
             python=PYTHON,
             version=VERSION,
-            code_digest="" if self._alone else digest_code(),
+            code_digest=self._code_digest,
             problems=self._parts.repair.problems(),
             up_s=self._clock.now_s() - self._started_s,
             log=self._log_lines(),

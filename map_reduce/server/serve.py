@@ -15,7 +15,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from map_reduce._version import digest_code
 from map_reduce.messages import WrittenLine
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.allocator import Allocator
@@ -79,7 +78,6 @@ def serve(
         # SIGUSR1 prints the stack of each thread, to find out why a node does nothing. The threads
         # must stand still for that, or the process can crash: so this is no faulthandler.register.
         signal.signal(signal.SIGUSR1, lambda *_: faulthandler.dump_traceback(output))
-    digest_code()  # an upgrade can replace the files while this node runs
     raise_open_files_limit(OPEN_FILES_MAX)  # each waiting client is a connection
     if config.host != AUTO:
         await_name([config.host], resolve_own_host)

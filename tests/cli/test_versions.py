@@ -8,6 +8,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from memory_ring import MemoryRing
 
 from map_reduce import _version
 from map_reduce._version import VERSION, digest_code
@@ -15,6 +16,7 @@ from map_reduce.cli import doctor
 from map_reduce.cli.parser import build_parser
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.server import node
 from map_reduce.ssh_setup import release
 
 
@@ -76,3 +78,13 @@ def test_the_doctor_notes_a_client_with_other_code() -> None:
     assert [(each.status, each.is_note) for each in (same, other)] == [(0, False), (0, True)]
     assert "(code aa), and this machine has" in other.text
     assert "run `map-reduce up`" in other.text
+
+
+@pytest.mark.long
+def test_a_node_reads_its_code_before_any_request(monkeypatch):
+    ring = MemoryRing(1)
+    try:
+        monkeypatch.setattr(node, "digest_code", lambda: "read late")
+        assert ring.nodes[0]._status().code_digest == digest_code()
+    finally:
+        ring.close()
