@@ -87,6 +87,9 @@ def serve(
     hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []  # nohup
     for number in (signal.SIGINT, signal.SIGTERM, *hangup):
         signal.signal(number, lambda *_: stop.set())
+    if lifeline:
+        # A paused node has to be woken to stop. Its parent can pause it as soon as it is ready.
+        signal_on_close(0, signal.SIGCONT, os.getpid())
     own_credentials = credentials(config.certs_folder)
     config = dataclasses.replace(config, host=own_host(config.host))
     seeds = [seed for seed in expand_seeds(join) if seed != Address(config.host, config.port)]
@@ -133,9 +136,6 @@ def serve(
             with os.fdopen(ready_fd, "w") as ready:
                 ready.write(f"{node.address}\n")
         if lifeline:
-            signal_on_close(
-                0, signal.SIGCONT, os.getpid()
-            )  # else it cannot stop while it is paused
             threading.Thread(target=_wait_for_lifeline, args=(stop,), daemon=True).start()
         allocator = Allocator()
         while not stop.wait(SIGNAL_CHECK_S):
