@@ -148,6 +148,10 @@ class _KeywordOptions(msgspec.Struct, frozen=True, kw_only=True):
     have its own fields right after ``calls_max``."""
 
     divide_by_time: bool = False
+    separate_items: bool | None = None
+
+
+KEYWORD_OPTIONS = _KeywordOptions.__struct_fields__
 
 
 class Options(_KeywordOptions, frozen=True):
@@ -199,6 +203,10 @@ class Options(_KeywordOptions, frozen=True):
         divide_by_time: True if your program does not depend on where tasks end. Idle workers then
             share more kinds of work, but saved files and stored parts can differ from run to run
             (``docs/reference/inputs.md``).
+        separate_items: True to skip only the bad item after a join or ``rebalance()``, even if the
+            other items of its row or group can exceed the limit of ``on_bad_record`` in a later
+            stage. False to skip all that its stage has made of that row or group
+            (``docs/reference/errors.md``).
 
     Raises:
         ConfigError: an option is out of range; the message names it.
@@ -278,8 +286,9 @@ class Options(_KeywordOptions, frozen=True):
         for name in ("profile", "divide_by_time"):
             if type(value := getattr(self, name)) is not bool:
                 raise ConfigError(f"{name} must be True or False, got {value!r}")
-        if self.backups is not None and type(self.backups) is not bool:
-            raise ConfigError(f"backups must be True, False or None, got {self.backups!r}")
+        for name in ("backups", "separate_items"):
+            if (value := getattr(self, name)) is not None and type(value) is not bool:
+                raise ConfigError(f"{name} must be True, False or None, got {value!r}")
         if not isinstance(self.cache, bool | Cache):
             raise ConfigError(
                 f"cache must be True, False or a map_reduce.Cache(…), got {shown(self.cache)}. To "

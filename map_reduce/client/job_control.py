@@ -54,7 +54,6 @@ class EarlierJob(NamedTuple):
     skipped: list[Skipped]
     skipped_total: int
     bad_records: BadRecords | MapReduceError  # an error if they could not be fetched
-    items_rescued: int  # as in ``Tally``
 
 
 @with_short_tracebacks
@@ -447,9 +446,6 @@ class JobControl(StoredInput):
         self.wait()
         return self._monitor.status(tally=True).tally
 
-    def _count_rescued(self) -> int:
-        return self._monitor.status(tally=True).tally.items_rescued
-
     def _check_not_released(self) -> None:
         if self._monitor.is_released:
             raise JobError(f"the results of job {self.id} were released, so they no longer exist")
@@ -476,9 +472,7 @@ class JobControl(StoredInput):
             bad_records = self.bad_records()
         except MapReduceError as error:  # it must not cost the results; bad_records raises it
             bad_records = error
-        return EarlierJob(
-            self.counters, self.skipped, self.skipped_total, bad_records, self._count_rescued()
-        )
+        return EarlierJob(self.counters, self.skipped, self.skipped_total, bad_records)
 
     def _keep_bad_records(self) -> None:
         """Fetch the bad records of a job that has succeeded, before they are deleted with it."""

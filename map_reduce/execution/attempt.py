@@ -412,7 +412,9 @@ class _Attempt:
         if (bad_records := self._bad_records) is None:
             return cached_attempt.MappedPiece(mapped)
         is_storable = bad_records.is_storable and not bad_records.doubts.has_bad_file
-        return cached_attempt.MappedPiece(mapped, bad_records.settled, is_storable)
+        return cached_attempt.MappedPiece(
+            mapped, bad_records.settled, is_storable, bad_records.border_rule
+        )
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
         """Run the work. Start over with more caution if a bad record has been found too late."""
@@ -509,7 +511,7 @@ class _Attempt:
             kept = KeptOutput(writer.finish(), writer.sample())
         counts = self._counts(mapped.records, mapped.bytes_in, writer.records, writer.bytes, 0)
         sizes, rest = (0,) * work.partitions, self._tracker.window.rest
-        output = MapOutput("", sizes, counts, self._tally(counts), rest, kept)
+        output = MapOutput("", sizes, counts, self._tally(), rest, kept)
         return output, self._output if kept.part.ref else None
 
     def _write_map_output(
@@ -528,7 +530,7 @@ class _Attempt:
         spilled = spiller.runs.bytes
         counts = self._counts(mapped.records, mapped.bytes_in, spiller.values, sum(sizes), spilled)
         rest = self._tracker.window.rest
-        return MapOutput("", tuple(sizes), counts, self._tally(counts), rest), path
+        return MapOutput("", tuple(sizes), counts, self._tally(), rest), path
 
     @contextmanager
     def _spiller(
@@ -609,16 +611,14 @@ class _Attempt:
         spilled_bytes += task.spilled_bytes
         out = part.records, task.results.bytes
         counts = self._counts(records_in, bytes_in, *out, spilled_bytes)
-        return ReduceOutput(part, counts, self._tally(counts)), self._output if part.ref else None
+        return ReduceOutput(part, counts, self._tally()), self._output if part.ref else None
 
-    def _tally(self, counts: Counts) -> Tally:
+    def _tally(self) -> Tally:
         PROCESS.write_memmaps()
         for watch in PROCESS.draw_watches:
             watch()
         counters = tuple(sorted(self._counters.items()))
         tally = Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
-        if self._tracker.steps is not None:
-            tally = self._tracker.steps.add_flow(tally, counts)
         return replace(tally, warnings=warnings_so_far())
 
     def _counts(

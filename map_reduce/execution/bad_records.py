@@ -12,8 +12,8 @@ does not pickle; and records and keys that have ended earlier attempts with thei
 are not mapped at all (``Skipping.known``). A fault of the node, such as a missing package, skips
 nothing (``faults.py``). Errors that can have either cause need confirmation (``doubts.py``).
 
-After a join or a ``rebalance()``, an item fails alone (``pipeline/separate_items.py``). Each such
-item is reported, but a limit counts their record or key once. If nothing remains of that, it is
+After a join or a ``rebalance()``, an item can fail alone (``pipeline/separate_items.py``). Each
+such item is reported, but a limit counts their record or key once. If nothing remains of it, it is
 reported as one bad record or key.
 
 If a combiner raises for some values, nothing is skipped: reduce gets the values as they are.
@@ -35,6 +35,7 @@ from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.doubts import DoubtfulRecords
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.faults import Fault
+from map_reduce.execution.record_steps import ItemSkipper
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
@@ -62,9 +63,14 @@ class Caution(IntEnum):
     """Also each pair and key. Each record is mapped alone, without batches."""
 
 
-def add_bad_item(bad_items: list[UserCodeFailure], failure: UserCodeFailure) -> bool:
+def add_bad_item(
+    skipper: ItemSkipper, bad_items: list[UserCodeFailure], failure: UserCodeFailure
+) -> bool:
     """Add a failure to those of the items of one record or key, if its item can fail alone."""
     if failure.is_out_of_memory or failure.affects_whole_job or len(bad_items) == BAD_ITEMS_MAX:
+        return False
+    if skipper.is_closed:
+        skipper.warn_of_whole_record()
         return False
     failure.is_further_item = bool(bad_items)
     bad_items.append(failure)
@@ -89,6 +95,7 @@ class BadRecordFilter:
     Attributes:
         settled: the tally as it was before the last such record, without counters.
         is_storable: False if such a record was found after later ones had been mapped.
+        border_rule: that of a border after which an item has failed; empty if none has.
         is_looking_back: whether records are searched that were mapped before.
     """
 
@@ -128,11 +135,11 @@ class BadRecordFilter:
         """Forget what was skipped, since the records are mapped again."""
         self.settled: Tally | None = None
         self.is_storable = True
+        self.border_rule = ""
         self._skipped = {"map": 0, "reduce": 0}
         self._unconfirmed = 0  # of those; they do not count against the limit yet
         self._further_items = 0  # of those; they never count against it
         self._items_lost = 0
-        self._items_rescued = 0
         self._unread_bytes = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
@@ -171,9 +178,7 @@ class BadRecordFilter:
         is_further = isinstance(reason, UserCodeFailure) and reason.is_further_item
         self._skipped["map" if is_further else phase] += 1
         self._further_items += is_further
-        if isinstance(reason, UserCodeFailure):
-            self._items_lost += reason.items_lost
-            self._items_rescued += reason.items_rescued
+        self._items_lost += reason.items_lost if isinstance(reason, UserCodeFailure) else 0
         if type(given.value) is UnreadableInput:
             self._unread_bytes += given.value.size_bytes
         kind = shortened(self._file.add(phase, bad, given, reason))
@@ -265,6 +270,5 @@ class BadRecordFilter:
             left_out=tuple(self._positions),
             items_lost=self._items_lost,
             further_items=self._further_items,
-            items_rescued=self._items_rescued,
             unread_bytes=self._unread_bytes,
         )

@@ -108,7 +108,6 @@ class UserCodeFailure(Exception):
         self.step: StepLabel | None = None  # of a pipeline, if ``where`` names it
         self.items: tuple[Any, ...] = ()  # the item that this step got, if that is known
         self.items_lost = 0  # how many other items were made from the record, at least
-        self.items_rescued = 0  # how many good items of its record or key go on, at least
         self.is_further_item = False  # another item of its record or key was skipped before it
         self.is_final = False  # the function was called for the record as often as the job wants
 

@@ -60,6 +60,7 @@ class LoadedFunctions(NamedTuple):
         unread: columns that the rows for ``map`` can lack, unless a bad one has to be shown.
         has_steps: whether a reduce that flattens runs functions of the user.
         skipper: that of the borders among these functions, if there are any.
+        border_rule: that of the borders among the steps of ``map``, if there are any.
         batch_records: how many records fill the first batch of ``map``; 1 if that is unknown.
         has_batches: whether ``map`` calls a function of the user with batches.
         shows_borders: whether results can depend on where map tasks end, as a job's parts do.
@@ -85,6 +86,7 @@ class LoadedFunctions(NamedTuple):
     unread: tuple[str, ...] = ()
     has_steps: bool = False
     skipper: ItemSkipper | None = None
+    border_rule: str = ""
     batch_records: int = 1
     has_batches: bool = False
     shows_borders: bool = True

@@ -16,7 +16,13 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.counters import PerTask
-from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.step_failures import (
+    BorderLabel,
+    ClosedBorderLabel,
+    StepFailure,
+    StepLabel,
+)
+from map_reduce.util.user_warnings import warn
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
 
@@ -29,8 +35,6 @@ class StepCount:
         has_moved: set when a call of its function begins. The watcher thread clears it, and starts
             the time limit again.
         generator_s: how long the generator of its current call has run, without later steps.
-        fan_out: the most items that it has made of one.
-        batch_length: that of its current batch; 0 if it takes single items.
     """
 
     def __init__(self, label: StepLabel) -> None:
@@ -39,13 +43,6 @@ class StepCount:
         self.latest = 0
         self.has_moved = False
         self.generator_s = 0.0
-        self.fan_out = 1
-        self.batch_length = 0
-
-    def note_results(self, length: int) -> None:
-        """Note the results of a call. If a batch keeps its length, each item has given one."""
-        if length > self.fan_out and length != self.batch_length:
-            self.fan_out = length
 
 
 def count_other_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:
@@ -59,6 +56,10 @@ class ItemSkipper:
     """Connects the borders among some steps (``pipeline/separate_items.py``) with the loop that
     runs these steps, which sets the attributes.
 
+    Args:
+        border: the label of the first of them. All have the same rule.
+        accepts: tells whether the good pairs of a record with a bad item can stay.
+
     Attributes:
         skip: gets the error of an item, and how many other items are lost with it. It returns
             whether the item is skipped; if not, its whole record or key fails.
@@ -68,11 +69,32 @@ class ItemSkipper:
         limit: how many pairs the task needs at most; None: all.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        border: BorderLabel | None = None,
+        accepts: Callable[[list[Any]], bool] = lambda _: True,
+    ) -> None:
+        self.accepts = accepts
+        self.rule = "" if border is None else border.rule
+        self._border = border
         self.skip: Callable[[BaseException, int], bool] = lambda *_: False
         self.check: Callable[[list[Any]], None] | None = None
         self.counters: dict[str, int] = {}
         self.limit: int | None = None
+
+    @property
+    def is_closed(self) -> bool:
+        return isinstance(self._border, ClosedBorderLabel)
+
+    def warn_of_whole_record(self) -> None:
+        assert self._border is not None
+        warn(
+            f"An item failed after {self._border.text}, so any other items from the same row or "
+            "group were skipped with it, as one bad record. To keep them, pass "
+            "Options(separate_items=True). Each of them that fails in a later stage then counts "
+            "against the limit of on_bad_record.",
+            subject="whole rows skipped",
+        )
 
 
 class Batcher(NamedTuple):

@@ -47,7 +47,6 @@ class StageTask(NamedTuple):
         side_ends: the names of the ends of the stages that have made its side inputs. They change
             if these stages run again.
         has_idle_slots: returns whether other slots could take over some of its work.
-        rescued_sides: the stages among its side inputs that can have rescued items.
     """
 
     stage: int
@@ -62,7 +61,6 @@ class StageTask(NamedTuple):
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()
     has_idle_slots: Callable[[], bool] = lambda: False
-    rescued_sides: tuple[int, ...] = ()
 
 
 class StepTracer:
@@ -144,7 +142,6 @@ def select_functions(
         note_life=lambda: setattr(tracker, "is_alive", True),
         has_idle_slots=lambda: tracker.has_idle_slots,
         side_ends=tuple(side.end.name for side in order.side_inputs),
-        rescued_sides=tuple(side.stage for side in order.side_inputs if side.items_rescued),
     )
     tracker.steps = functions.map.make_meter(task)
     task = task._replace(meter=tracker.steps)

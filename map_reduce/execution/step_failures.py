@@ -28,8 +28,25 @@ class StepLabel(NamedTuple):
 
 
 class BorderLabel(StepLabel):
-    """The label of the last operation before a ``rebalance()`` that stores nothing. Each of its
-    results can be skipped alone (``pipeline/separate_items.py``)."""
+    """The label of a broadcast join, or of the last operation before a ``rebalance()`` that stores
+    nothing. Each of its results can be skipped alone (``pipeline/separate_items.py``).
+
+    Cache keys have no labels, so an entry notes the ``rule`` if that has decided what it holds.
+    """
+
+    rule = "open"
+
+
+class CheckedBorderLabel(BorderLabel):
+    """The other items of a bad item's record stay only if the stage's reducer accepts them."""
+
+    rule = "checked"
+
+
+class ClosedBorderLabel(BorderLabel):
+    """A bad item takes the other items of its record or key along, with a warning."""
+
+    rule = "closed"
 
 
 class StepFailure(Exception):

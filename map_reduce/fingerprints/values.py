@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
 from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain, digest_short
-from map_reduce.job import Cache, Options
+from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
 from map_reduce.pickling import markers, objects
 from map_reduce.pickling.broadcast import Broadcast, load_broadcast
 from map_reduce.pickling.constants import PROTOCOL
@@ -319,7 +319,8 @@ class ValueDigester:
                 {name: one for name, one in arguments[1].items() if name != "take_over"},
             )
         if issubclass(kind, Options) and kind.__reduce__ is Options.__reduce__:
-            del arguments[1]["divide_by_time"]  # for the same reason; functions can hold options
+            for option in KEYWORD_OPTIONS:  # for the same reason; functions can hold options
+                del arguments[1][option]
             if len(arguments[1]) == len(kind.__match_args__):  # msgspec pickles these by position
                 make = kind
                 arguments = tuple(arguments[1].values())

@@ -18,7 +18,7 @@ from typing import Any
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
 from map_reduce.fingerprints.values import FirstSeen, ValueDigester, without_docstring
-from map_reduce.job import Options
+from map_reduce.job import KEYWORD_OPTIONS, Options
 from map_reduce.messages.cache import ObjectTokens
 from map_reduce.messages.identifiers import DIGEST_BYTES
 from map_reduce.pickling import markers
@@ -482,9 +482,10 @@ def _describe_struct(kind: Any) -> Iterator[Any]:
     names = [*kind.__struct_fields__]
     encoded = [*kind.__struct_encode_fields__]
     defaults = [getattr(default, "factory", default) for default in kind.__struct_defaults__]
-    if issubclass(kind, Options):  # keys that exist are without this field
-        from_end = names.index("divide_by_time") - len(names)
-        del names[from_end], encoded[from_end], defaults[from_end]
+    if issubclass(kind, Options):  # keys that exist are without these fields
+        for option in KEYWORD_OPTIONS:
+            from_end = names.index(option) - len(names)
+            del names[from_end], encoded[from_end], defaults[from_end]
     yield from (tuple(names), tuple(encoded), defaults)
     config = kind.__struct_config__
     yield {name: getattr(config, name) for name in dir(config) if not name.startswith("_")}

@@ -107,7 +107,6 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         reserved: never read. It keeps the next field at its position in stored specifications.
         has_loop: whether it is certain that a client reads these parts.
         begins_small: whether small work begins with few tasks (``client/pipeline/small_start.py``).
-        items_rescued: as in ``Tally``, of the earlier job behind each source. It can be empty.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
@@ -120,7 +119,6 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     reserved: bool = False
     has_loop: bool = False
     begins_small: bool = False
-    items_rescued: tuple[int, ...] = ()
 
     def labelled_stages(self) -> list[Stage]:
         """Return the stages that the job's progress lists."""

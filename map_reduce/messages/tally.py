@@ -164,23 +164,6 @@ class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
     ids: tuple[int, ...]
 
 
-class RescuedInput(msgspec.Struct, frozen=True, array_like=True):
-    """What a stage gets from earlier stages and jobs (``jobs/scheduling/rescued_items.py``).
-
-    Attributes:
-        mapped: how many of its records can be rescued items.
-        broadcast: how many can be in the sides of its joins that every worker has.
-        has_others: whether some of its records surely come from rows that were not counted.
-    """
-
-    mapped: int = 0
-    broadcast: int = 0
-    has_others: bool = False
-
-
-NONE_RESCUED = RescuedInput()
-
-
 class Tally(msgspec.Struct, frozen=True, array_like=True):
     """The user-code results of an attempt, or of all attempts of a job whose outputs count.
 
@@ -202,14 +185,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     ``has_printed``: a node keeps printed lines that nobody sees without asking.
     ``records_kept``: the sum of the good fractions of batches that have bad items.
     ``defaults``: how many of the skipped records have kept their places, because of ``default=``.
-    ``items_rescued``: the good items of records and keys that a limit has counted for a bad item.
-    For a stage, it is the most items of its output that can come from such records and keys.
     ``extra_failed``: a batch that fails as a whole is one bad record; these are its other items.
-    ``fan_out``: the most results that one item can have given in an attempt. ``side_matches``: the
-    most of its items that one rescued item of a broadcast side can have matched. ``items_made``:
-    the results of its last step, before any are combined. ``has_dropped``: whether a step can have
-    given no result for an item. ``has_others``: whether a stage's output surely has more than what
-    comes from rescued items. ``jobs/scheduling/rescued_items.py`` uses these five.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -233,13 +209,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     has_printed: bool = False
     records_kept: float = 0.0
     defaults: int = 0
-    items_rescued: int = 0
     extra_failed: int = 0
-    fan_out: int = 1
-    side_matches: int = 0
-    items_made: int = 0
-    has_dropped: bool = False
-    has_others: bool = False
 
     def without_frames(self) -> "Tally":
         """Return the tally for the cache, which stores none of the user's code."""

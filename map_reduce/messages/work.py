@@ -139,12 +139,11 @@ class KeptOutput(msgspec.Struct, frozen=True, array_like=True):
 class SideInput(msgspec.Struct, frozen=True, array_like=True):
     """Data that every task of a stage needs: all output of an earlier stage, or its samples. The
     block ``end`` lists them (``StageEnd``). In a loop, the stage is 0 and ``end`` names the data
-    itself. ``items_rescued`` is that of the stage's ``Tally``."""
+    itself."""
 
     stage: Count
     end: BlockRef
     is_sample: bool = False
-    items_rescued: int = 0
 
 
 class CarriedRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -18,6 +18,7 @@ from map_reduce.client.cache.code import StageCode
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.step_failures import BorderLabel
 from map_reduce.job import Skip
 from map_reduce.messages import CachedStage, Split, StageInput, StoredStage, derive_key
 
@@ -56,10 +57,12 @@ class Lineage:
         self.stages: dict[int, CachedStage] = {}
         for number in range(1, len(codes)):
             key, stored = self._find(number, store)
-            place = self._place(number)
+            released_place = self._place(number)
+            place = self._with_border_rules(released_place, number)
             if number in lost:
                 stored = None
-            if stored is not None and stored.tally.skipped and stored.place != place:
+            places = place, released_place
+            if stored is not None and stored.tally.skipped and stored.place not in places:
                 stored = None
             if stored is not None and stored.tally.records_skipped and self._planned[number].call:
                 stored = None  # calls that have failed are made again
@@ -162,6 +165,12 @@ class Lineage:
         numbers = (operation.label.number for operation in stage.operations)
         rule = "fail" if self._skip is None else repr(self._skip.share)
         return derive_key(rule, stage.output.label.number, *numbers)
+
+    def _with_border_rules(self, place: str, number: int) -> str:
+        """These rules decide what is skipped with a bad item. Stages stored by 0.6.0 have none."""
+        labels = (operation.label for operation in self._planned[number].operations)
+        rules = [label.rule for label in labels if isinstance(label, BorderLabel)]
+        return derive_key(place, *rules) if rules else place
 
     def _may_be_broadcast(self, number: int) -> bool:
         feeds = (feed for stage in self._planned.values() for feed in stage.feeds)

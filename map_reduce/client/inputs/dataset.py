@@ -43,10 +43,6 @@ class StoredInput:
         """Return the input for a job; wait until it is there."""
         raise NotImplementedError
 
-    def _count_rescued(self) -> int:
-        """Return how many failures its items excuse (see ``JobTally``), after ``as_source``."""
-        return 0
-
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
         """Write a block of :meth:`as_source` to ``path``, and return that."""
         raise NotImplementedError

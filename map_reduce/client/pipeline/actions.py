@@ -502,7 +502,10 @@ class Actions(Generic[T_co]):
         finished: list[EarlierJob] = []
 
         def get_items(step: steps.LimitStep | steps.PersistStep) -> Any:
-            before: Actions[Any] = Actions(self._runner, step.inputs[0], self._options)
+            from map_reduce.client.pipeline.borders import for_earlier_job
+
+            options = for_earlier_job(self._options)
+            before: Actions[Any] = Actions(self._runner, step.inputs[0], options)
             if isinstance(step, steps.LimitStep):
                 return before._take(step.count, finished) if runs else None
             if not runs:

@@ -24,6 +24,7 @@ from map_reduce.job import Options
 from map_reduce.util.user_warnings import no_warnings
 
 _BAD_RECORDS = "on_bad_record: the rows are stored, and a bad one is shown whole"
+_BORDER_STEPS = steps.JoinStep, steps.RebalanceStep
 
 
 class _PlanReuse(NamedTuple):
@@ -73,6 +74,7 @@ def compile_plan(
                                             side, which decides how a limit counts bad pairs.
     feed_pruning  on_bad_record, stable     Runs only then, for the feeds that store no rows.
     old_batches   stable                    Keeps the batches of 0.3 if their results are cached.
+    borders       on_bad_record             Decides whether a bad pair is skipped alone.
     stored groups cache                     Steps on groups get a stage that can be stored.
     later_steps   on_bad_record, stable     Left out: only map tasks skip single items, and only
                                             they keep their work if a later step changes.
@@ -183,6 +185,11 @@ def _run_passes(
         from map_reduce.client.cache.old_batches import keep_old_batches
 
         stages = keep_old_batches(runner.session, stages, options)
+    has_borders = any(isinstance(one, _BORDER_STEPS) for one in steps.in_running_order(placed))
+    if skips and has_borders:
+        from map_reduce.client.pipeline.borders import mark_borders
+
+        stages = mark_borders(stages, options)
     if is_cached:
         stages = with_stored_groups(stages)
     if len(stages.stages) > 1 and not whole_for:

@@ -84,8 +84,7 @@ class Persisted:
                 handle = start()
                 try:
                     handle.wait()
-                    # Each action asks the handle for the rescued items, so they do not count here.
-                    finished.append(handle._as_earlier_job()._replace(items_rescued=0))
+                    finished.append(handle._as_earlier_job())
                 except BaseException:
                     handle.release()
                     raise

@@ -122,9 +122,6 @@ class _Preview:
             options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
         self._runner = runner
         self._options = options
-        self._skipped = 0  # by the finished rounds
-        self._rescued_before = sum(job.items_rescued for job in planned.earlier_jobs)
-        self._fan_out: dict[int, int] = {}  # as in ``Tally``, of the stages with ``dedupe``
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
         self._is_copied = planned.is_copied
         self._stages = dict(enumerate(planned.plan.stages, 1))
@@ -198,7 +195,7 @@ class _Preview:
                 if (given := len(items)) != limit:
                     break
             _, tally = self._tallies[number, index]
-            self._skipped += JobTally(tally).skipped
+            self._options = _with_skips_left(self._options, JobTally(tally).skipped)
 
     def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
         """Yield the items of a stage with ``dedupe``. A round calls only what none before has."""
@@ -232,7 +229,7 @@ class _Preview:
                 for answered in _first_items(handle, None):
                     answers.update(equal_items.split_answers(answered) if size else [answered])
                 _, tally = self._tallies[number, 2 * taken]
-                self._skipped += JobTally(tally).skipped
+                self._options = _with_skips_left(self._options, JobTally(tally).skipped)
             if failed := [one for one in repeated if answers[one[0]] is None]:
                 # A job makes bad records of them, so that they count and can be listed.
                 records = [equal_items.with_answer(item, None) for _, _, item in failed]
@@ -242,14 +239,12 @@ class _Preview:
                     replace(calling, feeds=(copies,)), _Round(copies, (split,)), None
                 )
                 self._finish_round(number, 2 * taken + 1, handle)
-                _, tally = self._tallies[number, 2 * taken + 1]
-                self._skipped += JobTally(tally).skipped
+                self._options = _with_skips_left(self._options, handle.skipped_total)
                 handle.release()
             keeps_origins = stage.for_nodes().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
                 if (answer := answers[digest]) is not None or stage.has_default:
                     results = take(equal_items.with_answer(item, answer), call.rule, answer is None)
-                    self._fan_out[number] = max(self._fan_out.get(number, 1), len(results))
                     yield from ((origin, one) if keeps_origins else one for one in results)
 
     def _list_rounds(self, number: int) -> Iterator[_Round]:
@@ -296,7 +291,7 @@ class _Preview:
         feed, pieces, source, converters = round_
         feed = feed if stage.call is None else stage.feeds[0]  # it knows the calls so far
         stages: tuple[PlannedStage, ...] = ()
-        options = _with_skips_left(self._options, self._skipped)
+        options = self._options
         if stage.call is None:
             options = replace(options, cache=False)  # its tasks end early
         else:
@@ -308,15 +303,7 @@ class _Preview:
         stored = [] if source is None or source.stored is None else [source.stored]
         name = name_plan(plan, "first items" if source is None else source.name)
         sample = SampleInput(pieces, (), 1.0, "", converters or {})
-        rescued = stored[0]._count_rescued() if stored else self._count_rescued(feed.input.stage)
-        return self._runner.submit(plan, [sample], options, name, stored, items_rescued=(rescued,))
-
-    def _count_rescued(self, number: int) -> int:
-        """Return how many items of a stage so far, or for 0 of a source, can be rescued ones."""
-        if not number:
-            return self._rescued_before
-        rounds = (tally for (stage, _), (_, tally) in self._tallies.items() if stage == number)
-        return self._fan_out.get(number, 1) * sum(tally.items_rescued for tally in rounds)
+        return self._runner.submit(plan, [sample], options, name, stored)
 
 
 def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:
@@ -358,7 +345,7 @@ def _first_items(handle: PipelineHandle[Any], count: int | None) -> list[Any]:
 def _with_skips_left(options: Options, skipped: int) -> Options:
     if options.skip is None or options.skip.up_to is None:
         return options
-    return replace(options, on_bad_record=Skip(up_to=max(0, options.skip.up_to - skipped)))
+    return replace(options, on_bad_record=Skip(up_to=options.skip.up_to - skipped))
 
 
 def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:

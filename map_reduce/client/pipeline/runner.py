@@ -132,11 +132,6 @@ class PipelineRunner:
             # Beginning with few tasks is safe only if these can be divided when they prove long
             # (docs/decisions/0065-small-work-begins-small.md).
             begins_small = can_widen and can_begin_small(plan, options)
-            rescued_before_limits = sum(job.items_rescued for job in planned.earlier_jobs)
-            rescued = [
-                rescued_before_limits if source.stored is None else source.stored._count_rescued()
-                for source in sources
-            ]
             return self.submit(
                 plan,
                 inputs,
@@ -152,7 +147,6 @@ class PipelineRunner:
                 shared_stages=shared_stages,
                 begins_small=begins_small,
                 call_columns=planned.call_columns,
-                items_rescued=tuple(rescued),
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
@@ -208,7 +202,6 @@ class PipelineRunner:
         shared_stages: int = 0,
         begins_small: bool = False,
         call_columns: CallColumns = (),
-        items_rescued: tuple[int, ...] = (),
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
@@ -231,7 +224,6 @@ class PipelineRunner:
             has_loop=has_loop,
             is_awaited=is_awaited,
             begins_small=begins_small,
-            items_rescued=items_rescued,
         )
         if begins_small:
             inputs = [with_few_chunks(data) for data in inputs]

@@ -58,9 +58,6 @@ PIECE_S = 4.0
 PIECE_S_SOON = 0.1
 """For work that ``stores_soon``."""
 
-FLOW_FIELDS = "items_rescued", "fan_out", "side_matches", "items_made", "has_dropped"
-"""The fields of a tally that ``StepMeter.add_flow`` fills."""
-
 
 class MappedPiece(NamedTuple):
     """The outcome of mapping some records.
@@ -69,11 +66,13 @@ class MappedPiece(NamedTuple):
         settled: the tally without the last record, if that was skipped for a reason that can pass,
             such as a lost connection. A later run tries that record again.
         is_storable: False if a file or an earlier record was skipped for such a reason.
+        border_rule: as in ``OutputSummary``.
     """
 
     output: MapOutput
     settled: Tally | None = None
     is_storable: bool = True
+    border_rule: str = ""
 
 
 class PieceMapper(Protocol):
@@ -176,7 +175,7 @@ class CachedAttempt:
         assert name is not None
         entry = None if entry is None else reveal_entry(entry)
         summary = None if entry is None else read_summary(entry)
-        if entry is None or summary is None or (self._work.again and name.combiner == ADDED_UP):
+        if entry is None or summary is None or not self._suits(name, summary):
             self._count(entries_unusable=int(summary is None))
             block = self._block_of_split()
             position: int | None = cached.first
@@ -194,6 +193,11 @@ class CachedAttempt:
         self._tallies.append(summary.tally)
         records = summary.records
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
+
+    def _suits(self, name: OutputName, summary: OutputSummary) -> bool:
+        """Whether an entry has the output that this attempt would make."""
+        needs_single_values = self._work.again and name.combiner == ADDED_UP
+        return not needs_single_values and summary.border_rule in ("", self._functions.border_rule)
 
     def _map_gap(self, first: int, last: int | None) -> None:
         """Map those of the records first … last - 1 that are, and stay, this attempt's."""
@@ -242,9 +246,10 @@ class CachedAttempt:
         counts, tally, split = piece.output.counts, piece.output.tally, self._cache.split
         records = counts.records_in
         if piece.settled is not None:
-            records -= 1
-            kept = "counters", "warnings", *FLOW_FIELDS
-            tally = replace(piece.settled, **{name: getattr(tally, name) for name in kept})
+            records, tally = (
+                records - 1,
+                replace(piece.settled, counters=tally.counters, warnings=tally.warnings),
+            )
             last = first + records
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
             delete_file(path)
@@ -258,9 +263,10 @@ class CachedAttempt:
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
         sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
-        append_summary(
-            path, OutputSummary(*sizes, tally.without_frames(), self._cache.tokens, bad_bytes)
+        summary = OutputSummary(
+            *sizes, tally.without_frames(), self._cache.tokens, bad_bytes, piece.border_rule
         )
+        append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)
 
     def _count(self, **more: int) -> None:
@@ -292,10 +298,5 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         errors=rank_errors(errors),
         items_lost=sum(tally.items_lost for tally in tallies),
         unread_bytes=sum(tally.unread_bytes for tally in tallies),
-        items_rescued=sum(tally.items_rescued for tally in tallies),
-        fan_out=max((tally.fan_out for tally in tallies), default=1),
-        side_matches=sum(tally.side_matches for tally in tallies),
-        items_made=sum(tally.items_made for tally in tallies),
-        has_dropped=any(tally.has_dropped for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
     )

@@ -31,7 +31,7 @@ from map_reduce.execution.map.wrappers import trace_head
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.pipeline.lazy_rows import keep_lazy
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
-from map_reduce.execution.record_steps import DividedMap, count_other_items
+from map_reduce.execution.record_steps import DividedMap, ItemSkipper, count_other_items
 from map_reduce.execution.shuffle.values_in_use import can_change
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.tally import BadRecord
@@ -70,7 +70,7 @@ class _Run:
 
     Attributes:
         wanted: the stream ends after the record that completes this many items.
-        start: where the items of the current record begin; -n if n of them have gone on.
+        start: where the items of the current record begin; negative if some have gone on.
         counters: as they were before the current record.
         bad_items: the failures of single items of the current record, which is then the last one.
         needs_repeat: whether the current record has failed, and has to be mapped again.
@@ -86,10 +86,6 @@ class _Run:
         self.current: Any = None
         self.counters: dict[str, int] = {}
         self.is_exhausted = False
-
-    def count_current(self) -> int:
-        """Return how many items the current record has given so far."""
-        return len(self.items) - self.start
 
     def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
         """Yield the inputs, and note where the items and the counts of each begin."""
@@ -199,7 +195,7 @@ class GoodRecords:
         note = self._context.note
         head = self._steps.head if note is None else partial(trace_head, self._steps, cursor, note)
         if (skipper := self._steps.skipper) is not None:
-            skipper.skip = partial(self._skip_item, cursor, run)
+            skipper.skip = partial(self._skip_item, skipper, cursor, run)
             skipper.counters = bad_records.counters
             skipper.limit = self._context.limit
         stream = head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
@@ -211,11 +207,8 @@ class GoodRecords:
             try:
                 items += islice(stream, length)
                 if len(items) < count + length:
-                    if not run.bad_items:
-                        return None
-                    first = run.bad_items[0]
-                    first.items_rescued = run.count_current()
-                    return None if first.items_rescued else self._fail(cursor, run, first)
+                    is_bad = run.bad_items and not self._keeps_good_items(run)
+                    return self._fail(cursor, run, run.bad_items[0]) if is_bad else None
                 length = choose_length(items[count:], start_s)
                 is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
                 if not (is_full and bad_records.can_repeat):
@@ -231,12 +224,25 @@ class GoodRecords:
                 bad_records.restore_counters(run.counters)
                 run.bad_items.clear()
             else:
-                run.start = -run.count_current()
+                run.start = -1
             yield items[:]
             items.clear()
             if rehearses:
                 yield from self._repeat(cursor, run.current, rehearses=False, has_failed=False)
                 return None
+
+    def _keeps_good_items(self, run: _Run) -> bool:
+        """Whether something remains of the current record, which has bad items."""
+        skipper = self._steps.skipper
+        assert skipper is not None
+        if run.start < 0:
+            return True
+        if not (good := run.items[run.start :]):
+            return False
+        if skipper.accepts(good):
+            return True
+        skipper.warn_of_whole_record()
+        return False
 
     def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure:
         """Discard the items and the counts of the current record, and return its failure."""
@@ -253,12 +259,20 @@ class GoodRecords:
         return failure
 
     def _skip_item(
-        self, cursor: SplitCursor, run: _Run, failed: BaseException, items_lost: int
+        self,
+        skipper: ItemSkipper,
+        cursor: SplitCursor,
+        run: _Run,
+        failed: BaseException,
+        items_lost: int,
     ) -> bool:
         """See :class:`ItemSkipper`. A record that is repeated ends at once, to save calls."""
         failure = map_failure(cursor, failed)
         failure.items_lost = items_lost
-        return not self._needs_repeat(cursor, run, failure) and add_bad_item(run.bad_items, failure)
+        if self._needs_repeat(cursor, run, failure):
+            return False
+        self._bad_records.border_rule = skipper.rule
+        return add_bad_item(skipper, run.bad_items, failure)
 
     def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
         """Whether to map the current record again, to confirm its failure or to show it whole."""

@@ -227,8 +227,6 @@ def _expand(
             if type(results) is list:
                 length = len(results)
                 count.latest = length
-                if length > count.fan_out:  # this saves a call for nearly all items
-                    count.note_results(length)
                 passed += length
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
@@ -238,9 +236,7 @@ def _expand(
                     passed += len(some)
                     yield from some
                     del some  # this reference would count as one of the generator
-                count.note_results(count.latest)
             elif rows:
-                count.note_results(len(rows))
                 frames.append(rows)
                 return
     finally:
@@ -327,7 +323,6 @@ def _probe(
             except BaseException as error:
                 raise StepFailure(label, item, error) from error
             if result is _SEVERAL:
-                count.note_results(len(results))
                 passed += len(results)
                 yield from results
             else:
@@ -470,12 +465,7 @@ def over_batches(
     """Call the function for each batch that ``fill`` makes of items, and for the incomplete one."""
     expanded = expand(function, label, rest)
     fill = running_as(label, fill)
-
-    def run(batch: list[Any]) -> ItemPairs:
-        expanded.counts[0].batch_length = len(batch)
-        return _without_origin(expanded.one, batch)
-
-    batcher = Batcher(size, get_held, run)
+    batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
 
     def end() -> ItemPairs:
         yield from batcher.flush()

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
@@ -40,32 +39,24 @@ class BroadcastJoin:
         return bool(self._table.later)
 
     def begin_task(
-        self, operation: plan.ProbeBroadcast, matches: Counter[object] | None = None
+        self, operation: plan.ProbeBroadcast
     ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], None]]:
         """Return the function that joins an item, the shortcut for usual items if there is one, and
-        a function to call after the last item. ``matches`` counts the items that match each key."""
+        a function to call after the last item."""
         extra: tuple[Any, ...] = ()
         seen: list[Any] = []
         is_stored = isinstance(operation, plan.ProbeStored)
         get_key = joins.join_key_function(0 if is_stored else operation.key, seen)
         if self._empty_keys:
             get_key = self._watch_empty_keys(get_key, operation.label.text)
-        if matches is not None:
-            get_key = partial(self._count_match, get_key, matches)
         probe = joins.make_probe(operation, self._table, get_key)
         if isinstance(operation, plan.ProbeStored):
             probe = joins.probe_stored(operation, probe)
         if operation.known:
             blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
             probe, extra = side_columns.with_blanks(probe, blanks), (blanks,)
-        needs_keys = is_stored or self._empty_keys or matches is not None
-        lookup = None if needs_keys else self._look_up(operation, extra, seen)
+        lookup = None if is_stored or self._empty_keys else self._look_up(operation, extra, seen)
         return probe, lookup, partial(self._check_keys, operation, seen)
-
-    def _count_match(self, get_key: KeyFunction, matches: Counter[object], item: Any) -> Any:
-        if (key := get_key(item)) in self._table.first:
-            matches[key] += 1
-        return key
 
     def _look_up(
         self, operation: plan.ProbeBroadcast, extra: tuple[Any, ...], seen: list[Any]

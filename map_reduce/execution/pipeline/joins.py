@@ -214,12 +214,6 @@ def join_group(
     return ((left, right) for left in left_items for right in right_items)
 
 
-def count_partners(values: list[Any]) -> tuple[int, int]:
-    """Return how many pairs a left item of a key is in, and how many a right one is in."""
-    first_left = bisect_left(values, LEFT, key=_TAG)
-    return first_left, len(values) - first_left
-
-
 def probe_stored(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
     """Return a probe that takes (key, item) pairs. ``probe`` joins such pairs by their keys."""
     if operation.keeps_keys:

@@ -17,7 +17,7 @@ import msgspec
 
 from map_reduce.calls import CallPolicy
 from map_reduce.execution.places import InputPlaces
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput, label_stages
 from map_reduce.pickling.legacy import serve_former_names
@@ -276,10 +276,9 @@ class ResultRule(PlanFunction, frozen=True):
         return self(record, self.default())
 
 
-def makes_batches(operation: ItemOperation) -> bool:
-    """Whether its results are the batches for a stage of calls."""
-    packs = getattr(operation, "function", None) is keep_batch
-    return packs or isinstance(operation, RecutBatches)
+def find_border(operations: tuple[ItemOperation, ...]) -> BorderLabel | None:
+    """Return the label of the first operation that is a border for bad items."""
+    return next((one.label for one in operations if isinstance(one.label, BorderLabel)), None)
 
 
 def has_default(operation: ItemOperation | None) -> bool:

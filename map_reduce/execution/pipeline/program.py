@@ -33,7 +33,12 @@ from map_reduce.execution.record_steps import (
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
-from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
+from map_reduce.execution.step_failures import (
+    BorderLabel,
+    CheckedBorderLabel,
+    StepFailure,
+    StepLabel,
+)
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.readers.columns.cells import FigureFields
 from map_reduce.util import text_traps
@@ -208,6 +213,8 @@ class _StageProgram:
             functions = functions._replace(
                 unread=feed.unread, batch_records=feed.batch_records, has_batches=bool(batched)
             )
+            if border := plan.find_border(feed.operations):
+                functions = functions._replace(border_rule=border.rule)
             first = next(iter(feed.operations), None)
             if isinstance(first, plan.MapFrames) and first.counts_frames:
                 from map_reduce.execution.pipeline.frames import cut_into_frames
@@ -234,7 +241,7 @@ class _StageProgram:
             case plan.CollectGroups(operations=()):
                 return LoadedFunctions(mapper, lambda key, values: values, None)
             case plan.CollectGroups():
-                skipper = _new_skipper(output.operations)
+                skipper = _new_skipper(output.operations, output)
                 steps = self._fuse(output.operations, fusion.AS_VALUES, task, skipper=skipper)
                 one = _watched(fusion.transform(tuple, output.label, steps), task).one
                 functions = LoadedFunctions(
@@ -314,17 +321,7 @@ class _StageProgram:
 
         sides = [self._stages[side - 1] for side in output.sides]
         load = partial(ShuffledJoin, output, [*map(_written_key, sides)], task.samples)
-        join = self._once("join", load).begin_task([side.packs for side in sides])
-        if (meter := task.meter) is None or not task.rescued_sides:
-            return join
-        have_rescued = [side in task.rescued_sides for side in output.sides]
-
-        def measured(key: Any, values: list[Any]) -> Iterable[Any]:
-            partners = itertools.compress(joins.count_partners(values), have_rescued)
-            meter.output_fan_out = max(meter.output_fan_out, *partners)
-            return join(key, values)
-
-        return measured
+        return self._once("join", load).begin_task([side.packs for side in sides])
 
     def _load_side(self, operation: plan.ProbeBroadcast, task: StageTask) -> BroadcastJoin:
         from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
@@ -345,9 +342,7 @@ class _StageProgram:
         return _expands(operations)
 
     def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
-        has_rescued = operation.stage in task.rescued_sides
-        matches = task.meter.matches if task.meter and has_rescued else None
-        probe, lookup, check = self._load_side(operation, task).begin_task(operation, matches)
+        probe, lookup, check = self._load_side(operation, task).begin_task(operation)
         if lookup is None or task.note_step:
             chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
         else:
@@ -417,7 +412,7 @@ class _StageProgram:
         if batched:
             chains["batched"] = self._fuse(batched, end, task, batchers=batchers)
             end = fusion.leading_to(chains["batched"])
-        skipper = _new_skipper(head)
+        skipper = _new_skipper(head, self._stage.output)
         if self._managed is not None and self._managed.per_item:
             skipper = of_items = ItemSkipper()
             self._managed.skip_item = lambda batch, error: of_items.skip(
@@ -462,7 +457,8 @@ class _StageProgram:
         chain = end
         for at, operation in reversed([*enumerate(operations, 1)]):
             label = operation.label
-            if skipper and _is_border(operation) and self._can_multiply(operations[:at], task):
+            is_border = isinstance(label, BorderLabel)
+            if skipper and is_border and self._can_multiply(operations[:at], task):
                 from map_reduce.execution.pipeline.separate_items import separate
 
                 chain = separate(chain, skipper, _expands(operations[at:]))
@@ -573,24 +569,33 @@ def _divide(
     batched = rest = len(operations)
     for number, operation in reversed([*enumerate(operations)]):
         is_batched = isinstance(operation, plan.MapBatches)
-        if plan.makes_batches(operation):
+        if _makes_batches(operation):
             batched = rest = number
         elif is_batched and has_batches:
             batched = number
     return operations[:batched], operations[batched:rest], operations[rest:]
 
 
-def _is_border(operation: plan.ItemOperation) -> bool:
-    """Whether each of its results can fail alone (``separate_items.py``)."""
-    return isinstance(operation, plan.ProbeBroadcast) or isinstance(operation.label, BorderLabel)
+def _makes_batches(operation: plan.ItemOperation) -> bool:
+    """Whether its results are the batches for a stage of calls."""
+    packs = getattr(operation, "function", None) is plan.keep_batch
+    return packs or isinstance(operation, plan.RecutBatches)
 
 
 def _expands(operations: tuple[plan.ItemOperation, ...]) -> bool:
     return any(isinstance(operation, _EXPANDING) for operation in operations)
 
 
-def _new_skipper(operations: tuple[plan.ItemOperation, ...]) -> ItemSkipper | None:
-    return ItemSkipper() if any(map(_is_border, operations)) else None
+def _new_skipper(
+    operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
+) -> ItemSkipper | None:
+    border = plan.find_border(operations)
+    if not isinstance(border, CheckedBorderLabel):
+        return None if border is None else ItemSkipper(border)
+    from map_reduce.execution.pipeline.separate_items import can_reduce
+
+    assert isinstance(output, plan.ReduceGroups)
+    return ItemSkipper(border, partial(can_reduce, output.reduce))
 
 
 def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:
@@ -765,7 +770,7 @@ def _choose_writer(
             writer = partial(outputs.SamplingWriter, packs=stage.packs)
         case plan.StoreItems(with_origins=True):
             writer = outputs.PairWriter
-        case plan.StoreItems() if any(map(plan.makes_batches, stage.operations)):
+        case plan.StoreItems() if any(map(_makes_batches, stage.operations)):
             writer = outputs.BatchWriter
         case plan.SortGroups(reverse=True):
             writer = partial(

@@ -12,7 +12,6 @@ the innermost operation that has a frame, or else for the input or the output of
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from itertools import pairwise
@@ -25,7 +24,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.step_marks import ROWS_READ, find_running_label
 from map_reduce.execution.record_steps import StepCount
-from map_reduce.messages.tally import COUNT_MAX, StepFigures, Tally
+from map_reduce.messages.tally import StepFigures
 from map_reduce.messages.work import Counts
 from map_reduce.util.redaction import redact_links
 
@@ -131,14 +130,10 @@ class StepMeter:
 
     Attributes:
         has_shortcut: whether records can become pairs without the operations, one for one.
-        matches: by key, how many items have matched a side of a join that has rescued items.
-        output_fan_out: the most pairs that a shuffled join has made of one item of such a side.
     """
 
     def __init__(self, steps: StepMap, stage: plan.PlannedStage, feed: plan.Feed | None) -> None:
         self.has_shortcut = False
-        self.matches: Counter[object] = Counter()
-        self.output_fan_out = 1
         self._map, self._stage, self._feed = steps, stage, feed
         self._rest = steps.steps[(stage.call or stage.output).label.number]
         self._reader = self._rest if feed is None or stage.call else steps.reader_of(stage, feed)
@@ -160,50 +155,8 @@ class StepMeter:
         """Note that the records since :meth:`keep_counts` are processed again."""
         for count in self._running:
             count.items_out = 0
-        self.matches.clear()
         if self._feed is not None:  # each pass of a map task has a new chain
             self._running.clear()
-
-    def add_flow(self, tally: Tally, counts: Counts) -> Tally:
-        """Return the tally of some records with the figures for ``scheduling/rescued_items.py``."""
-        fan_out = Counter[int]()
-        for count in self._running:
-            count.note_results(count.latest)  # a limit can have stopped its last call
-            fan_out |= Counter({count.label.number: count.fan_out})
-        # Items were counted as rescued before they joined a batch.
-        batched = [count.label.number for count in self._running if count.batch_length]
-        later = [most for part, most in fan_out.items() if batched and part >= min(batched)]
-        flow = self._list_flow(counts)
-        is_joining = self._feed is None and isinstance(self._stage.output, plan.JoinGroups)
-        return replace(
-            tally,
-            items_rescued=min(COUNT_MAX, tally.items_rescued * math.prod(later)),
-            fan_out=min(COUNT_MAX, self.output_fan_out * math.prod(fan_out.values())),
-            side_matches=max(self.matches.values(), default=0),
-            items_made=flow[-1],
-            has_dropped=is_joining or bool(tally.skipped) or flow != sorted(flow),
-        )
-
-    def _list_flow(self, counts: Counts) -> list[int]:
-        """Return how many items have entered the first operation, and how many have left each."""
-        results = Counter[int]()
-        for count in self._running:
-            results[count.label.number] += count.items_out
-        stage, feed = self._stage, self._feed
-        if feed is None:
-            first = results.get(stage.output.label.number, counts.records_out)
-            parts = getattr(stage.later or stage.output, "operations", ())
-        else:
-            first = counts.records_in
-            parts = () if self.has_shortcut else feed.operations
-        # Without the rescued items, a limit would keep others in their place. Batches are fewer
-        # than their items, but hold them all.
-        numbers = [
-            part.label.number
-            for part in parts
-            if not (isinstance(part, plan.KeepFirst) or plan.makes_batches(part))
-        ]
-        return [first, *(results[number] for number in numbers)]
 
     def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:
         """Add time to the step that runs in these frames, the innermost first."""

@@ -152,7 +152,7 @@ class SkippingReduce:
             failure = reduce_failure(key, values, "", failed, self._step)
             failure.items_lost = items_lost
             ends_try = has_returned or self._needs_repeat(key, original, failure)
-            return not ends_try and add_bad_item(self._bad_items, failure)
+            return not ends_try and add_bad_item(skipper, self._bad_items, failure)
 
         has_returned = False
         self._bad_items = []
@@ -163,10 +163,8 @@ class SkippingReduce:
         rest = iter(self._function(key, values))
         first = [*islice(rest, FLATTENED_AT_A_TIME if self._streams else None)]
         has_returned = True
-        if self._bad_items:
-            if not first:
-                raise self._bad_items[0]
-            self._bad_items[0].items_rescued = len(first)
+        if self._bad_items and not first:
+            raise self._bad_items[0]
         return chain(first, rest)
 
     def _try(

@@ -62,8 +62,6 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
         total_loss="" if earlier.total_loss else total.total_loss,
         further_items=total.further_items - earlier.further_items,
-        items_rescued=total.items_rescued,
-        has_others=total.has_others,
         defaults=total.defaults - earlier.defaults,
         unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,
     )
@@ -72,7 +70,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
 def add_tally(earlier: Tally, own: Tally) -> Tally:
     """Return the tally of the earlier stages and a reused one."""
     total = JobTally(earlier)
-    total.add("reduce", (0, 0), own)  # as the last phase, whose items excuse nothing in this stage
+    total.add("map", (0, 0), own)
     return total.final()
 
 

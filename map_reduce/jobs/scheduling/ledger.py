@@ -85,7 +85,7 @@ class Ledger:
         self.cuts: tuple[int, ...] = ()  # the ends of the reduce tasks' ranges, by task number
         self._wide_cuts: tuple[int, ...] = ()  # where long reduce tasks are divided, in order
         self.partition_bytes: list[int] = []  # in all map outputs that count
-        self.tally = JobTally(stage.earlier, stage.rescued)  # of all attempts that count
+        self.tally = JobTally(stage.earlier)  # of all attempts that count
         self.records = 0  # input records mapped by attempts that count
         self.keys = 0  # keys reduced by attempts that count
         self.splits: tuple[Split, ...] = ()

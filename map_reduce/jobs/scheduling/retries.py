@@ -135,8 +135,8 @@ class RetryPolicy:
             return None  # by an attempt that began before this was known, such as a backup
         task.known_bad += (suspect,)
         known = [skipped_record.bad for skipped_record in task.known_bad]
-        if 0 <= self._count_skips_left(task) < len(known):
-            return self._too_many(self._ledger.tally.skipped + len(known), known)
+        if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
+            return self._too_many(known)
         if len(known) > KNOWN_BAD_MAX:
             what = f"{len(known)} records of one task each caused an attempt to fail, and at most"
             return too_many_bad(f"{what} {KNOWN_BAD_MAX} may be", known)
@@ -146,24 +146,16 @@ class RetryPolicy:
         """What an attempt at the task on this node can skip, or None if nothing."""
         if not self._rules.skips:
             return None
+        left = self._rules.skips_max
         confirmed = task.evidence.confirmed
         if task.evidence.nodes:
             confirmed = task.evidence.confirmed_for(node.member, self._fit_nodes(task))
         return Skipping(
-            self._count_skips_left(task),
+            max(0, left - self._ledger.tally.skipped) if left >= 0 else -1,
             task.known_bad,
             tuple(sorted(confirmed)),
             any(other is not node for other in self._nodes.able(task.readers_only)),
         )
-
-    def _count_skips_left(self, task: Task) -> int:
-        """Return how many records or keys the task may skip; -1 if no number limits them."""
-        tally = self._ledger.tally
-        # Only the end of a task shows how many of its records match a rescued item.
-        if self._rules.skips_max < 0 or tally.rescued.given.broadcast:
-            return -1
-        excuses = tally.rescued.count_input(task.phase) - tally.count_excused(task.phase)
-        return max(0, self._rules.skips_max - tally.skipped) + excuses
 
     def excess(self, ledger: Ledger) -> Failure | None:
         """The job's failure if its user code has counted or skipped more than allowed, else None.
@@ -174,36 +166,30 @@ class RetryPolicy:
         rules, tally = self._rules, ledger.tally
         if counter_problem := tally.counter_problem():
             return too_many_counters(counter_problem)
-        if not rules.skips or not (tally.records_skipped or tally.keys_skipped):
+        if not rules.skips or not tally.skipped:
             return None
         mapped = not ledger.maps_missing
         reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
+        if rules.skips_max >= 0:
+            return self._too_many([]) if tally.skipped > rules.skips_max else None
+        records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
+        records_skipped -= tally.further_items - ledger.stage.earlier.further_items
+        keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
-        keys = ledger.keys + tally.count_failed("reduce")
-        for phase, is_done, total, kept, what in (
-            ("map", mapped, records, tally.records_kept, "records"),
-            ("reduce", reduced, keys, 0, "keys"),
+        for whole, skipped, total, what in (
+            (mapped, records_skipped - tally.records_kept, records, "records"),
+            (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
-            skipped = tally.count_failed(phase) - kept
-            skipped_in_job = tally.skipped
-            excused = tally.count_excused(phase)
-            if not (is_done and skipped == total and tally.rescued.gets_others(phase)):
-                skipped -= excused
-            elif excused == total:  # the bound would hide a step that fails for every item
-                skipped_in_job += excused
-            if 0 <= rules.skips_max < skipped_in_job:
-                return self._too_many(skipped_in_job)
-            if rules.skips_max < 0 and is_done and skipped > rules.skips_share_max * total:
+            if whole and skipped > rules.skips_share_max * total:
                 part = f"{round(skipped, 2):.12g} of {total} {what} ({100 * skipped / total:.3g} %)"
                 allowed = f"at most {100 * rules.skips_share_max:g} % may be"
                 examples = tally.shown().skipped
                 return too_many_bad(f"{part} cannot be processed, and {allowed}", examples)
-        if rules.skips_max >= 0 or rules.skips_share_max < 1:
-            tally.warn_of_excuses()
         return None
 
-    def _too_many(self, count: int, known: Sequence[BadRecord] = ()) -> Failure:
+    def _too_many(self, known: Sequence[BadRecord]) -> Failure:
         tally = self._ledger.tally
+        count = tally.skipped + len(known)
         noun = "record or key" if count == 1 else "records and keys"
         many = f"{count} {noun} cannot be processed"
         limit = f"at most {self._rules.skips_max} may be"

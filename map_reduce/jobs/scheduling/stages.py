@@ -61,7 +61,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.cache import CachedStage, StoredStage
 from map_reduce.messages.stages import label_stages
-from map_reduce.messages.tally import RescuedInput, StepFigures
+from map_reduce.messages.tally import StepFigures
 
 BROADCAST_BYTES_MAX = 64 << 20
 """Maximum size of a broadcast, which every node fetches and every worker unpickles."""
@@ -224,7 +224,6 @@ class StageSequence:
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
             saved_items=self._saved_items,
             has_default=stage.has_default,
-            rescued=self._count_rescued(stage, plan.items_rescued),
             batched_items=self._batched_items,
         )
         if stage.has_default and not spec.rules.skips:
@@ -232,18 +231,6 @@ class StageSequence:
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
         uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
         return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks
-
-    def _count_rescued(self, stage: Stage, by_source: tuple[int, ...]) -> RescuedInput:
-        if (reused := self._reused) is not None:  # it has no tasks, so this describes its output
-            return RescuedInput(reused.tally.items_rescued, 0, reused.tally.has_others)
-        reads = [*filter(self._is_needed, stage.inputs)]
-        tallies = [self._ends[read.stage - 1].tally for read in reads if read.stage]
-        of_sources = [by_source[read.source] for read in reads if by_source and not read.stage]
-        return RescuedInput(
-            sum(of_sources) + sum(tally.items_rescued for tally in tallies),
-            sum(side.items_rescued for side in self._side_inputs(stage) if not side.is_sample),
-            any(tally.has_others for tally in tallies),
-        )
 
     @property
     def _batched_items(self) -> int | None:
@@ -261,8 +248,7 @@ class StageSequence:
     def _earlier_tally(self) -> Tally:
         if self._ends:
             return self._ends[-1].tally
-        plan = self._spec.plan
-        names = () if plan is None else plan.source_names
+        names = () if self._spec.plan is None else self._spec.plan.source_names
         reads = (StepFigures("read", number, f"read {name}") for number, name in enumerate(names))
         return Tally(warnings=self._spec.warnings, steps=tuple(reads))
 
@@ -326,11 +312,10 @@ class StageSequence:
 
     def _side_inputs(self, stage: Stage) -> Iterator[SideInput]:
         needed = filter(self._is_needed, stage.inputs)
-        broadcasts = sorted({number for read in needed for number in read.broadcasts})
-        for numbers, is_sample in (broadcasts, False), (stage.samples, True):
-            for number in numbers:
-                rescued = self._ends[number - 1].tally.items_rescued
-                yield SideInput(number, self._refs[number - 1], is_sample, rescued)
+        for number in sorted({number for read in needed for number in read.broadcasts}):
+            yield SideInput(number, self._refs[number - 1])
+        for number in stage.samples:
+            yield SideInput(number, self._refs[number - 1], is_sample=True)
 
     def stage_end(self, ending: JobEnd, ledger: Ledger) -> StageEnd | None:
         """Return what later stages need of the current one, or None if the job ends with it."""

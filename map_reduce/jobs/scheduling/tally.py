@@ -7,7 +7,6 @@ each committed task is counted exactly once.
 from __future__ import annotations
 
 from collections import Counter
-from functools import cached_property
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
@@ -22,12 +21,11 @@ from map_reduce.messages import (
     BlockRef,
     Tally,
 )
-from map_reduce.messages.tally import NONE_RESCUED, AnswerIds, Failures, RescuedInput, rank_errors
+from map_reduce.messages.tally import AnswerIds, Failures, rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
 
 if TYPE_CHECKING:
     from map_reduce.execution.calls.used_answers import UsedAnswers
-    from map_reduce.jobs.scheduling.rescued_items import RescuedItems
     from map_reduce.jobs.scheduling.step_totals import StepTotals
 
 TaskPosition = tuple[int, int]
@@ -42,13 +40,6 @@ STACKS_KEPT_MAX = 5000
 STEP_BYTES = 30
 """The size of the metrics of a step in a message, without its name."""
 
-EXCUSED_WARNING = (
-    "excused failures",
-    "The limit of on_bad_record has not counted some failures, because they may come from a row "
-    "or group that it has already counted after a join or rebalance(). They may also have another "
-    "cause, so check pipeline.start().bad_records()",
-)
-
 
 class JobTally:
     """Sums of tallies. Attributes are for reading.
@@ -58,12 +49,9 @@ class JobTally:
 
     Args:
         earlier: the tally of the job's earlier stages, which the sums include.
-        rescued: the items of counted rows that can reach this stage.
     """
 
-    def __init__(self, earlier: Tally = NO_TALLY, rescued: RescuedInput = NONE_RESCUED) -> None:
-        self._earlier = earlier
-        self._rescued_input = rescued
+    def __init__(self, earlier: Tally = NO_TALLY) -> None:
         self._stacks: dict[str, float] = {}
         self.counters: dict[str, int] = {}
         self.records_skipped = 0
@@ -92,41 +80,9 @@ class JobTally:
         self.add("", (0, 0), earlier)  # this phase comes before all others
 
     @property
-    def _is_pipeline(self) -> bool:
-        return self._steps is not None or self._rescued_input != NONE_RESCUED
-
-    @cached_property
-    def rescued(self) -> RescuedItems:
-        from map_reduce.jobs.scheduling import rescued_items  # late: few plain jobs ask for it
-
-        return rescued_items.RescuedItems(self._rescued_input)
-
-    @property
     def skipped(self) -> int:
         """The records and keys that count against a limit."""
-        return self.records_skipped + self.keys_skipped - self.further_items - self._excused
-
-    @property
-    def _excused(self) -> int:
-        return self.count_excused("map") + self.count_excused("reduce")
-
-    def count_failed(self, phase: str) -> int:
-        """Return how many records ("map") or keys ("reduce") have failed in this stage."""
-        earlier = self._earlier
-        if phase == "reduce":
-            return self.keys_skipped - earlier.keys_skipped
-        further_items = self.further_items - earlier.further_items
-        return self.records_skipped - earlier.records_skipped - further_items
-
-    def count_excused(self, phase: str) -> int:
-        """Return how many failures of a phase can be those of rescued items."""
-        failed = max(0, self.count_failed(phase))  # a reused stage brings its own excuses
-        return failed and min(failed, self.rescued.count_input(phase))
-
-    def warn_of_excuses(self) -> None:
-        """Say so if the job's limit has not counted some failures of this stage."""
-        if self._excused:
-            self._warnings = join_warnings(self._warnings, (EXCUSED_WARNING,))
+        return self.records_skipped - self.further_items + self.keys_skipped
 
     @property
     def failures(self) -> Failures:
@@ -175,8 +131,6 @@ class JobTally:
 
             self._steps = step_totals.StepTotals()
         steps = () if self._steps is None else self._steps.add(tally.steps)
-        if self._is_pipeline:
-            self.rescued.add(phase, tally)
         if phase:
             self.step_bytes_max = max(self.step_bytes_max, STEP_BYTES * len(steps))
         small = replace(tally, skipped=(), stacks=(), warnings=(), answers=None)
@@ -210,8 +164,6 @@ class JobTally:
         self.records_skipped -= tally.records_skipped
         self.keys_skipped -= tally.keys_skipped
         self.further_items -= tally.further_items
-        if self._is_pipeline:
-            self.rescued.add(phase, tally, -1)
         self.records_kept -= tally.records_kept
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
@@ -250,9 +202,7 @@ class JobTally:
             total_loss=self._total_loss,
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
-            further_items=self.further_items + self._excused,
-            items_rescued=self.rescued.count_output() if self._is_pipeline else 0,
-            has_others=self._is_pipeline and self.rescued.gives_others(),
+            further_items=self.further_items,
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,

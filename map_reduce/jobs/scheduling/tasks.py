@@ -37,7 +37,6 @@ from map_reduce.messages import (
     Tally,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.tally import NONE_RESCUED, RescuedInput
 from map_reduce.messages.work import Unconfirmed
 
 SLOW_LAG = 2.0
@@ -62,7 +61,6 @@ class StageTasks(NamedTuple):
         step_items: the number of items of its step, if it gets only the different ones; else 0.
         saved_items: how many of its items the reduce tasks before it have saved already.
         has_default: as in ``Stage``.
-        rescued: the items of counted rows that can reach it.
         batched_items: the items in its records, or 0 if unknown; None unless these are batches.
     """
 
@@ -82,7 +80,6 @@ class StageTasks(NamedTuple):
     begins_small: bool = False
     saved_items: int = 0
     has_default: bool = False
-    rescued: RescuedInput = NONE_RESCUED
     batched_items: int | None = None
 
     @property

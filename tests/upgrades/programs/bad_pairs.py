@@ -50,3 +50,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     print("multiplied", copies.map(lambda n: 1 / (n - 1), concurrency=2).collect())
     ones = halves.filter(lambda n: n == 1).sort()
     print("a whole stage", ones.map(lambda n: 1 / (n - 1)).collect())
+    doubled = halves.flat_map(lambda n: [n, n] if n == 1 else []).sort()
+    print("dropped and multiplied", doubled.map(lambda n: 1 / (n - 1)).collect())
+    values = halves.map(lambda n: ("total", "n/a" if n == 1 else n))
+    print("in a reducer", values.reduce_by_key(reducers.sum).collect())
