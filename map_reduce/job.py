@@ -203,9 +203,9 @@ class Options(_KeywordOptions, frozen=True):
         divide_by_time: True if your program does not depend on where tasks end. Idle workers then
             share more kinds of work, but saved files and stored parts can differ from run to run
             (``docs/reference/inputs.md``).
-        separate_items: True to skip only the bad item after a join or ``rebalance()``, even if the
-            other items of its row or group can exceed the limit of ``on_bad_record`` in a later
-            stage. False to skip all that its stage has made of that row or group
+        separate_items: True to skip only the bad item of a joined row, a group before
+            ``rebalance()``, or a batch with ``per_item``. By default, the other items are skipped
+            too if ``on_bad_record`` has a limit and they could fail in a later stage
             (``docs/reference/errors.md``).
 
     Raises:

@@ -69,7 +69,7 @@ def add_bad_item(
     """Add a failure to those of the items of one record or key, if its item can fail alone."""
     if failure.is_out_of_memory or failure.affects_whole_job or len(bad_items) == BAD_ITEMS_MAX:
         return False
-    if skipper.is_closed:
+    if skipper.rule == "closed":
         skipper.warn_of_whole_record()
         return False
     failure.is_further_item = bool(bad_items)

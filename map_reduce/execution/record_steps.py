@@ -16,15 +16,15 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from map_reduce.counters import PerTask
-from map_reduce.execution.step_failures import (
-    BorderLabel,
-    ClosedBorderLabel,
-    StepFailure,
-    StepLabel,
-)
+from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.util.user_warnings import warn
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
+
+SEPARATION_ADVICE = (
+    "To keep the good items, pass Options(separate_items=True). Each of them that fails in a later "
+    "stage then counts against the limit of on_bad_record"
+)
 
 
 class StepCount:
@@ -74,7 +74,7 @@ class ItemSkipper:
         border: BorderLabel | None = None,
         accepts: Callable[[list[Any]], bool] = lambda _: True,
     ) -> None:
-        self.accepts = accepts
+        self._accepts = accepts
         self.rule = "" if border is None else border.rule
         self._border = border
         self.skip: Callable[[BaseException, int], bool] = lambda *_: False
@@ -82,17 +82,18 @@ class ItemSkipper:
         self.counters: dict[str, int] = {}
         self.limit: int | None = None
 
-    @property
-    def is_closed(self) -> bool:
-        return isinstance(self._border, ClosedBorderLabel)
+    def keeps(self, pairs: list[Any]) -> bool:
+        """Whether these pairs, the good ones of a record or key with a bad item, go on."""
+        if pairs and not self._accepts(pairs):
+            self.warn_of_whole_record()
+            return False
+        return bool(pairs)
 
     def warn_of_whole_record(self) -> None:
         assert self._border is not None
         warn(
-            f"An item failed after {self._border.text}, so any other items from the same row or "
-            "group were skipped with it, as one bad record. To keep them, pass "
-            "Options(separate_items=True). Each of them that fails in a later stage then counts "
-            "against the limit of on_bad_record.",
+            f"An item failed after {self._border.text}, so any other items from the same row, "
+            f"group or batch were skipped with it, as one bad record. {SEPARATION_ADVICE}",
             subject="whole rows skipped",
         )
 

@@ -6,7 +6,7 @@ Several steps run inside one map or reduce function. Each wraps what it raises i
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from map_reduce.execution.error_text import user_frames
 from map_reduce.util.column_names import find_name
@@ -27,26 +27,30 @@ class StepLabel(NamedTuple):
     follows_batch: bool = False
 
 
+BorderRule = Literal["open", "requested", "checked", "closed"]
+"""What becomes of the other items of a bad item's record or key.
+
+- open: they stay.
+- requested: they stay, even if 0.6.0 has cached a result without them.
+- checked: they stay if they pass a check (``pipeline/item_checks.py``).
+- closed: they are skipped too, with a warning.
+"""
+
+
 class BorderLabel(StepLabel):
-    """The label of a broadcast join, or of the last operation before a ``rebalance()`` that stores
-    nothing. Each of its results can be skipped alone (``pipeline/separate_items.py``).
+    """The label of an operation whose results can be skipped alone: a broadcast join, a call with
+    ``per_item``, or the last one before a ``rebalance()`` that stores nothing.
 
     Cache keys have no labels, so an entry notes the ``rule`` if that has decided what it holds.
     """
 
-    rule = "open"
+    rule: BorderRule = "open"
 
-
-class CheckedBorderLabel(BorderLabel):
-    """The other items of a bad item's record stay only if the stage's reducer accepts them."""
-
-    rule = "checked"
-
-
-class ClosedBorderLabel(BorderLabel):
-    """A bad item takes the other items of its record or key along, with a warning."""
-
-    rule = "closed"
+    @classmethod
+    def with_rule(cls, label: StepLabel, rule: BorderRule) -> BorderLabel:
+        border = cls(*label)
+        border.rule = rule
+        return border
 
 
 class StepFailure(Exception):

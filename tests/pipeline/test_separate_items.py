@@ -232,18 +232,62 @@ def test_a_row_is_skipped_whole_if_the_reducer_rejects_another_of_its_pairs(read
         assert pairs.reduce_by_key(reducers.sum).collect() == [("total", 2)]
 
 
-def test_trying_the_reducer_leaves_the_values_as_they_are(read):
-    numpy = pytest.importorskip("numpy")
-    pairs = joined(read, rule="skip:1").map(lambda number: ("all", numpy.array([check(number), 1])))
-    ((_, total),) = pairs.reduce_by_key(reducers.sum).collect()
-    assert total.tolist() == [sum(GOOD), len(GOOD)]
+def test_a_value_that_only_fits_its_own_row_does_not_reach_the_reducer(read):
+    numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
+    pairs = numbers.map(lambda number: ("best", "n/a" if number == 1 else number))
+    with whole_rows():
+        assert pairs.reduce_by_key(reducers.max).collect() == [("best", 2)]
+
+
+def test_a_total_that_a_later_step_cannot_use_is_not_made(read):
+    numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
+    rows = numbers.map(lambda n: {"key": n, "value": {"a": 1} if n == 1 else 5})
+    firsts = rows.aggregate("key", value=("value", reducers.first))
+    with whole_rows():
+        assert firsts.count_by("value").collect() == [(5, 2)]
+
+
+def in_batches(read, step=check, rule="skip:1", dedupe=False, **options):
+    numbers = read([1, 4, 10, 0, 2], options=Options(on_bad_record=rule, **options))
+    return numbers.map_batches(
+        lambda batch: [*map(step, batch)], size=3, per_item=True, dedupe=dedupe, concurrency=1
+    )
+
+
+@pytest.mark.parametrize("dedupe", [False, True])
+def test_a_batch_with_per_item_follows_the_same_rule(read, dedupe):
+    numbers = in_batches(read, dedupe=dedupe)
+    assert numbers.collect() == numbers.take(9) == [1, 10, 0, 2]
+    with pytest.warns(MapReduceWarning, match="a batch of 3 items.*separate_items=True"):
+        assert numbers.map(check_later).collect() == numbers.map(check_later).take(9) == [0, 2]
+    numbers = in_batches(read, rule="skip:2", dedupe=dedupe, separate_items=True)
+    assert numbers.map(check_later).collect() == [10, 0, 2]
+
+
+SAVED = {
+    "sorted": lambda read, step: joined(read, [0, 1, 2, 4, 10], "skip:1").map(step).sort(str),
+    "counted": lambda read, step: joined(read, [0, 1, 2, 4, 10], "skip:1").map(step).count_by(),
+    "grouped": lambda read, step: grouped(read, [0, 1, 2, 4, 10], "skip:1").map(step),
+    "batched": in_batches,
+}
+
+
+@pytest.mark.parametrize("name", SAVED)
+def test_good_items_stay_if_they_can_be_saved(read, tmp_path, name):
+    def count_saved(step, path):
+        SAVED[name](read, step).save(path, single_file=True)
+        return len(path.read_text().splitlines())
+
+    assert count_saved(check, tmp_path / "all.jsonl") == 4
+    with whole_rows():
+        assert count_saved(lambda n: b"\xff" if n == 1 else check(n), tmp_path / "some.jsonl") == 2
 
 
 @pytest.mark.parametrize("make", [joined, grouped])
 def test_the_cache_gives_no_answer_of_another_rule(read, make):
     for separate_items in False, True, False:
-        numbers = make(read, [0, 1, 4], cache=True, separate_items=separate_items).map(check)
-        assert numbers.sort().collect() == ([0, 1] if separate_items else [0])
+        numbers = make(read, [0, 1, 2, 4], cache=True, separate_items=separate_items).map(check)
+        assert numbers.sort().collect() == ([0, 1, 2] if separate_items else [0, 2])
 
 
 def test_the_option_is_true_false_or_none():

@@ -57,11 +57,9 @@ class Lineage:
         self.stages: dict[int, CachedStage] = {}
         for number in range(1, len(codes)):
             key, stored = self._find(number, store)
-            released_place = self._place(number)
-            place = self._with_border_rules(released_place, number)
+            places = self._list_places(number)
             if number in lost:
                 stored = None
-            places = place, released_place
             if stored is not None and stored.tally.skipped and stored.place not in places:
                 stored = None
             if stored is not None and stored.tally.records_skipped and self._planned[number].call:
@@ -71,7 +69,7 @@ class Lineage:
                 number,
                 key,
                 os.urandom(16).hex() if stored is None else stored.edition,
-                place,
+                places[0],
                 self._keeps_output(number),
                 tuple(stamp for content in contents for stamp in content.stamps),
                 stored,
@@ -166,11 +164,14 @@ class Lineage:
         rule = "fail" if self._skip is None else repr(self._skip.share)
         return derive_key(rule, stage.output.label.number, *numbers)
 
-    def _with_border_rules(self, place: str, number: int) -> str:
-        """These rules decide what is skipped with a bad item. Stages stored by 0.6.0 have none."""
+    def _list_places(self, number: int) -> list[str]:
+        """Return the place of a stage, and that of 0.6.0 if its output can serve too. The rules of
+        borders decide what is skipped with a bad item, and that release has none."""
+        place = self._place(number)
         labels = (operation.label for operation in self._planned[number].operations)
         rules = [label.rule for label in labels if isinstance(label, BorderLabel)]
-        return derive_key(place, *rules) if rules else place
+        own = derive_key(place, *rules) if rules else place
+        return [own] if "requested" in rules else [own, place]
 
     def _may_be_broadcast(self, number: int) -> bool:
         feeds = (feed for stage in self._planned.values() for feed in stage.feeds)

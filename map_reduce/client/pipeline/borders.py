@@ -1,115 +1,136 @@
-"""Decides what is skipped with a bad item after a join or a ``rebalance()`` within a stage.
+"""Decides what is skipped with a bad item of a joined row, a group, or a batch with ``per_item``.
 
-A limit counts the row or group of that item once. If its other items failed in a later stage, they
-would count again, and end a run that the limit allows. So under a limit they go on only if nothing
-there can reject them (``docs/decisions/0072-a-limit-counts-a-row-once.md``).
+A limit counts such a record once. If its other items failed in a later stage, they would count
+again, and end a run that the limit allows. So under a limit they go on only if nothing there can
+reject them (``docs/decisions/0072-a-limit-counts-a-row-once.md``).
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from msgspec.structs import astuple, replace
 
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.placed_items import place_by_key
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.step_failures import BorderLabel, CheckedBorderLabel, ClosedBorderLabel
+from map_reduce.execution.step_failures import BorderLabel, BorderRule
 from map_reduce.job import Options
 from map_reduce.reducers import Reducer
 
 _Operations = tuple[plan.ItemOperation, ...]
+_Stages = tuple[plan.PlannedStage, ...]
+_Part = plan.ItemOperation | plan.StageOutput
 
-_INFALLIBLE_OPERATIONS = (plan.NumberTies, plan.KeepFirst)
+_TOTALS = (plan.ReduceGroups, plan.CountGroups)
 _INFALLIBLE_FUNCTIONS = (plan.drop_key, plan.drop_contents, place_by_key, without_place)
 
 
 def mark_borders(pipeline: plan.PipelinePlan, options: Options) -> plan.PipelinePlan:
     """Return the plan, in which the label of each border says how it treats a bad item."""
+    fixed = _find_fixed_rule(options)
+
+    def mark(operations: _Operations, number: int, *, in_reduce: bool) -> _Operations:
+        if not any(map(_is_border, operations)):
+            return operations
+        rule = fixed or _choose_rule(pipeline.stages, number, in_reduce)
+        # After a batch, nothing tells which results belong to a row, so they cannot be checked.
+        if rule == "checked" and any(isinstance(one, plan.MapBatches) for one in operations):
+            rule = "closed"
+        return tuple(
+            replace(one, label=BorderLabel.with_rule(one.label, rule)) if _is_border(one) else one
+            for one in operations
+        )
+
     stages = []
     for number, stage in enumerate(pipeline.stages, 1):
+        feeds = tuple(
+            replace(feed, operations=mark(feed.operations, number, in_reduce=False))
+            for feed in stage.feeds
+        )
         output = stage.output
-        feeds = []
-        for feed in stage.feeds:
-            kind = _choose_label(pipeline, number, feed, options)
-            feeds.append(replace(feed, operations=_relabel(feed.operations, kind)))
         if isinstance(output, plan.CollectGroups):
-            kind = _choose_label(pipeline, number, None, options)
-            output = replace(output, operations=_relabel(output.operations, kind))
-        stages.append(replace(stage, feeds=tuple(feeds), output=output))
+            output = replace(output, operations=mark(output.operations, number, in_reduce=True))
+        stages.append(replace(stage, feeds=feeds, output=output))
     return plan.PipelinePlan(tuple(stages))
 
 
 def for_earlier_job(options: Options) -> Options:
     """Return the options for the steps before a ``persist`` or a ``limit``. Their plan does not
     show the steps that follow."""
-    return replace(options, separate_items=False) if _depends_on_later_steps(options) else options
+    return options if _find_fixed_rule(options) else replace(options, separate_items=False)
 
 
-def _depends_on_later_steps(options: Options) -> bool:
-    has_limit = options.skip is not None and options.skip.share != 1
-    return has_limit and options.separate_items is None
+def _find_fixed_rule(options: Options) -> BorderRule | None:
+    """Return the rule for all borders, or None if it depends on the later steps."""
+    if options.separate_items is not None:
+        return "requested" if options.separate_items else "closed"
+    return "open" if options.skip is None or options.skip.share == 1 else None
 
 
-def _relabel(operations: _Operations, kind: type[BorderLabel]) -> _Operations:
-    return tuple(
-        replace(one, label=kind(*one.label))
-        if isinstance(one, plan.ProbeBroadcast) or isinstance(one.label, BorderLabel)
-        else one
-        for one in operations
-    )
+def _is_border(operation: plan.ItemOperation) -> bool:
+    if isinstance(operation, plan.CallItems):
+        # No release skips whole batches of with_column, so its items always fail alone.
+        return operation.policy.per_item and operation.rule is None
+    return isinstance(operation, plan.ProbeBroadcast) or isinstance(operation.label, BorderLabel)
 
 
-def _choose_label(
-    pipeline: plan.PipelinePlan, number: int, feed: plan.Feed | None, options: Options
-) -> type[BorderLabel]:
-    """Return the label for the borders of a stage's feed or, for None, of its steps on groups."""
-    if not _depends_on_later_steps(options):
-        return ClosedBorderLabel if options.separate_items is False else BorderLabel
-    if _can_fail_after(pipeline, number):
-        return ClosedBorderLabel
-    output = pipeline.stages[number - 1].output
-    if feed is None or not _can_reject_keys(output):
-        return BorderLabel
-    # A ready-made reducer has no side effects, so it can try the pairs of a row beforehand.
-    # After a batch, nothing tells which pairs those are.
-    has_batches = any(isinstance(one, plan.MapBatches) for one in feed.operations)
-    return CheckedBorderLabel if _is_ready_made(output) and not has_batches else ClosedBorderLabel
+def _choose_rule(stages: _Stages, number: int, in_reduce: bool) -> BorderRule:
+    stage = stages[number - 1]
+    output = stage.output
+    risks = [*filter(_can_reject, _list_later_parts(stages, number))]
+    if isinstance(output, _TOTALS):
+        if isinstance(output, plan.CountGroups) and not risks:
+            return "open"
+        return "checked" if _is_ready_made(output) and all(map(_takes_totals, risks)) else "closed"
+    if not in_reduce and _can_reject(output) and isinstance(output, plan.Shuffle):
+        return "closed"
+    if not risks:
+        return "open"
+    only_saves = all(isinstance(part, plan.WriteFiles) for part in risks)
+    stores_groups = isinstance(output, plan.CollectGroups) and not in_reduce
+    stores_items = not (stores_groups or isinstance(stage.call, plan.CallOnce))
+    return "checked" if only_saves and stores_items else "closed"
 
 
-def _can_fail_after(pipeline: plan.PipelinePlan, number: int) -> bool:
-    """Whether an item that this stage stores can become a bad record."""
-    stages = pipeline.stages
-    # Totals all have the same form, so a step that only names columns takes all of them or none.
-    has_totals = isinstance(stages[number - 1].output, plan.ReduceGroups | plan.CountGroups)
+def _list_later_parts(stages: _Stages, number: int) -> Iterator[_Part]:
+    """Yield the operations and outputs that the items of a stage can reach."""
+    call = stages[number - 1].call
+    hands_out = isinstance(call, plan.CallOnce)  # the next stages only copy its answers
     reached = {number}
     for later, stage in enumerate(stages[number:], number + 1):
         for feed in stage.feeds:
             if feed.input.stage not in reached:
                 continue
             reached.add(later)
-            if isinstance(stages[feed.input.stage - 1].output, plan.StoreBest):
-                continue  # it only sorts by the stored keys
-            encodes_items = isinstance(stage.output, plan.WriteFiles) and not has_totals
-            if encodes_items or _can_reject_keys(stage.output):
-                return True
-            if isinstance(stage.output, plan.CountGroups) and not has_totals:
-                return True  # an item can be unusable as a key
-            if any(_can_reject(operation, has_totals) for operation in feed.operations):
-                return True
-    return False
+            operations = feed.operations
+            if hands_out and call and operations and operations[0].label == call.label:
+                hands_out = False
+                operations = operations[1:]
+            sorts_stored_keys = isinstance(stages[feed.input.stage - 1].output, plan.StoreBest)
+            if not (hands_out or sorts_stored_keys):
+                yield from operations
+                yield stage.output
 
 
-def _can_reject_keys(output: plan.StageOutput) -> bool:
-    if isinstance(output, plan.CollectGroups):
-        return any(_can_reject(operation, has_totals=False) for operation in output.operations)
-    return isinstance(output, plan.ReduceGroups | plan.JoinGroups)
-
-
-def _can_reject(operation: plan.ItemOperation, has_totals: bool) -> bool:
-    function = getattr(operation, "function", None)
-    is_infallible = any(function is known for known in _INFALLIBLE_FUNCTIONS)
-    if is_infallible or isinstance(operation, _INFALLIBLE_OPERATIONS):
+def _can_reject(part: _Part) -> bool:
+    """Whether it can make a bad record of an item. A sort that cannot compare two keys does not:
+    it fails whatever the limit is."""
+    if isinstance(part, plan.CollectGroups):
+        return any(map(_can_reject, part.operations))
+    if isinstance(part, plan.StageOutput):
+        return isinstance(part, (*_TOTALS, plan.JoinGroups, plan.WriteFiles))
+    if isinstance(part, plan.NumberTies | plan.KeepFirst):
         return False
-    return not has_totals or _has_user_function(astuple(operation))
+    function = getattr(part, "function", None)
+    return not any(function is known for known in _INFALLIBLE_FUNCTIONS)
+
+
+def _takes_totals(part: _Part) -> bool:
+    """Whether it treats all plain totals alike (``item_checks.py``), as it only names columns."""
+    if isinstance(part, plan.StageOutput):
+        return isinstance(part, plan.WriteFiles | plan.CountGroups)
+    return not _has_user_function(astuple(part))
 
 
 def _has_user_function(value: object) -> bool:
@@ -118,7 +139,8 @@ def _has_user_function(value: object) -> bool:
     return callable(value) or (isinstance(value, tuple) and any(map(_has_user_function, value)))
 
 
-def _is_ready_made(output: plan.StageOutput) -> bool:
-    if not isinstance(output, plan.ReduceGroups) or output.combine is not None:
-        return False
-    return isinstance(output.reduce, Reducer) and not output.reduce.has_user_code
+def _is_ready_made(output: plan.ReduceGroups | plan.CountGroups) -> bool:
+    if isinstance(output, plan.CountGroups):
+        return True
+    reduce = output.reduce
+    return output.combine is None and isinstance(reduce, Reducer) and not reduce.has_user_code

@@ -24,7 +24,6 @@ from map_reduce.job import Options
 from map_reduce.util.user_warnings import no_warnings
 
 _BAD_RECORDS = "on_bad_record: the rows are stored, and a bad one is shown whole"
-_BORDER_STEPS = steps.JoinStep, steps.RebalanceStep
 
 
 class _PlanReuse(NamedTuple):
@@ -185,8 +184,7 @@ def _run_passes(
         from map_reduce.client.cache.old_batches import keep_old_batches
 
         stages = keep_old_batches(runner.session, stages, options)
-    has_borders = any(isinstance(one, _BORDER_STEPS) for one in steps.in_running_order(placed))
-    if skips and has_borders:
+    if skips:
         from map_reduce.client.pipeline.borders import mark_borders
 
         stages = mark_borders(stages, options)

@@ -196,8 +196,12 @@ class CachedAttempt:
 
     def _suits(self, name: OutputName, summary: OutputSummary) -> bool:
         """Whether an entry has the output that this attempt would make."""
-        needs_single_values = self._work.again and name.combiner == ADDED_UP
-        return not needs_single_values and summary.border_rule in ("", self._functions.border_rule)
+        if self._work.again and name.combiner == ADDED_UP:
+            return False
+        rule = self._functions.border_rule
+        if summary.border_rule is None:
+            return not (name.has_skipped and rule == "requested")
+        return summary.border_rule in ("", rule)
 
     def _map_gap(self, first: int, last: int | None) -> None:
         """Map those of the records first … last - 1 that are, and stay, this attempt's."""

@@ -49,6 +49,7 @@ from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.faults import interrupts_script
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.record_steps import SEPARATION_ADVICE
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
@@ -73,6 +74,8 @@ GROUP_RECORDS_MIN, GROUP_RECORDS_MAX = 32, 1024
 
 GROUP_BYTES_MAX = 4 << 20
 """A group ends when its records, or their stored answers, have this size."""
+
+_NO_SEARCH = "Its bad items are not searched for with calls_max, or if the service seems to be down"
 
 
 class _StageState(threading.local):
@@ -296,10 +299,10 @@ class AttemptCalls:
             self._end_piece_if_due(number + 1)
         if call.error is not None:
             if isinstance(call, BatchCall) and len(call.parts) > 1 and self._order.skipping:
+                advice = SEPARATION_ADVICE if self._managed.fails_whole else _NO_SEARCH
                 warn(
                     f"{self._calls.limits.step}: a batch of {len(call.parts):,} items failed as a "
-                    "whole, and each such batch is one bad record. Its bad items are not searched "
-                    "for with calls_max, or if the service seems to be down",
+                    f"whole, and each such batch is one bad record. {advice}",
                     subject="a whole batch",
                 )
             self._extra_failed += call.length - 1

@@ -155,7 +155,7 @@ class Dispatcher(CallRunner):
             return True
         if call.error is None:
             self._search.failed_probes = 0
-        elif self._search.can_blame_item(call.raised):
+        elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
             # Under calls_max, a search could use up the calls that later batches need.
             if self._rules.allowance.total is None:
                 for some in self._search.choose_calls(call):

@@ -39,6 +39,7 @@ class ManagedFunction:
     Args:
         spreads: whether each record is a tuple of the function's arguments.
         per_item: whether each record is a batch, with one result for each of its items.
+        fails_whole: whether such a batch is skipped as a whole if one of its items is bad.
         has_version: whether its step has a version.
         dedupes: whether equal items are meant to share an answer.
         seeder: seeds the calls, if the job has a seed.
@@ -54,6 +55,7 @@ class ManagedFunction:
         *,
         spreads: bool = False,
         per_item: bool = False,
+        fails_whole: bool = False,
         has_version: bool = False,
         dedupes: bool = False,
         seeder: Seeder | None = None,
@@ -65,6 +67,7 @@ class ManagedFunction:
         self.retry = retry
         self.spreads = spreads
         self.per_item = per_item
+        self.fails_whole = fails_whole
         self.has_version = has_version
         self.dedupes = dedupes
         self.seeder = seeder

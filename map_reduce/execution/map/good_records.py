@@ -207,8 +207,10 @@ class GoodRecords:
             try:
                 items += islice(stream, length)
                 if len(items) < count + length:
-                    is_bad = run.bad_items and not self._keeps_good_items(run)
-                    return self._fail(cursor, run, run.bad_items[0]) if is_bad else None
+                    if not (skipper and run.bad_items) or run.start < 0:
+                        return None
+                    is_kept = skipper.keeps(items[run.start :])
+                    return None if is_kept else self._fail(cursor, run, run.bad_items[0])
                 length = choose_length(items[count:], start_s)
                 is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
                 if not (is_full and bad_records.can_repeat):
@@ -230,19 +232,6 @@ class GoodRecords:
             if rehearses:
                 yield from self._repeat(cursor, run.current, rehearses=False, has_failed=False)
                 return None
-
-    def _keeps_good_items(self, run: _Run) -> bool:
-        """Whether something remains of the current record, which has bad items."""
-        skipper = self._steps.skipper
-        assert skipper is not None
-        if run.start < 0:
-            return True
-        if not (good := run.items[run.start :]):
-            return False
-        if skipper.accepts(good):
-            return True
-        skipper.warn_of_whole_record()
-        return False
 
     def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure:
         """Discard the items and the counts of the current record, and return its failure."""

@@ -33,12 +33,7 @@ from map_reduce.execution.record_steps import (
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
-from map_reduce.execution.step_failures import (
-    BorderLabel,
-    CheckedBorderLabel,
-    StepFailure,
-    StepLabel,
-)
+from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.readers.columns.cells import FigureFields
 from map_reduce.util import text_traps
@@ -181,6 +176,7 @@ class _StageProgram:
                 call.function,
                 call.policy.retry,
                 per_item=call.policy.per_item,
+                fails_whole=isinstance(call.label, BorderLabel) and call.label.rule == "closed",
                 has_version=call.policy.version is not None,
                 dedupes=call.policy.dedupe,
                 seeder=seeder,
@@ -241,7 +237,7 @@ class _StageProgram:
             case plan.CollectGroups(operations=()):
                 return LoadedFunctions(mapper, lambda key, values: values, None)
             case plan.CollectGroups():
-                skipper = _new_skipper(output.operations, output)
+                skipper = self._new_skipper(output.operations)
                 steps = self._fuse(output.operations, fusion.AS_VALUES, task, skipper=skipper)
                 one = _watched(fusion.transform(tuple, output.label, steps), task).one
                 functions = LoadedFunctions(
@@ -333,6 +329,21 @@ class _StageProgram:
         side_table: BroadcastJoin = running_as(operation.label, lambda: self._once(stage, load))()
         return side_table
 
+    def _new_skipper(self, operations: tuple[plan.ItemOperation, ...]) -> ItemSkipper | None:
+        if (border := plan.find_border(operations)) is None:
+            return None
+        if border.rule != "checked":
+            return ItemSkipper(border)
+        from map_reduce.execution.pipeline.item_checks import can_encode, give_plain_totals
+
+        output = self._stage.output
+        if isinstance(output, plan.ReduceGroups | plan.CountGroups):
+            reducer = output.reduce if isinstance(output, plan.ReduceGroups) else reducers.sum
+            return ItemSkipper(border, partial(give_plain_totals, reducer))
+        saving = self._stages[-1].output
+        assert isinstance(saving, plan.WriteFiles)
+        return ItemSkipper(border, partial(can_encode, _make_encoder(saving)))
+
     def _can_multiply(self, operations: tuple[plan.ItemOperation, ...], task: StageTask) -> bool:
         """Whether several items can reach the border after these operations together. If not, a
         bad item has no others to take along, and the border would only cost time."""
@@ -412,9 +423,9 @@ class _StageProgram:
         if batched:
             chains["batched"] = self._fuse(batched, end, task, batchers=batchers)
             end = fusion.leading_to(chains["batched"])
-        skipper = _new_skipper(head, self._stage.output)
+        skipper = self._new_skipper(head)
         if self._managed is not None and self._managed.per_item:
-            skipper = of_items = ItemSkipper()
+            skipper = of_items = skipper or ItemSkipper()
             self._managed.skip_item = lambda batch, error: of_items.skip(
                 StepFailure(head[0].label, batch, error), 0
             )
@@ -584,18 +595,6 @@ def _makes_batches(operation: plan.ItemOperation) -> bool:
 
 def _expands(operations: tuple[plan.ItemOperation, ...]) -> bool:
     return any(isinstance(operation, _EXPANDING) for operation in operations)
-
-
-def _new_skipper(
-    operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
-) -> ItemSkipper | None:
-    border = plan.find_border(operations)
-    if not isinstance(border, CheckedBorderLabel):
-        return None if border is None else ItemSkipper(border)
-    from map_reduce.execution.pipeline.separate_items import can_reduce
-
-    assert isinstance(output, plan.ReduceGroups)
-    return ItemSkipper(border, partial(can_reduce, output.reduce))
 
 
 def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:

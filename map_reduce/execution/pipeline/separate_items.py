@@ -7,7 +7,7 @@ only the later steps begin again, with the next item. The plan and its cache key
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from traceback import clear_frames
 from typing import Any
@@ -17,7 +17,6 @@ from map_reduce.execution.map.holding import HoldingLimit
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, ItemChain, choose_length
 from map_reduce.execution.record_steps import ItemSkipper, count_other_items
 from map_reduce.execution.step_failures import StepFailure
-from map_reduce.util.user_warnings import no_warnings
 
 
 def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
@@ -29,27 +28,10 @@ def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
     border = _Border(rest, skipper)
 
     def many(items: Iterable[Any]) -> Iterator[Any]:
-        must_wait = skipper.check or (expands and not skipper.is_closed)
+        must_wait = skipper.check or (expands and skipper.rule != "closed")
         return border.hold_results(items) if must_wait else border.stream_results(items)
 
     return rest._replace(many=many)
-
-
-def can_reduce(reducer: Callable[[Any, Any], Any], pairs: list[Any]) -> bool:
-    """Whether a ready-made reducer accepts the values of these pairs."""
-    groups: dict[Any, list[Any]] = {}
-    try:
-        for key, value in pairs:
-            groups.setdefault(key, []).append(value)
-    except (TypeError, ValueError):
-        return True  # the shuffle finds an unusable pair, and the next attempt skips it alone
-    try:
-        with no_warnings():  # these values are only some of their key's
-            for key, values in groups.items():
-                reducer(key, values)
-    except Exception:  # noqa: BLE001  a class's own + or < can raise anything
-        return False
-    return True
 
 
 class _Border:

@@ -163,7 +163,7 @@ class SkippingReduce:
         rest = iter(self._function(key, values))
         first = [*islice(rest, FLATTENED_AT_A_TIME if self._streams else None)]
         has_returned = True
-        if self._bad_items and not first:
+        if self._bad_items and not skipper.keeps([(key, item) for item in first]):
             raise self._bad_items[0]
         return chain(first, rest)
 

@@ -54,3 +54,6 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     print("dropped and multiplied", doubled.map(lambda n: 1 / (n - 1)).collect())
     values = halves.map(lambda n: ("total", "n/a" if n == 1 else n))
     print("in a reducer", values.reduce_by_key(reducers.sum).collect())
+    texts = server.read(["x", "0", "1", "2"], options=Options(on_bad_record="skip:1"))
+    parsed = texts.map_batches(lambda some: [*map(int, some)], size=2, per_item=True, concurrency=1)
+    print("after a batch", parsed.map(lambda n: 1 / n).collect())
