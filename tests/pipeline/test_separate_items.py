@@ -247,6 +247,15 @@ def test_a_total_that_a_later_step_cannot_use_is_not_made(read):
         assert firsts.count_by("value").collect() == [(5, 2)]
 
 
+def test_a_total_that_cannot_name_its_folder_is_not_made(read, tmp_path):
+    numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
+    rows = numbers.map(lambda n: {"key": 1.5 if n == 1 else "a", "n": n})
+    totals = rows.aggregate("key", total=("n", reducers.sum))
+    with whole_rows():
+        totals.save(tmp_path / "totals", format="csv", partition_by="key")
+    assert [path.name for path in tmp_path.glob("totals/key=*")] == ["key=a"]
+
+
 def in_batches(read, step=check, rule="skip:1", dedupe=False, **options):
     numbers = read([1, 4, 10, 0, 2], options=Options(on_bad_record=rule, **options))
     return numbers.map_batches(

@@ -128,6 +128,8 @@ def _can_reject(part: _Part) -> bool:
 
 def _takes_totals(part: _Part) -> bool:
     """Whether it treats all plain totals alike (``item_checks.py``), as it only names columns."""
+    if isinstance(part, plan.WritePartitions):
+        return False  # not every plain value can name a folder
     if isinstance(part, plan.StageOutput):
         return isinstance(part, plan.WriteFiles | plan.CountGroups)
     return not _has_user_function(astuple(part))
