@@ -412,9 +412,7 @@ class _Attempt:
         if (bad_records := self._bad_records) is None:
             return cached_attempt.MappedPiece(mapped)
         is_storable = bad_records.is_storable and not bad_records.doubts.has_bad_file
-        return cached_attempt.MappedPiece(
-            mapped, bad_records.settled, is_storable, bad_records.border_rule
-        )
+        return cached_attempt.MappedPiece(mapped, bad_records.settled, is_storable)
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
         """Run the work. Start over with more caution if a bad record has been found too late."""

@@ -95,7 +95,6 @@ class BadRecordFilter:
     Attributes:
         settled: the tally as it was before the last such record, without counters.
         is_storable: False if such a record was found after later ones had been mapped.
-        border_rule: that of a border after which an item has failed; empty if none has.
         is_looking_back: whether records are searched that were mapped before.
     """
 
@@ -135,11 +134,11 @@ class BadRecordFilter:
         """Forget what was skipped, since the records are mapped again."""
         self.settled: Tally | None = None
         self.is_storable = True
-        self.border_rule = ""
         self._skipped = {"map": 0, "reduce": 0}
         self._unconfirmed = 0  # of those; they do not count against the limit yet
         self._further_items = 0  # of those; they never count against it
         self._items_lost = 0
+        self._separated = 0
         self._unread_bytes = 0
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
@@ -178,7 +177,9 @@ class BadRecordFilter:
         is_further = isinstance(reason, UserCodeFailure) and reason.is_further_item
         self._skipped["map" if is_further else phase] += 1
         self._further_items += is_further
-        self._items_lost += reason.items_lost if isinstance(reason, UserCodeFailure) else 0
+        if isinstance(reason, UserCodeFailure):
+            self._items_lost += reason.items_lost
+            self._separated += reason.is_separated
         if type(given.value) is UnreadableInput:
             self._unread_bytes += given.value.size_bytes
         kind = shortened(self._file.add(phase, bad, given, reason))
@@ -270,5 +271,6 @@ class BadRecordFilter:
             left_out=tuple(self._positions),
             items_lost=self._items_lost,
             further_items=self._further_items,
+            separated=self._separated,
             unread_bytes=self._unread_bytes,
         )

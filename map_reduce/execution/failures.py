@@ -109,6 +109,7 @@ class UserCodeFailure(Exception):
         self.items: tuple[Any, ...] = ()  # the item that this step got, if that is known
         self.items_lost = 0  # how many other items were made from the record, at least
         self.is_further_item = False  # another item of its record or key was skipped before it
+        self.is_separated = False  # the good items of its record or key have gone on
         self.is_final = False  # the function was called for the record as often as the job wants
 
     def name_step(self, step: StepLabel | None) -> None:

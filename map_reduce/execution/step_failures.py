@@ -31,7 +31,7 @@ BorderRule = Literal["open", "requested", "checked", "closed"]
 """What becomes of the other items of a bad item's record or key.
 
 - open: they stay.
-- requested: they stay, even if 0.6.0 has cached a result without them.
+- requested: they stay, even if the cache has a result without them.
 - checked: they stay if they pass a check (``pipeline/item_checks.py``).
 - closed: they are skipped too, with a warning.
 """
@@ -41,7 +41,7 @@ class BorderLabel(StepLabel):
     """The label of an operation whose results can be skipped alone: a broadcast join, a call with
     ``per_item``, or the last one before a ``rebalance()`` that stores nothing.
 
-    Cache keys have no labels, so an entry notes the ``rule`` if that has decided what it holds.
+    Cache keys have no labels, so an entry notes the ``rule`` under which it was made.
     """
 
     rule: BorderRule = "open"

@@ -186,6 +186,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     ``records_kept``: the sum of the good fractions of batches that have bad items.
     ``defaults``: how many of the skipped records have kept their places, because of ``default=``.
     ``extra_failed``: a batch that fails as a whole is one bad record; these are its other items.
+    ``separated``: the bad items that were skipped alone, while others of their record went on.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -210,6 +211,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     records_kept: float = 0.0
     defaults: int = 0
     extra_failed: int = 0
+    separated: int = 0
 
     def without_frames(self) -> "Tally":
         """Return the tally for the cache, which stores none of the user's code."""

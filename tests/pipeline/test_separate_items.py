@@ -1,6 +1,7 @@
 """After a join or a ``rebalance()``, a bad item costs only itself, if the limit allows that."""
 
 import threading
+import uuid
 
 import pytest
 
@@ -297,6 +298,18 @@ def test_the_cache_gives_no_answer_of_another_rule(read, make):
     for separate_items in False, True, False:
         numbers = make(read, [0, 1, 2, 4], cache=True, separate_items=separate_items).map(check)
         assert numbers.sort().collect() == ([0, 1, 2] if separate_items else [0, 2])
+
+
+@pytest.mark.parametrize("make", [joined, grouped])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_later_step_repeats_no_call_if_the_bad_item_has_no_others(read, make, order):
+    numbers = make(read, [0, 2, 3, 4], rule="skip:1", cache=True).map(check)
+    stamps = numbers.map(lambda number: uuid.uuid4().int)
+    if make is joined:
+        stamps = stamps.sort()
+    first, second = (sorted(one.collect()) for one in [stamps, stamps.sort().map(abs)][::order])
+    assert len(first) == 3
+    assert first == second
 
 
 def test_the_option_is_true_false_or_none():

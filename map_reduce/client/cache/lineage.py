@@ -57,10 +57,10 @@ class Lineage:
         self.stages: dict[int, CachedStage] = {}
         for number in range(1, len(codes)):
             key, stored = self._find(number, store)
-            places = self._list_places(number)
+            place = self._place(number)
             if number in lost:
                 stored = None
-            if stored is not None and stored.tally.skipped and stored.place not in places:
+            if stored is not None and stored.tally.skipped and not _has_same_skips(stored, place):
                 stored = None
             if stored is not None and stored.tally.records_skipped and self._planned[number].call:
                 stored = None  # calls that have failed are made again
@@ -69,7 +69,7 @@ class Lineage:
                 number,
                 key,
                 os.urandom(16).hex() if stored is None else stored.edition,
-                places[0],
+                place,
                 self._keeps_output(number),
                 tuple(stamp for content in contents for stamp in content.stamps),
                 stored,
@@ -162,16 +162,10 @@ class Lineage:
         stage = self._planned[number]
         numbers = (operation.label.number for operation in stage.operations)
         rule = "fail" if self._skip is None else repr(self._skip.share)
-        return derive_key(rule, stage.output.label.number, *numbers)
-
-    def _list_places(self, number: int) -> list[str]:
-        """Return the place of a stage, and that of 0.6.0 if its output can serve too. The rules of
-        borders decide what is skipped with a bad item, and that release has none."""
-        place = self._place(number)
-        labels = (operation.label for operation in self._planned[number].operations)
-        rules = [label.rule for label in labels if isinstance(label, BorderLabel)]
-        own = derive_key(place, *rules) if rules else place
-        return [own] if "requested" in rules else [own, place]
+        key = derive_key(rule, stage.output.label.number, *numbers)
+        labels = (operation.label for operation in stage.operations)
+        border_rules = [label.rule for label in labels if isinstance(label, BorderLabel)]
+        return " ".join([key, *border_rules])
 
     def _may_be_broadcast(self, number: int) -> bool:
         feeds = (feed for stage in self._planned.values() for feed in stage.feeds)
@@ -188,3 +182,12 @@ class Lineage:
         ]
         shuffles = isinstance(self._planned[number].output, plan.Shuffle)
         return shuffles or len(readers) != 1 or readers[0].is_cached
+
+
+def _has_same_skips(stored: StoredStage, place: str) -> bool:
+    """Whether the bad records of a stored stage can stand for those of a stage with this place."""
+    key, *border_rules = place.split()
+    if stored.tally.separated or "requested" in border_rules:
+        return stored.place == place
+    # It is what 0.6.0 stores and reuses whatever steps follow.
+    return stored.place.partition(" ")[0] == key

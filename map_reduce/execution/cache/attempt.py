@@ -66,13 +66,11 @@ class MappedPiece(NamedTuple):
         settled: the tally without the last record, if that was skipped for a reason that can pass,
             such as a lost connection. A later run tries that record again.
         is_storable: False if a file or an earlier record was skipped for such a reason.
-        border_rule: as in ``OutputSummary``.
     """
 
     output: MapOutput
     settled: Tally | None = None
     is_storable: bool = True
-    border_rule: str = ""
 
 
 class PieceMapper(Protocol):
@@ -199,9 +197,10 @@ class CachedAttempt:
         if self._work.again and name.combiner == ADDED_UP:
             return False
         rule = self._functions.border_rule
-        if summary.border_rule is None:
-            return not (name.has_skipped and rule == "requested")
-        return summary.border_rule in ("", rule)
+        if not name.has_skipped or summary.border_rule == rule:
+            return True
+        # Without separated items, it is what 0.6.0 stores and reuses whatever steps follow.
+        return not summary.tally.separated and rule != "requested"
 
     def _map_gap(self, first: int, last: int | None) -> None:
         """Map those of the records first … last - 1 that are, and stay, this attempt's."""
@@ -268,7 +267,11 @@ class CachedAttempt:
         sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
         summary = OutputSummary(
-            *sizes, tally.without_frames(), self._cache.tokens, bad_bytes, piece.border_rule
+            *sizes,
+            tally.without_frames(),
+            self._cache.tokens,
+            bad_bytes,
+            self._functions.border_rule,
         )
         append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)
@@ -303,4 +306,5 @@ def _add_tallies(tallies: list[Tally]) -> Tally:
         items_lost=sum(tally.items_lost for tally in tallies),
         unread_bytes=sum(tally.unread_bytes for tally in tallies),
         further_items=sum(tally.further_items for tally in tallies),
+        separated=sum(tally.separated for tally in tallies),
     )

@@ -39,8 +39,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
         partitions: 0 if every reader has to partition the keys again.
         tokens: those by which the output's pickles refer to the script's classes and markers.
         bad_bytes: the size of the records that were skipped.
-        border_rule: that of a ``BorderLabel``, if it has decided what was skipped; else "".
-            It is None in the entries of releases, which skip whole rows.
+        border_rule: that of the ``BorderLabel`` among its steps, if there is one.
     """
 
     size_bytes: int
@@ -50,7 +49,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
     tally: Tally
     tokens: ObjectTokens
     bad_bytes: int = 0
-    border_rule: str | None = None
+    border_rule: str = ""
 
 
 def append_summary(path: Path, summary: OutputSummary) -> None:

@@ -260,7 +260,6 @@ class GoodRecords:
         failure.items_lost = items_lost
         if self._needs_repeat(cursor, run, failure):
             return False
-        self._bad_records.border_rule = skipper.rule
         return add_bad_item(skipper, run.bad_items, failure)
 
     def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
@@ -294,6 +293,7 @@ class GoodRecords:
 
     def _note_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
         for failure in run.bad_items:
+            failure.is_separated = True
             # The cache leaves out a record whose error can pass, but its good items have gone on.
             self._bad_records.is_storable &= failure.fault is Fault.RECORD
             self._note(cursor, failure, is_repeated)

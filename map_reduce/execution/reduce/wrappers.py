@@ -139,6 +139,7 @@ class SkippingReduce:
 
     def _report_items(self, key: Any, values: list[Any]) -> None:
         for failure in self._bad_items:
+            failure.is_separated = True
             # A copy of the group for each of its items would take quadratic room.
             given = TaskInput(key, None) if failure.is_further_item else _task_input(key, values)
             self._bad_records.failed("reduce", key_position(key), failure, given)

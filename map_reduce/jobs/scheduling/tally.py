@@ -63,6 +63,7 @@ class JobTally:
         self._defaults = 0  # only whole stages have any
         self._uncertain = 0
         self._items_lost = 0
+        self._separated = 0
         self._extra_failed = 0
         self._errors: Counter[str] = Counter()
         self._total_loss = ""
@@ -113,6 +114,7 @@ class JobTally:
         self._defaults += tally.defaults
         self._uncertain += tally.uncertain
         self._items_lost += tally.items_lost
+        self._separated += tally.separated
         self._extra_failed += tally.extra_failed
         self._errors.update(dict(tally.errors))
         self._total_loss = self._total_loss or tally.total_loss
@@ -168,6 +170,7 @@ class JobTally:
         self.unread_bytes -= tally.unread_bytes
         self._uncertain -= tally.uncertain
         self._items_lost -= tally.items_lost
+        self._separated -= tally.separated
         self._extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
@@ -203,6 +206,7 @@ class JobTally:
             steps=() if self._steps is None else self._steps.shown(),
             items_lost=self._items_lost,
             further_items=self.further_items,
+            separated=self._separated,
             unread_share=self._unread_share,
             has_printed=self._has_printed,
             defaults=self._defaults,
