@@ -20,7 +20,7 @@ from map_reduce.execution.reduce.formatting import FormattingReduce, unwrap_redu
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.execution.shuffle.serialization import load
-from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
 from map_reduce.pickling.cloudpickle_internals import find_lasting_classes
@@ -60,7 +60,7 @@ class LoadedFunctions(NamedTuple):
         unread: columns that the rows for ``map`` can lack, unless a bad one has to be shown.
         has_steps: whether a reduce that flattens runs functions of the user.
         skipper: that of the borders among these functions, if there are any.
-        border_rule: that of the borders among the steps of ``map``, if there are any.
+        border: the first one among the steps of ``map``, if there are any.
         batch_records: how many records fill the first batch of ``map``; 1 if that is unknown.
         has_batches: whether ``map`` calls a function of the user with batches.
         shows_borders: whether results can depend on where map tasks end, as a job's parts do.
@@ -86,7 +86,7 @@ class LoadedFunctions(NamedTuple):
     unread: tuple[str, ...] = ()
     has_steps: bool = False
     skipper: ItemSkipper | None = None
-    border_rule: str = ""
+    border: BorderLabel | None = None
     batch_records: int = 1
     has_batches: bool = False
     shows_borders: bool = True

@@ -27,11 +27,10 @@ class StepLabel(NamedTuple):
     follows_batch: bool = False
 
 
-BorderRule = Literal["open", "requested", "checked", "closed"]
+BorderRule = Literal["open", "checked", "closed"]
 """What becomes of the other items of a bad item's record or key.
 
 - open: they stay.
-- requested: they stay, even if the cache has a result without them.
 - checked: they stay if they pass a check (``pipeline/item_checks.py``).
 - closed: they are skipped too, with a warning.
 """
@@ -41,16 +40,27 @@ class BorderLabel(StepLabel):
     """The label of an operation whose results can be skipped alone: a broadcast join, a call with
     ``per_item``, or the last one before a ``rebalance()`` that stores nothing.
 
-    Cache keys have no labels, so an entry notes the ``rule`` under which it was made.
+    Attributes:
+        is_requested: whether the user has chosen the rule, with ``separate_items``.
     """
 
     rule: BorderRule = "open"
+    is_requested = False
 
     @classmethod
-    def with_rule(cls, label: StepLabel, rule: BorderRule) -> BorderLabel:
+    def with_rule(cls, label: StepLabel, rule: BorderRule, is_requested: bool) -> BorderLabel:
         border = cls(*label)
         border.rule = rule
+        border.is_requested = is_requested
         return border
+
+    def can_reuse(self, *, has_all_good_items: bool, has_separated_items: bool) -> bool:
+        """Whether a cached output with bad records can serve a run with this border."""
+        # The default rule follows the later steps and the limit, and a change of these must not
+        # repeat calls that are paid for.
+        if not self.is_requested:
+            return True
+        return has_all_good_items if self.rule == "open" else not has_separated_items
 
 
 class StepFailure(Exception):

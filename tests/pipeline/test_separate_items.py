@@ -312,6 +312,63 @@ def test_a_later_step_repeats_no_call_if_the_bad_item_has_no_others(read, make, 
     assert first == second
 
 
+def save_lines(items, folder):
+    items.save(folder / "out.jsonl", single_file=True, mode="overwrite")
+    return [int(line) for line in (folder / "out.jsonl").read_text().split()]
+
+
+ENDINGS = {
+    "save": save_lines,
+    "step": lambda items, _: items.sort().map(abs).collect(),
+    "persist": lambda items, _: items.persist().collect(),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("make", [joined, grouped])
+def test_a_later_step_reuses_the_good_items_of_a_bad_row(read, make, ending, calls, tmp_path):
+    numbers = make(read, [0, 1, 2, 4, 10], rule="skip:1", cache=True)
+    checked = numbers.map(calls.noting("check", check))
+    if make is joined:
+        checked = checked.sort()
+    for _ in range(2):
+        assert sorted(checked.collect()) == [0, 1, 2, 10]
+        assert sorted(ENDINGS[ending](checked, tmp_path)) == [0, 1, 2, 10]
+    assert calls.count("check") == 5
+
+
+def test_a_new_limit_repeats_no_call(read, calls):
+    noted = calls.noting("check", check)
+    for rule in "skip", "skip:1":
+        numbers = joined(read, [0, 1, 2, 4, 10], rule=rule, cache=True)
+        assert numbers.map(noted).sort().map(abs).collect() == [0, 1, 2, 10]
+    assert calls.count("check") == 5
+
+
+def test_an_error_says_how_to_skip_cached_items_that_exceed_the_limit(read, calls):
+    noted = calls.noting("check", check)
+
+    def sort(**options):
+        return joined(read, [0, 1, 2, 4], rule="skip:1", cache=True, **options).map(noted).sort()
+
+    assert sort().collect() == [0, 1, 2]
+    with pytest.raises(BadRecordsError, match="separate_items=False"):
+        sort().map(check_later).collect()
+    assert calls.count("check") == 4
+    assert sort(separate_items=False).map(check_later).collect() == [0, 2]
+
+
+def test_a_request_is_not_served_by_a_stage_that_has_reused_whole_rows(read, calls):
+    noted = calls.noting("check", check)
+
+    def sort(rule, **options):
+        return joined(read, [0, 1, 2, 4], rule=rule, cache=True, **options).map(noted).sort()
+
+    assert sort("skip:1").map(abs).collect() == [0, 2]
+    assert sort("skip").collect() == [0, 2]
+    assert sort("skip", separate_items=True).collect() == [0, 1, 2]
+
+
 def test_the_option_is_true_false_or_none():
     with pytest.raises(ConfigError, match="separate_items must be True, False or None"):
         Options(separate_items="yes")

@@ -18,12 +18,14 @@ from map_reduce.client.cache.code import StageCode
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.step_failures import BorderLabel
 from map_reduce.job import Skip
 from map_reduce.messages import CachedStage, Split, StageInput, StoredStage, derive_key
 
 _UNKNOWN = "0" * 32
 """The key of a stage that cannot be recognised."""
+
+_COMPLETE = " complete"
+"""Ends the place of a stage that has kept all good items, because of ``separate_items=True``."""
 
 
 class SourceSplits(NamedTuple):
@@ -57,10 +59,13 @@ class Lineage:
         self.stages: dict[int, CachedStage] = {}
         for number in range(1, len(codes)):
             key, stored = self._find(number, store)
-            place = self._place(number)
             if number in lost:
                 stored = None
-            if stored is not None and stored.tally.skipped and not _has_same_skips(stored, place):
+            if (
+                stored is not None
+                and stored.tally.skipped
+                and not self._accepts_skips(number, stored)
+            ):
                 stored = None
             if stored is not None and stored.tally.records_skipped and self._planned[number].call:
                 stored = None  # calls that have failed are made again
@@ -69,7 +74,7 @@ class Lineage:
                 number,
                 key,
                 os.urandom(16).hex() if stored is None else stored.edition,
-                place,
+                self._place(number),
                 self._keeps_output(number),
                 tuple(stamp for content in contents for stamp in content.stamps),
                 stored,
@@ -163,9 +168,21 @@ class Lineage:
         numbers = (operation.label.number for operation in stage.operations)
         rule = "fail" if self._skip is None else repr(self._skip.share)
         key = derive_key(rule, stage.output.label.number, *numbers)
-        labels = (operation.label for operation in stage.operations)
-        border_rules = [label.rule for label in labels if isinstance(label, BorderLabel)]
-        return " ".join([key, *border_rules])
+        # An open border alone is not enough for the mark: by default, the stage can have reused
+        # entries that lack good items.
+        border = plan.find_border(stage.operations)
+        is_complete = border is not None and border.is_requested and border.rule == "open"
+        return key + _COMPLETE if is_complete else key
+
+    def _accepts_skips(self, number: int, stored: StoredStage) -> bool:
+        """Whether the bad records of a stored stage can stand for those of this run."""
+        if stored.place.removesuffix(_COMPLETE) != self._place(number).removesuffix(_COMPLETE):
+            return False
+        border = plan.find_border(self._planned[number].operations)
+        return border is None or border.can_reuse(
+            has_all_good_items=stored.place.endswith(_COMPLETE),
+            has_separated_items=stored.tally.separated > 0,
+        )
 
     def _may_be_broadcast(self, number: int) -> bool:
         feeds = (feed for stage in self._planned.values() for feed in stage.feeds)
@@ -182,12 +199,3 @@ class Lineage:
         ]
         shuffles = isinstance(self._planned[number].output, plan.Shuffle)
         return shuffles or len(readers) != 1 or readers[0].is_cached
-
-
-def _has_same_skips(stored: StoredStage, place: str) -> bool:
-    """Whether the bad records of a stored stage can stand for those of a stage with this place."""
-    key, *border_rules = place.split()
-    if stored.tally.separated or "requested" in border_rules:
-        return stored.place == place
-    # It is what 0.6.0 stores and reuses whatever steps follow.
-    return stored.place.partition(" ")[0] == key

@@ -69,9 +69,10 @@ _NO_VALUE: Any = _NoValue()
 class Actions(Generic[T_co]):
     """The base of :class:`Pipeline`: its last step, and the methods that run it."""
 
-    __slots__ = ("_last_run", "_options", "_runner", "_step")
+    __slots__ = ("_is_earlier_job", "_last_run", "_options", "_runner", "_step")
 
     def __init__(self, runner: PipelineRunner, step: steps.Step, options: Options) -> None:
+        self._is_earlier_job = False  # whether it runs the steps before a persist or a limit
         self._runner = runner
         self._step = step
         self._options = options
@@ -502,10 +503,8 @@ class Actions(Generic[T_co]):
         finished: list[EarlierJob] = []
 
         def get_items(step: steps.LimitStep | steps.PersistStep) -> Any:
-            from map_reduce.client.pipeline.borders import for_earlier_job
-
-            options = for_earlier_job(self._options)
-            before: Actions[Any] = Actions(self._runner, step.inputs[0], options)
+            before: Actions[Any] = Actions(self._runner, step.inputs[0], self._options)
+            before._is_earlier_job = True
             if isinstance(step, steps.LimitStep):
                 return before._take(step.count, finished) if runs else None
             if not runs:
@@ -522,6 +521,7 @@ class Actions(Generic[T_co]):
             get_items=get_items,
             runs=runs,
             persists=persists,
+            is_earlier_job=self._is_earlier_job,
         )
         return planned._replace(earlier_jobs=tuple(finished))
 
@@ -573,7 +573,9 @@ class Actions(Generic[T_co]):
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
         with one_run():
             rows = as_rows(last, key, self._runner.open_source)
-            planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
+            unsorted: Actions[Any] = Actions(self._runner, rows, self._options)
+            unsorted._is_earlier_job = self._is_earlier_job
+            planned = unsorted._plan(action, output, keys)
             handle = self._start(planned._replace(is_for_script=True))
             if isinstance(action, steps.SortStep):  # a preview of sorted items
                 handle._hide_summary()

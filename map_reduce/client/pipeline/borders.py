@@ -26,9 +26,16 @@ _TOTALS = (plan.ReduceGroups, plan.CountGroups)
 _INFALLIBLE_FUNCTIONS = (plan.drop_key, plan.drop_contents, place_by_key, without_place)
 
 
-def mark_borders(pipeline: plan.PipelinePlan, options: Options) -> plan.PipelinePlan:
-    """Return the plan, in which the label of each border says how it treats a bad item."""
-    fixed = _find_fixed_rule(options)
+def mark_borders(
+    pipeline: plan.PipelinePlan, options: Options, is_earlier_job: bool
+) -> plan.PipelinePlan:
+    """Return the plan, in which the label of each border says how it treats a bad item.
+
+    Args:
+        is_earlier_job: whether the plan ends at a ``persist`` or a ``limit``.
+    """
+    fixed = _find_fixed_rule(options, is_earlier_job)
+    is_requested = options.separate_items is not None
 
     def mark(operations: _Operations, number: int, *, in_reduce: bool) -> _Operations:
         if not any(map(_is_border, operations)):
@@ -38,7 +45,9 @@ def mark_borders(pipeline: plan.PipelinePlan, options: Options) -> plan.Pipeline
         if rule == "checked" and any(isinstance(one, plan.MapBatches) for one in operations):
             rule = "closed"
         return tuple(
-            replace(one, label=BorderLabel.with_rule(one.label, rule)) if _is_border(one) else one
+            replace(one, label=BorderLabel.with_rule(one.label, rule, is_requested))
+            if _is_border(one)
+            else one
             for one in operations
         )
 
@@ -55,17 +64,14 @@ def mark_borders(pipeline: plan.PipelinePlan, options: Options) -> plan.Pipeline
     return plan.PipelinePlan(tuple(stages))
 
 
-def for_earlier_job(options: Options) -> Options:
-    """Return the options for the steps before a ``persist`` or a ``limit``. Their plan does not
-    show the steps that follow."""
-    return options if _find_fixed_rule(options) else replace(options, separate_items=False)
-
-
-def _find_fixed_rule(options: Options) -> BorderRule | None:
-    """Return the rule for all borders, or None if it depends on the later steps."""
+def _find_fixed_rule(options: Options, is_earlier_job: bool) -> BorderRule | None:
+    """Return the rule for all borders, or None if it depends on the plan's later steps."""
     if options.separate_items is not None:
-        return "requested" if options.separate_items else "closed"
-    return "open" if options.skip is None or options.skip.share == 1 else None
+        return "open" if options.separate_items else "closed"
+    if options.skip is None or options.skip.share == 1:
+        return "open"
+    # The plan of an earlier job does not show the steps that follow it.
+    return "closed" if is_earlier_job else None
 
 
 def _is_border(operation: plan.ItemOperation) -> bool:

@@ -48,6 +48,7 @@ def compile_plan(
     get_items: Callable[[Any], Any],
     runs: bool = True,
     persists: bool = False,
+    is_earlier_job: bool = False,
 ) -> Planned:
     """Plan the job of an action, which does ``operations`` and ``output`` with the items of a step.
 
@@ -88,6 +89,7 @@ def compile_plan(
         get_items: see :func:`~map_reduce.client.pipeline.earlier_runs.with_earlier_runs`.
         runs: false if the plan is only shown.
         persists: whether the action is a ``persist``.
+        is_earlier_job: whether it is a ``persist`` or a ``limit``, which other steps follow.
     """
     last = with_frame_types(last)
     if has_limit_or_persist(last):
@@ -97,7 +99,7 @@ def compile_plan(
     if runs:
         warn_of_changed_variables(last)
     # make(reason) returns the stable plan, and make("") the tuned one.
-    make = partial(_run_passes, last, action, output, operations, runner, options)
+    make = partial(_run_passes, last, action, output, operations, runner, options, is_earlier_job)
     if not options.cache:
         return make("")
     if reason := _explain_stable_options(options):
@@ -138,6 +140,7 @@ def _run_passes(
     operations: tuple[plan.ItemOperation, ...],
     runner: PipelineRunner,
     options: Options,
+    is_earlier_job: bool,
     stable_for: str,
 ) -> Planned:
     """Run the passes from pruning on. ``stable_for`` is the reason for a stable plan, or ""."""
@@ -187,7 +190,7 @@ def _run_passes(
     if skips:
         from map_reduce.client.pipeline.borders import mark_borders
 
-        stages = mark_borders(stages, options)
+        stages = mark_borders(stages, options, is_earlier_job)
     if is_cached:
         stages = with_stored_groups(stages)
     if len(stages.stages) > 1 and not whole_for:

@@ -196,11 +196,13 @@ class CachedAttempt:
         """Whether an entry has the output that this attempt would make."""
         if self._work.again and name.combiner == ADDED_UP:
             return False
-        rule = self._functions.border_rule
-        if not name.has_skipped or summary.border_rule == rule:
+        border = self._functions.border
+        if border is None or not name.has_skipped:
             return True
-        # Without separated items, it is what 0.6.0 stores and reuses whatever steps follow.
-        return not summary.tally.separated and rule != "requested"
+        return border.can_reuse(
+            has_all_good_items=summary.border_rule == "open",
+            has_separated_items=summary.tally.separated > 0,
+        )
 
     def _map_gap(self, first: int, last: int | None) -> None:
         """Map those of the records first … last - 1 that are, and stay, this attempt's."""
@@ -266,12 +268,13 @@ class CachedAttempt:
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
         sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
+        border = self._functions.border
         summary = OutputSummary(
             *sizes,
             tally.without_frames(),
             self._cache.tokens,
             bad_bytes,
-            self._functions.border_rule,
+            "" if border is None else border.rule,
         )
         append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)

@@ -9,7 +9,7 @@ and of their fields are a format, and a new field needs a default.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -276,7 +276,7 @@ class ResultRule(PlanFunction, frozen=True):
         return self(record, self.default())
 
 
-def find_border(operations: tuple[ItemOperation, ...]) -> BorderLabel | None:
+def find_border(operations: Iterable[ItemOperation]) -> BorderLabel | None:
     """Return the label of the first operation that is a border for bad items."""
     return next((one.label for one in operations if isinstance(one.label, BorderLabel)), None)
 

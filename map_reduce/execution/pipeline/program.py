@@ -207,10 +207,11 @@ class _StageProgram:
             feed = self._stage.feeds[task.input]
             _, batched, _ = _divide(feed.operations, has_batches=True)
             functions = functions._replace(
-                unread=feed.unread, batch_records=feed.batch_records, has_batches=bool(batched)
+                unread=feed.unread,
+                batch_records=feed.batch_records,
+                has_batches=bool(batched),
+                border=plan.find_border(feed.operations),
             )
-            if border := plan.find_border(feed.operations):
-                functions = functions._replace(border_rule=border.rule)
             first = next(iter(feed.operations), None)
             if isinstance(first, plan.MapFrames) and first.counts_frames:
                 from map_reduce.execution.pipeline.frames import cut_into_frames

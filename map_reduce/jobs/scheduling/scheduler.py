@@ -498,6 +498,8 @@ class JobScheduler:
                 figures = replace(figures, calls_started=started)
             needed_bytes = estimate_room(self.spec, figures, progress, self.limits.replicas)
             failure = job_failures.with_needed_room(failure, needed_bytes, figures.nodes)
+            separated = self.ledger.stage.earlier.separated
+            failure = job_failures.with_separated_items(failure, separated)
         self.ending = JobEnd(
             progress,
             parts,
