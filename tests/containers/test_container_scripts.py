@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -59,6 +61,36 @@ def test_from_one_command_to_words_counted_from_the_host_and_from_a_container(
     assert cluster.containers() == []
     assert not cluster.file.exists()
     assert "no container of the cluster" in cluster.script("batch_kill", "test")
+
+
+@pytest.mark.slow
+def test_nodes_get_a_package_and_a_folder_as_the_manual_says(
+    cluster: Cluster, image: str, tmp_path: Path
+) -> None:
+    page = (ROOT / "docs/operating/installing-by-hand.md").read_text(encoding="utf-8")
+    (recipe,) = re.findall(r"```dockerfile\n(.*?)```", page, re.DOTALL)
+    # The base image has this package among its wheels, so the build needs no index.
+    recipe = recipe.replace("map-reduce", image).replace("pandas", "wheel")
+    folder = tmp_path / "my-image"
+    folder.mkdir(mode=0o755)
+    (folder / "Dockerfile").write_text(recipe)
+
+    def read_on_node(name: str) -> tuple[str, str]:
+        import wheel
+
+        return wheel.__file__, Path("/srv/logs", name).read_text()
+
+    own_image = f"{image}-with-package"
+    docker("build", "-q", "--network=none", "-t", own_image, str(folder))
+    cluster.environ.update(MR_IMAGE=own_image, MR_RUN_OPTIONS=f"-v {folder}:/srv/logs:ro")
+    try:
+        cluster.start(1)
+        with ServerInterface(cluster.address(1), certs=cluster.certs, quiet=True) as server:
+            ((package, text),) = server.map(read_on_node, ["Dockerfile"])
+    finally:
+        docker("image", "rm", "--force", own_image, check=False)
+    assert package.startswith("/opt/map-reduce/")
+    assert text == recipe
 
 
 @pytest.mark.slow
