@@ -358,6 +358,23 @@ def test_an_error_says_how_to_skip_cached_items_that_exceed_the_limit(read, call
     assert sort(separate_items=False).map(check_later).collect() == [0, 2]
 
 
+def test_the_error_of_a_reducer_says_so_too(read):
+    def add_up(rule):
+        numbers = joined(read, [0, 1, 2, 4], rule=rule, cache=True).map(check)
+        pairs = numbers.map(lambda number: (number, number))
+        return pairs.reduce_by_key(lambda _, values: sum(map(check_later, values))).collect()
+
+    assert sorted(add_up("skip")) == [(0, 0), (2, 2)]
+    with pytest.raises(BadRecordsError, match="separate_items=False"):
+        add_up("skip:1")
+
+
+def test_an_error_gives_no_such_advice_if_the_bad_pairs_alone_exceed_the_limit(read):
+    with pytest.raises(BadRecordsError) as raised:
+        joined(read, rule="skip:1%").map(check).collect()
+    assert "separate_items=False" not in str(raised.value)
+
+
 def test_a_request_is_not_served_by_a_stage_that_has_reused_whole_rows(read, calls):
     noted = calls.noting("check", check)
 

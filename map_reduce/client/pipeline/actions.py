@@ -573,9 +573,7 @@ class Actions(Generic[T_co]):
         output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
         with one_run():
             rows = as_rows(last, key, self._runner.open_source)
-            unsorted: Actions[Any] = Actions(self._runner, rows, self._options)
-            unsorted._is_earlier_job = self._is_earlier_job
-            planned = unsorted._plan(action, output, keys)
+            planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
             handle = self._start(planned._replace(is_for_script=True))
             if isinstance(action, steps.SortStep):  # a preview of sorted items
                 handle._hide_summary()

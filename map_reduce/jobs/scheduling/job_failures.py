@@ -85,18 +85,18 @@ def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
 
 
 def with_separated_items(last: Failure, separated: int) -> Failure:
-    """If a stage has skipped too much, add that earlier ones have kept items of their bad records.
+    """If a job has skipped too much, add that earlier tasks have kept items of their bad records.
 
     Args:
-        separated: the number of bad items that these stages have skipped alone.
+        separated: the number of bad items that these tasks have skipped alone.
     """
     if last.kind != BadRecordsError.__name__ or not separated:
         return last
     return replace(
         last,
-        message=f"{last.message}\nAn earlier stage, or its cached result, has kept the good items "
+        message=f"{last.message}\nAn earlier step, or its cached result, has kept the good items "
         "of a row, group or batch with a bad one. If these have failed here, raise the limit, or "
-        "skip them too with Options(separate_items=False), which runs that stage again.",
+        "skip them too with Options(separate_items=False), which runs that step again.",
     )
 
 

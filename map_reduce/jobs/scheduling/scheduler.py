@@ -498,8 +498,9 @@ class JobScheduler:
                 figures = replace(figures, calls_started=started)
             needed_bytes = estimate_room(self.spec, figures, progress, self.limits.replicas)
             failure = job_failures.with_needed_room(failure, needed_bytes, figures.nodes)
-            separated = self.ledger.stage.earlier.separated
-            failure = job_failures.with_separated_items(failure, separated)
+            # The items that this stage's own map tasks have kept can fail only in its reduce tasks.
+            upstream = tally if self.ledger.reduce_planned else self.ledger.stage.earlier
+            failure = job_failures.with_separated_items(failure, upstream.separated)
         self.ending = JobEnd(
             progress,
             parts,
