@@ -4,7 +4,7 @@ import functools
 import os
 import sys
 
-VERSION = "0.7.0"
+VERSION = "0.8.0"
 
 PYTHON = f"{sys.version_info[0]}.{sys.version_info[1]}"
 """The minor version of Python, because bytecode can only be sent between equal minor versions."""

@@ -18,7 +18,7 @@ TOOL_S_MAX = 1800
 GUESSES = ("Base64HighEntropyString", "HexHighEntropyString", "KeywordDetector")
 """Detectors that take digests, and words such as token, for secrets."""
 
-SCANNED_COMMIT = "ec5b2532"
+SCANNED_COMMIT = "efea5b5c"
 """A commit whose files hold no secret. Scanning all files takes minutes, so only those that differ
 from it are scanned."""
 

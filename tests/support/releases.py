@@ -21,6 +21,7 @@ COMMITS = {
     "0.4.0": "de3f29e1",
     "0.5.0": "48b7ed9f",
     "0.6.0": "ec5b2532",
+    "0.7.0": "efea5b5c",
 }
 """The commit of each release, from the oldest to the newest."""
 
