@@ -12,7 +12,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from releases import Versions, for_releases_since
+from releases import Versions, for_releases_since, releases_since
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -212,6 +212,35 @@ def steps_since_0_6_0():
     members = server.read(WholeFiles("days.zip", binary=True, unpack=True), options=CACHE)
     yield "archive", members.map(called).collect()
 
+class ArrowStream:
+    def __arrow_c_stream__(self, requested_schema=None):
+        import pyarrow
+
+        return pyarrow.table({"id": [1, 2]}).__arrow_c_stream__(requested_schema)
+
+def ask_many(texts):
+    return [ask(text) for text in texts]
+
+async def ask_many_later(texts):
+    return ask_many(texts)
+
+def steps_since_0_7_0():
+    sales = server.read(Csv("sales.csv"), options=CACHE)
+    yield "column, calls", sales.with_column("name", ask, "city", "amount").collect()
+    yield "async column, calls", sales.with_column("size", ask_later, "city").collect()
+    for function in ask_many, ask_many_later:
+        batched = sales.with_column("name", function, "city", batch_size=2, dedupe=True)
+        yield f"column by {function.__name__}, calls", batched.collect()
+    numbers = server.read("numbers.txt", options=CACHE)
+    yield "default, calls", numbers.map(str.strip).map(int, default=None, retry=1).collect()
+    yield "stream", server.read(ArrowStream(), options=CACHE).map(called).collect()
+    divided = Options(cache=True, divide_by_time=True)
+    yield "divided", server.read(range(3), options=divided).map(called).collect()
+    separated = Options(cache=True, on_bad_record="skip", separate_items=True)
+    prices = server.read([("tea", "1"), ("tea", "two")], options=separated)
+    joined = server.read([("tea", 3)], options=separated).join(prices, on=0)
+    yield "separate items", joined.map(lambda pair: int(called(pair)[1][1])).collect()
+
 def report(kind, cases):
     """Print the result of each case, and the calls and the entries that it has made."""
     entries = os.path.join(os.environ["XDG_CACHE_HOME"], "map-reduce")
@@ -233,12 +262,15 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     helper.change_settings()
     report("pipeline", pipelines(CACHE))
     report("pipeline with a version", pipelines(PAID))
-    if sys.argv[1] != "0.3.0":
+    release = tuple(map(int, sys.argv[1].split(".")))
+    if release >= (0, 4):
         report("0.4.0", steps_since_0_4_0())
-    if sys.argv[1] not in ("0.3.0", "0.4.0"):
+    if release >= (0, 5):
         report("0.5.0", steps_since_0_5_0())
-    if sys.argv[1] not in ("0.3.0", "0.4.0", "0.5.0"):
+    if release >= (0, 6):
         report("0.6.0", steps_since_0_6_0())
+    if release >= (0, 7):
+        report("0.7.0", steps_since_0_7_0())
 report("shell", one_liners())
 '''
 
@@ -315,6 +347,10 @@ jobs["saving job"] = server.startup(
 )
 numbers = server.read("numbers.txt", options=Options(on_bad_record="skip", cache=True))
 jobs["bad records"] = numbers.map(gate).map(int).start()
+if sys.argv[2] not in ("0.3.0", "0.4.0", "0.5.0", "0.6.0"):
+    rows = server.read(Csv("cities.csv"))
+    sized = rows.with_column("size", lambda city: len(gate(city)), "city", default=0)
+    jobs["column"] = sized.select("size").start()
 jobs["failing"] = server.read("numbers.txt").map(gate).map(int).start()
 jobs["chained"] = server.startup(
     jobs.pop("counts"), lambda page, count: [(gate("all"), count + counts[page])], reducers.sum
@@ -551,6 +587,7 @@ def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str)
         f"saving pipeline: {[['page,size', '/home,5', '/home,7']] * 2}",
         "saving job: [['key,total', 'Oslo,7', 'Rome,15']]",
         "bad records: ([1, 3], ['two'])",
+        *(["column: [{'size': 4}, {'size': 4}]"] if release in releases_since("0.7.0") else []),
         "failing: ValueError: invalid literal for int() with base 10: 'two'",
         "chained: {'all': 6}",
         "shell: [('Oslo', {'count': 1, 'sum': 7}), ('Rome', {'count': 1, 'sum': 10})]",
