@@ -8,6 +8,7 @@ pure::
     scheduler.py       tracks the nodes, and the attempts on them
       batches.py       sends batches of items to any free slot
       lanes.py         sends single items, under rate and concurrency limits
+    outages.py         stops a loop with limits if all its calls fail
 
 These run on each node::
 

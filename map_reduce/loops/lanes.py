@@ -21,6 +21,7 @@ in the same way as the attempts of a job's stage (``jobs/scheduling/call_shares.
    can cost money.
 8. A lane is notified when the loop has no item for it. Its node then ends it if another job is
    waiting.
+9. Too many consecutive failures stop the loop (``outages.py``).
 """
 
 from __future__ import annotations
@@ -34,28 +35,22 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.errors import BadRecordsError, TaskTimeoutError, WorkerDiedError
+from map_reduce.errors import TaskTimeoutError, WorkerDiedError
 from map_reduce.jobs.scheduling.call_budget import CallBudget
 from map_reduce.jobs.scheduling.call_shares import CallShares
 from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
 from map_reduce.loops.ledger import LoopBatch
+from map_reduce.loops.outages import OutageDetector
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.calls import (
-    Allowance,
-    CallLimits,
-    CallProgress,
-    CallStatus,
-    CallWork,
-    FailureStreak,
-)
+from map_reduce.messages.calls import Allowance, CallLimits, CallProgress, CallStatus, CallWork
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.lanes import FeedLane, LaneAnswers, LaneItem
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopEvent
 from map_reduce.messages.orders import AllowCalls
 from map_reduce.messages.tally import Failures, Suspect, Tally
-from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork, MapOutput
+from map_reduce.messages.work import AttemptId, Counts, Failed, LaneWork, MapOutput
 
 CRASHES_UNTRACED = 2
 
@@ -156,7 +151,7 @@ class LaneScheduler(LoopScheduler):
         self._item_bytes = self._result_bytes = 0.0
         self._is_ending = False
         self._stop_at_s = math.inf  # when a lane is preempted for an urgent item
-        self._streak, self._streak_since_s = FailureStreak(), 0.0
+        self._outages = OutageDetector(limits.concurrency)
         self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
 
     @property
@@ -188,10 +183,14 @@ class LaneScheduler(LoopScheduler):
         return any(lane.items for lane in self._lanes.values())
 
     def add(self, *batches: LoopBatch) -> None:
-        super().add(*batches)
-        for batch in batches:
+        for index, batch in enumerate(batches, self.ledger.batches_added):
+            self._outages.add(index)
             self._tokens = batch.tokens
             self._item_bytes = _follow_size(self._item_bytes, batch.size_bytes)
+        super().add(*batches)
+
+    def end_call_range(self) -> None:
+        self._outages.end_range()
 
     def note_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
@@ -471,18 +470,10 @@ class LaneScheduler(LoopScheduler):
         else:
             self.ledger.complete(task, output)
         self._result_bytes = _follow_size(self._result_bytes, len(self.ledger.outcomes[-1].results))
-        if isinstance(output, bytes) or output.streak is None:
-            self._streak = FailureStreak() if self._streak.failures else self._streak
-            return
-        known, now_s = self._streak, self._now_s()
-        self._streak_since_s = self._streak_since_s if known.failures else now_s
-        self._streak = replace(
-            output.streak,
-            failures=known.failures + 1,
-            outages=known.outages + output.streak.outages,
-        )
-        if self._streak.is_too_long(self._limits.concurrency, now_s - self._streak_since_s):
-            self.ledger.fail(Failure(BadRecordsError.__name__, self._streak.describe()))
+        failed = None if isinstance(output, bytes) else output.streak
+        failure = self._outages.complete(task.index, failed, self.slots, self._now_s())
+        if failure is not None:
+            self.ledger.fail(failure)
 
     def _skip(self, task: MapTask, suspect: Suspect) -> None:
         """Skip an item that made earlier attempts fail."""

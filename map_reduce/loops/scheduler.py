@@ -114,6 +114,9 @@ class LoopScheduler:
         """After :meth:`end_calls`, whether calls can still be in flight."""
         return False
 
+    def end_call_range(self) -> None:
+        """Record that a cached item follows the items added so far."""
+
     def end_calls(self) -> None:
         """Let no further call begin. Only a loop with a cache needs that before it finishes."""
         raise NotImplementedError

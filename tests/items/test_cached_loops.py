@@ -9,7 +9,7 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce import Cache, Options, counter, origin
+from map_reduce import Cache, Options, Retry, counter, origin
 from map_reduce.client.items import equal_items, loop_cache, map_loop
 from map_reduce.client.items.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
@@ -262,3 +262,38 @@ def test_all_equal_items_of_a_failed_call_are_bad_records(server):
     for rule in ("skip:2", "skip:20%"):
         with pytest.raises(BadRecordsError):
             parse(rule)
+
+
+def label_all(server, cached, items, **limits):
+    """Return the labels of the items. The call fails for each negative one."""
+
+    def label(number):
+        if number < 0:
+            raise ConnectionError("no response")
+        return "food"
+
+    limits |= {"concurrency": 50, "retry": Retry(1), "default": None}
+    return list(server.map(label, items, options=cached, **limits))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
+class TestRerunWithFailures:
+    @pytest.mark.parametrize("dedupe", [False, True])
+    @pytest.mark.parametrize("bad", [range(1, 450, 3), range(100, 220)], ids=["spread", "adjacent"])
+    def test_permanent_failures_are_not_an_outage(self, server, cached, bad, dedupe):
+        label_all(server, cached, range(450))
+        items = [-number if number in bad else number for number in range(450)]
+        expected = [None if number in bad else "food" for number in range(450)]
+        assert label_all(server, cached, items, dedupe=dedupe) == expected
+
+    def test_outage_stops_the_loop_between_cached_items(self, server, cached):
+        label_all(server, cached, range(20))
+        with pytest.raises(BadRecordsError, match="in a row failed"):
+            label_all(server, cached, [*range(10), *range(-400, 0), *range(10, 20)])
+
+    def test_outage_stops_the_loop_despite_duplicates(self, server, cached):
+        label_all(server, cached, [0])
+        items = [item for number in range(-400, 0) for item in (0, number, number)]
+        with pytest.raises(BadRecordsError, match="in a row failed"):
+            label_all(server, cached, items, dedupe=True)

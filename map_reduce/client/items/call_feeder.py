@@ -71,8 +71,8 @@ class CallFeeder:
         found: Sequence[FoundAnswer | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
-        calls, reused, copies = [], [], []
-        uncalled = []
+        call_ranges: list[list[CallItem]] = [[]]  # separated by cached items
+        reused, copies, uncalled = [], [], []
         handled = copied_bytes = 0
         for (number, item, first, question), answer in zip(group, found, strict=False):
             if copied_bytes > READ_BYTES_MAX:
@@ -84,16 +84,22 @@ class CallFeeder:
                     copied_bytes += len(copy.results)
             elif answer is not None:
                 reused.append((number, first, answer))
+                # A duplicate never had a call of its own, so it does not end a failure streak.
+                if number == first and (call_ranges[-1] or len(call_ranges) == 1):
+                    call_ranges.append([])
             elif self._stand_in is not ...:
                 uncalled.append(ReusedResults(number, number + 1, [self._stand_in], 0))
             else:
                 if self._cache is not None and question is not None:
                     self._cache.note_call(number, question)
-                calls.append(CallItem(number, item, self._digest_to_store(question)))
+                call_ranges[-1].append(CallItem(number, item, self._digest_to_store(question)))
                 if self._equal_items is not None:
                     self._equal_items.note_call(first, number)
-        self._group, self._calls_saved = group[handled:], handled - len(calls)
-        self._send(calls)
+        self._group, self._calls_saved = group[handled:], handled - sum(map(len, call_ranges))
+        for index, calls in enumerate(call_ranges):
+            if index:
+                self._run.end_call_range()
+            self._send(calls)
         return *self._reuse(reused), *self._count_copies(copies), *uncalled
 
     def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:

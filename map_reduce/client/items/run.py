@@ -222,6 +222,10 @@ class LoopRun:
         """Count items that have needed no call, and the counters of their stored answers."""
         self._driver.call_soon(partial(self._scheduler.ledger.note_reused, count, dict(counters)))
 
+    def end_call_range(self) -> None:
+        """Record that a cached item follows the calls sent so far (``loops/outages.py``)."""
+        self._driver.call_soon(self._scheduler.end_call_range)
+
     def note_copies(self, copies: Sequence[ItemOutcomes]) -> None:
         """Count items that received the outcome of an equal item."""
         skipped = [bad for copy in copies for bad in copy.bad]
