@@ -47,8 +47,8 @@ class Retry(msgspec.Struct, frozen=True):
             has ``x-should-retry: false`` or a 4xx status other than 408, 409, 425 and 429. An
             exception that specifies a delay or has ``x-should-retry: true`` is retried even then.
         backoff_s: the delay before the first retry, in seconds. It doubles with each further retry,
-            and varies randomly by up to 25%. If an exception has ``Retry-After``, the delay is at
-            least that long.
+            and varies randomly by up to 25%. If an exception has ``Retry-After`` or Gemini's
+            ``retryDelay``, the delay is at least that long.
         backoff_s_max: the maximum delay, even if an exception asks for a longer one.
 
     Raises:

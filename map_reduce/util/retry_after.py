@@ -9,6 +9,15 @@ from email.utils import parsedate_to_datetime
 
 _PASSING_STATUSES = (408, 409, 425, 429)
 
+_AWS_THROTTLING_CODES = (
+    "Throttl",
+    "TooManyRequests",
+    "ThroughputExceeded",
+    "RequestLimitExceeded",
+    "SlowDown",
+)
+"""Substrings of the error codes of AWS services that throttle with the status 400 or 503."""
+
 
 def is_lasting(error: BaseException) -> bool:
     """Whether a server has said that the same request would fail again, even after a wait."""
@@ -22,23 +31,49 @@ def is_lasting(error: BaseException) -> bool:
 
 
 def read_http_status(error: BaseException) -> int | None:
-    """Return the status in an exception of an HTTP client; None for other exceptions."""
+    """Return the status in an exception of an HTTP client; None for other exceptions.
+
+    For boto3, throttling is reported as 429 and any other error as None. AWS also uses the status
+    400 for transient errors, so its status does not show whether a retry can succeed.
+    """
     for holder in (error, getattr(error, "response", None)):
         for name in ("status_code", "status"):
             if isinstance(status := getattr(holder, name, None), int):
                 return status
-    return None
+    response = getattr(error, "response", None)
+    if _get_nested(response, "ResponseMetadata", "HTTPStatusCode") == 429:
+        return 429
+    code = str(_get_nested(response, "Error", "Code"))
+    return 429 if any(part in code for part in _AWS_THROTTLING_CODES) else None
 
 
 def read_retry_after_s(error: BaseException) -> float:
     """Return the wait that an exception names; 0 if it names none.
 
-    It can have an attribute ``retry_after``, or a header. ``Retry-After`` has only whole seconds,
-    so ``Retry-After-Ms`` comes first.
+    The wait can be in an attribute ``retry_after``, in a header, or in the body of a Google API
+    error. ``Retry-After`` has only whole seconds, so ``Retry-After-Ms`` comes first.
     """
     exact_s = _to_seconds(_read_header(error, "Retry-After-Ms")) / 1000
     header_s = exact_s or _to_seconds(_read_header(error, "Retry-After"))
-    return max(header_s, _to_seconds(getattr(error, "retry_after", None)))
+    attribute_s = _to_seconds(getattr(error, "retry_after", None))
+    return max(header_s, attribute_s, _read_retry_delay_s(error))
+
+
+def _read_retry_delay_s(error: BaseException) -> float:
+    """Read a ``retryDelay`` such as "20s" from the response body, which google-genai stores in
+    ``details``. Return 0 if there is none."""
+    entries = _get_nested(getattr(error, "details", None), "error", "details")
+    for entry in entries if isinstance(entries, list) else ():
+        if isinstance(delay := _get_nested(entry, "retryDelay"), str):
+            return _to_seconds(delay.removesuffix("s"))
+    return 0.0
+
+
+def _get_nested(value: object, *keys: str) -> object:
+    """Look up a path in nested dicts. Return None if the value has a different shape."""
+    for key in keys:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value
 
 
 def _names_wait(error: BaseException) -> bool:

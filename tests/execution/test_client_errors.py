@@ -3,13 +3,17 @@
 import asyncio
 import json
 import threading
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
 import pytest
+from loopback_only import loopback_only
 
 from map_reduce import Retry
 from map_reduce.execution.calls.backoff import choose_wait_s
+from map_reduce.execution.calls.outages import looks_like_outage
+from map_reduce.util.retry_after import read_http_status
 
 pytestmark = pytest.mark.long
 
@@ -19,12 +23,16 @@ class Service(BaseHTTPRequestHandler):
 
     def do_GET(self):
         status, headers = self.server.answer
-        body = json.dumps({"error": {"message": "no"}}).encode()
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = json.dumps(self.server.body).encode()
         self.send_response(status)
         for name, value in {**headers, "Content-Length": len(body)}.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)
+
+    def do_POST(self):
+        self.do_GET()
 
     def log_message(self, *arguments):
         pass
@@ -33,7 +41,8 @@ class Service(BaseHTTPRequestHandler):
 @pytest.fixture
 def service(monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
+    with loopback_only(), ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
+        server.body = {"error": {"message": "no"}}
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield server
@@ -104,6 +113,85 @@ def test_the_default_follows_statuses_and_headers(service, ask):
         ({"retry-after-ms": "soon", "retry-after": "3"}, 3),
     ]:
         assert choose_wait_s(retry, 1, fail(429, headers)) == wait_s
+
+
+def fail_bedrock(service, status, code):
+    """Return the exception that boto3 raises for this response."""
+    boto3 = pytest.importorskip("boto3")
+    config = pytest.importorskip("botocore.config").Config(retries={"total_max_attempts": 1})
+    service.answer, service.body = (status, {"x-amzn-ErrorType": code}), {"message": "no"}
+    url = f"http://127.0.0.1:{service.server_port}"
+    client = boto3.Session("none", "none").client(
+        "bedrock-runtime", endpoint_url=url, config=config
+    )
+    with closing(client), pytest.raises(client.exceptions.ClientError, match=code) as raised:
+        client.invoke_model(modelId="model", body=b"{}")
+    return raised.value
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "is_throttling"),
+    [
+        (429, "ModelNotReadyException", True),
+        (429, "ThrottlingException", True),
+        (400, "ThrottlingException", True),
+        (400, "ProvisionedThroughputExceededException", True),
+        (400, "ValidationException", False),
+        (424, "ModelErrorException", False),
+    ],
+)
+def test_boto3_errors_are_retried_and_throttling_counts_as_429(
+    service, status, code, is_throttling
+):
+    error = fail_bedrock(service, status, code)
+    assert Retry().covers(error)
+    assert read_http_status(error) == (429 if is_throttling else None)
+    assert looks_like_outage(error, None) == is_throttling
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_gemini_retry_delay_sets_the_wait(service, is_async):
+    genai = pytest.importorskip("google.genai")
+    details = [
+        {"@type": "type.googleapis.com/google.rpc.QuotaFailure", "violations": []},
+        {"@type": "type.googleapis.com/google.rpc.RetryInfo", "retryDelay": "20.5s"},
+    ]
+    service.answer = 429, {"Content-Type": "application/json"}
+    service.body = {"error": {"code": 429, "status": "RESOURCE_EXHAUSTED", "details": details}}
+    options = {"base_url": f"http://127.0.0.1:{service.server_port}", "timeout": 20_000}
+
+    async def generate():
+        with genai.Client(vertexai=False, api_key="none", http_options=options) as client:
+            if not is_async:
+                return client.models.generate_content(model="model", contents="text")
+            async with client.aio as aio:
+                return await aio.models.generate_content(model="model", contents="text")
+
+    with pytest.raises(genai.errors.ClientError) as raised:
+        asyncio.run(generate())
+    assert read_http_status(raised.value) == 429
+    assert choose_wait_s(Retry(), 1, raised.value) == 20.5
+    assert choose_wait_s(Retry(backoff_s_max=5), 1, raised.value) == 5
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        None,
+        "'retryDelay': '20s'",
+        [1],
+        {"error": "no", "Error": "no", "ResponseMetadata": None},
+        {"error": {"details": 5}, "Error": {"Code": None}, "ResponseMetadata": []},
+        {"error": {"details": [None, "no", {"retryDelay": {}}, {"retryDelay": "soon"}]}},
+        {"error": {"details": [{"retryDelay": "-3s"}]}},
+    ],
+)
+def test_malformed_response_and_details_are_ignored(value):
+    error = ValueError()
+    error.response = error.details = value
+    assert read_http_status(error) is None
+    assert Retry().covers(error)
+    assert choose_wait_s(Retry(backoff_s=0), 1, error) == 0
 
 
 @pytest.mark.parametrize(("retry_after", "is_covered"), [(2, True), (None, False)])
