@@ -76,9 +76,11 @@ def run_guide(service, folder, rows):
     (folder / "examples/sample.jsonl").write_text("\n".join(map(json.dumps, rows)))
     service.asked.clear()
     save_frame = '```python\nframe.to_json("out/frame.jsonl", orient="records", lines=True)\n```'
-    run_python_blocks(GUIDE + save_frame, folder, timeout_s=600)
+    guide = GUIDE.replace("calls_max=200", f"calls_max={2 * len(rows)}")
+    run_python_blocks(guide + save_frame, folder, timeout_s=600)
+    unlabelled = {None, *service.refused}
     expected = [
-        {**row, "label": None if row["text"] in service.refused else label_of(row["text"])}
+        {**row, "label": None if row["text"] in unlabelled else label_of(row["text"])}
         for row in rows
     ]
     for pattern in "out/labelled.jsonl/*.jsonl", "out/frame.jsonl":
@@ -103,6 +105,7 @@ def test_a_second_run_pays_only_for_the_rows_that_failed(service, tmp_path, coun
     folder = like_a_clone(tmp_path)
     texts = [f"post {number}" for number in range(count)]
     rows = [{"id": number, "text": text} for number, text in enumerate(texts)]
+    rows.append({"id": count, "text": None})
     refused = texts[50::100]
     faults = [(500, ""), (200, "Certainly! {"), (200, '{"label": "tea"}')]
     retried = {text: fault for at, fault in enumerate(faults) for text in texts[at::300]}
