@@ -22,7 +22,7 @@ from waiting import eventually
 
 from map_reduce import Files, ServerInterface
 from map_reduce.client.results import store_manifest
-from map_reduce.client.results.destinations import open_destination
+from map_reduce.client.results.destinations import open_destination, open_place
 from map_reduce.client.results.save import save
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputMissingError, InputUnreadableError, MapReduceError
@@ -34,6 +34,7 @@ OLD = ["old 0", "old 1"]
 NEW = ["new 0", "new 1"]
 OTHER = ["other"]
 WAIT_S = 60
+SEAWEEDFS = os.environ.get("SEAWEEDFS_PROGRAM")
 
 
 def slow(*values: Any) -> Any:
@@ -118,11 +119,14 @@ def at_each_request(proxy: Proxy, answer: Any, count: int, step: int) -> Iterato
             return
 
 
-@pytest.fixture(scope="module")
-def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    program = os.environ.get("SEAWEEDFS_PROGRAM")
-    chosen = seaweed_server(program, tmp_path_factory.mktemp("weed")) if program else s3_server()
+@pytest.fixture(scope="module", params=["plain", "versioned"] if SEAWEEDFS else ["plain"])
+def s3(request, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    chosen = (
+        seaweed_server(SEAWEEDFS, tmp_path_factory.mktemp("weed")) if SEAWEEDFS else s3_server()
+    )
     with loopback_only(), nothing_kept(), chosen as server:
+        if request.param == "versioned":
+            server.files.make_bucket_versioned("books")
         yield server
 
 
@@ -366,3 +370,30 @@ def test_files_are_deleted_in_bulk_and_a_failure_is_noticed(s3, proxy, monkeypat
     proxy.answer = answer
     assert (folder.save(NEW, "overwrite", proxy), folder.lines()) == ("", NEW)
     assert counts == [2, 1, 1]
+
+
+@pytest.mark.parametrize("suffix", ["", "/"])
+def test_folder_is_read_by_name_after_each_save(s3, server, suffix):
+    """In a versioned bucket, SeaweedFS returns an empty page if its first keys are deleted."""
+    folder = Folder(s3, "error")
+    rows: list[str] = []
+    for mode in ("append", "append", "overwrite"):
+        server.read(NEW).save(folder.address, "text", mode=mode, storage_options=s3.options)
+        rows = after(rows, mode, NEW)
+        files = Files(folder.address + suffix, storage_options=s3.options)
+        assert server.read(files).collect() == rows
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not SEAWEEDFS, reason="moto's listings are complete")
+def test_listing_of_several_pages_with_deleted_keys_is_complete(s3, server):
+    folder = Folder(s3, "error")
+    names = [f"k={k:03}/part-{number:05}.txt" for k in range(340) for number in range(6)]
+    deleted = [name for name in names if name[-5] in "012"]
+    kept = sorted({*names} - {*deleted})
+    s3.files.pipe({f"{folder.address}/{name}": b"row\n" for name in names}, batch_size=8)
+    s3.files.rm([f"{folder.address}/{name}" for name in deleted])
+    place = open_place(folder.address, s3.options, SaveOptions("append"))
+    place.check()
+    assert place.earlier == kept
+    assert server.read(Files(folder.address, storage_options=s3.options)).count() == len(kept)

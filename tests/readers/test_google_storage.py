@@ -118,3 +118,32 @@ def test_a_folder_is_appended_to_repaired_and_overwritten(
         assert read() == ["a", "c"]
         write("d", "overwrite")
         assert read() == ["d"]
+
+
+def test_append_does_not_list_each_partition(
+    storage_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from gcsfs import GCSFileSystem
+
+    send, requests = GCSFileSystem._call, []
+
+    async def record(files: Any, *args: Any, **keywords: Any) -> Any:
+        requests.append(f"{args} {keywords.get('prefix')}")
+        return await send(files, *args, **keywords)
+
+    with ServerInterface("inline", quiet=True) as server:
+
+        def write(keys: str, mode: Any) -> list[str]:
+            rows = server.read([{"k": key} for key in keys])
+            return rows.save(
+                "gs://books/out", mode=mode, partition_by="k", storage_options=storage_options
+            )
+
+        write("ab", "error")
+        monkeypatch.setattr(GCSFileSystem, "_call", record)
+        write("c", "append")
+        assert requests
+        assert not [request for request in requests if "k=b" in request]
+        write("d", "overwrite")
+        files = Files("gs://books/out", storage_options=storage_options)
+        assert server.read(files).count() == 1

@@ -71,7 +71,7 @@ class ArrangingDestination:
 
     def __enter__(self) -> ArrangingDestination:
         self.check()
-        self._place.__enter__()
+        self._place.start()
         return self
 
     def __exit__(self, *error: object) -> None:

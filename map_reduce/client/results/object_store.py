@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import re
 import tempfile
 import threading
 from collections.abc import Iterable, Sequence
@@ -21,10 +22,10 @@ from map_reduce.client.results.store_manifest import HEARTBEAT, StoreManifest, c
 from map_reduce.errors import InputError, OutputError
 from map_reduce.messages import Storage
 from map_reduce.readers.detection.names import is_system_file
-from map_reduce.readers.storage import changes, remote, uploads
+from map_reduce.readers.storage import changes, remote, time_limits, uploads
 from map_reduce.readers.storage.file_status import strong_version, version_checksum
 from map_reduce.readers.storage.hdfs import is_unfinished
-from map_reduce.readers.storage.store import S3Store
+from map_reduce.readers.storage.store import OBJECT_STORES, S3Store
 from map_reduce.readers.storage.store_errors import describe_store_error
 from map_reduce.system.files import delete_file
 from map_reduce.util.redaction import redact_address
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
     from map_reduce.client.results.staged_files import ReachableFile
 
 log = logging.getLogger(__name__)
+
+_PARTITIONS = re.compile(r"^([^/=]*=[^/]*/)*")
+"""The partition folders at the start of a name, such as ``year=2026/month=1/``."""
 
 
 class StoreDestination(SavePlace):
@@ -206,15 +210,28 @@ class StoreDestination(SavePlace):
             raise  # the bucket does not exist
         if any(info["name"] == self._path and info["type"] == "file" for info in entries):
             raise is_file_error(self)
+        # An object store can list all partitions in one pass. HDFS needs a request for each.
+        is_recursive = False
+        has_partitions = any("=" in info["name"].removeprefix(path) for info in entries)
+        if has_partitions and not folder and self._address.partition("://")[0] in OBJECT_STORES:
+            found = self._store.call("find", path, detail=True, seconds=time_limits.LIST_S_MAX)
+            is_recursive = not self._store.repeat(partial(self._store.can_omit_keys, path, found))
+            if is_recursive:
+                entries = [info for key, info in found.items() if key != path]
         stamps: dict[str, str] = {}
         for info in entries:
-            name = info["name"].removeprefix(f"{self._path}/").rstrip("/")
+            key = info["name"].removeprefix(f"{self._path}/").rstrip("/")
+            is_folder = info["type"] == "directory" or info["name"].endswith("/")
+            # A folder that is not a partition is reported in place of its contents.
+            below = _PARTITIONS.sub("", key)
+            own_name, slash, _ = below.partition("/")
+            name = key.removesuffix(below) + own_name
             if name == folder or STAGING.fullmatch(name):  # an object can mark the folder itself
                 continue
-            own_name, is_folder = name.rpartition("/")[2], info["type"] == "directory"
             if is_folder and "=" in own_name:
-                stamps |= self._list_all(name)
-            elif is_folder or is_unfinished(name) or not is_system_file(own_name):
+                if not is_recursive:
+                    stamps |= self._list_all(name)
+            elif is_folder or slash or is_unfinished(name) or not is_system_file(own_name):
                 stamps[name] = (
                     strong_version(info)
                     if self._is_s3

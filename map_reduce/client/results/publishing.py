@@ -124,10 +124,14 @@ class SavePlace(Destination):
 
     def __enter__(self) -> SavePlace:
         self.check()
+        self.start()
+        return self
+
+    def start(self) -> None:
+        """Start a save after :meth:`check`. The caller must call ``__exit__`` afterwards."""
         with self._translating_errors(), self._cleanup as cleanup:
             self._scratch_folder = self._open()
             self._cleanup = cleanup.pop_all()
-        return self
 
     def __exit__(self, *error: object) -> None:
         self._cleanup.close()

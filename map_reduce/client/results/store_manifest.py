@@ -93,7 +93,7 @@ class StoreManifest:
 
     def check_held(self) -> None:
         """Raise OSError if another save has taken the manifest over."""
-        if self._fetch() != self._text:
+        if not self._is_stored(self._text):
             raise OSError(_LOST)
 
     def _take_over(self, files: Mapping[str, str]) -> bool:
@@ -116,18 +116,21 @@ class StoreManifest:
             self._version = changes.write_if(self._store, self._key, text, version)
         except FileExistsError:
             version = self._ask_version()
-            if self._fetch() != text:
+            if not self._is_stored(text):
                 raise
             self._version = version  # the first try has arrived, but not its answer
         self._text = text
 
-    def _fetch(self) -> bytes:
+    def _is_stored(self, text: bytes) -> bool:
+        """Whether the manifest has this text. Only its first line is fetched, which is unique."""
+        first_line = text.partition(b"\n")[0]
         try:
-            return bytes(self._store.call("cat_file", self._key))
+            head: bytes = self._store.call("cat_file", self._key, start=0, end=len(first_line))
         except FileNotFoundError:
-            return b""
+            return False
         except PermissionError:  # a user who may only write can still save
-            return self._text
+            return text == self._text
+        return head.startswith(first_line)
 
     def _ask_version(self) -> str:
         return strong_version(self._store.call("info", self._key))

@@ -12,7 +12,7 @@ import itertools
 import logging
 import os
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
@@ -157,7 +157,7 @@ class RemoteStore:
 
         Args:
             prefix: lets an object store list, in one pass, the files at all depths whose paths in
-                the folder begin with this text.
+                the folder begin with this text. The result can still contain subfolders.
             address: of the folder, for errors; by default the store's own.
         """
         from fsspec import AbstractFileSystem
@@ -172,7 +172,16 @@ class RemoteStore:
             ),
             address=address,
         )
+        if method == "find" and self.repeat(
+            lambda: self.can_omit_keys(folder, entries), address, is_read=True
+        ):
+            return self.listing(folder, address=address)
         return list(entries.values() if isinstance(entries, Mapping) else entries)
+
+    def can_omit_keys(self, folder: str, keys: Iterable[str]) -> bool:
+        """Whether these keys, from a recursive listing of the folder, can be incomplete. Call it
+        through :meth:`repeat`."""
+        return False
 
     def is_folder(self, path: str) -> bool:
         """Whether there are files below this path. Raises as :meth:`retry`."""
@@ -259,12 +268,21 @@ class S3Store(RemoteStore):
         super().__init__(connections, address, storage)
         self._seen: frozenset[StoredFile] = frozenset()  # replaced by the thread of fsspec
 
-    def is_folder(self, path: str) -> bool:
-        """Ask with one request. A table's log is looked for in all folders above its files."""
-        bucket, prefix, _ = self.files.split_path(f"{path}/")
-        query = {"Bucket": bucket, "Prefix": prefix, "MaxKeys": 1, **self.files.req_kw}
-        page = self.retry(lambda: self.ask("call_s3", "list_objects_v2", **query))
-        return bool(page.get("Contents") or page.get("IsTruncated"))
+    def can_omit_keys(self, folder: str, keys: Iterable[str]) -> bool:
+        """In a versioned bucket, SeaweedFS counts deleted keys against the page size, and skips the
+        keys that no longer fit. Unlike S3, it reports a subfolder as an existing object."""
+        nested = next((key for key in keys if "/" in key.removeprefix(folder).strip("/")), None)
+        if nested is None:
+            return False
+        bucket, subfolder, _ = self.files.split_path(nested.rpartition("/")[0])
+        try:
+            self.ask("call_s3", "head_object", Bucket=bucket, Key=subfolder).wait()
+        except (FileNotFoundError, PermissionError):
+            return False
+        try:
+            return "Status" in self.ask("call_s3", "get_bucket_versioning", Bucket=bucket).wait()
+        except OSError:  # listing each subfolder is correct in any bucket
+            return True
 
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
         async def fetch() -> bytes:
