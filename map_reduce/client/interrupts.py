@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -125,10 +125,12 @@ def find_unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
     return running
 
 
-def warn_of_unfinished(jobs: Iterable[StartedJob]) -> None:
-    """Warn of jobs that have not ended, because their node is about to close."""
-    for job in find_unfinished(jobs):
-        print_notice(
-            f"job {short_id(job.id)} ({printable(job.name)}) has not finished and will stop "
-            "because its server is closing: wait for it with result(), save() or wait()"
-        )
+def warn_of_unfinished(session: Session, jobs: Mapping[str, str]) -> None:
+    """Warn of each unfinished job among these ids and names, because its node is about to close."""
+    for job_id, name in jobs.items():
+        with contextlib.suppress(MapReduceError):  # the job has expired, or the node has stopped
+            if JobPoller(session, job_id, None).status().progress.phase not in ENDED:
+                print_notice(
+                    f"job {short_id(job_id)} ({printable(name)}) has not finished and will stop "
+                    "because its server is closing: wait for it with result(), save() or wait()"
+                )

@@ -79,6 +79,8 @@ class JobMonitor:
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
         self._evictions = submitted.evictions
+        # The session tracks the job, because the user can drop its handle while it runs.
+        session.open_jobs[self._job_id] = name
 
     @property
     def final_status(self) -> JobStatus | None:
@@ -116,6 +118,7 @@ class JobMonitor:
         self.timer.record_reply(ended, self._poller.asked_s, time.monotonic())
         if ended and not first_part:
             self._final_status = status
+            self._session.open_jobs.pop(self._job_id, None)
             if self._session.inline is not None:
                 self._session.inline.clean_up(self._job_id)
             self._unpin_inputs()
@@ -132,6 +135,7 @@ class JobMonitor:
         self._unpin_inputs()
         if not self.is_released:
             self.is_released = True
+            self._session.open_jobs.pop(self._job_id, None)
             with contextlib.suppress(ClusterError):
                 self._session.check_usable()
                 self._poller.release()

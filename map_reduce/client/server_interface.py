@@ -777,8 +777,9 @@ class ServerInterface:
     def close(self) -> None:
         """Stop an embedded node, or close the connections to a cluster.
 
-        Unlike ``Pool.close``, it cancels unfinished calls, and warns of that. A ``with`` block
-        waits for the calls of executors, and then calls it. It is safe to call it more than once.
+        Unlike ``Pool.close``, it stops unfinished calls, loops and jobs, and warns of that. Started
+        jobs continue on a cluster. A ``with`` block waits for the calls of executors and pools, and
+        then calls it. It is safe to call it more than once.
 
         For example::
 
@@ -792,9 +793,11 @@ class ServerInterface:
             self._open_later = _refuse_closed
             return
         is_failing = sys.exc_info()[1] is not None  # then it is no surprise that work stops
+        # Executors run loops too. They end first, so that their calls are reported only once.
+        had_calls = self._finish_executors(aborts=True)
         if not is_failing:
             _warn_of_unfinished(self._session, self._started)
-        had_calls = self._finish_executors(aborts=True)
+            _warn_of_unfinished_loops(self._session, self._started)
         _release_and_close(self._session, self._pipeline_inputs)
         self._finalizer.detach()
         atexit.unregister(self._at_exit)
@@ -919,22 +922,37 @@ def _on_interrupt(
     """Handle Ctrl-C while the program was not waiting for a job."""
     from map_reduce.client import interrupts
 
-    running = [] if session.is_embedded else interrupts.find_unfinished(_with_handles(started))
+    # The user cannot wait for the other jobs, such as those of loops.
+    with_handles = [job for job in list(started) if job._outlives]
+    running = [] if session.is_embedded else interrupts.find_unfinished(with_handles)
     interrupts.handle_interrupt(session, interrupt, running)
 
 
 def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None:
     """Warn of unfinished jobs of a node in this process, because they end with it."""
-    started = _with_handles(started)
-    if session.is_embedded and session.is_open and any(job.is_running for job in started):
+    jobs = session.open_jobs.copy()
+    for job in list(started):
+        if not job._outlives:  # the user has no handle to wait for
+            jobs.pop(job.id, None)
+    if session.is_embedded and session.is_open and jobs:
         from map_reduce.client import interrupts
 
-        interrupts.warn_of_unfinished(started)
+        interrupts.warn_of_unfinished(session, jobs)
 
 
-def _with_handles(started: Iterable[JobControl]) -> list[JobControl]:
-    """Leave out the jobs that the user cannot wait for, such as those of loops."""
-    return [job for job in list(started) if job._outlives]
+def _warn_of_unfinished_loops(session: Session, started: Iterable[JobControl]) -> None:
+    """Warn of partly read loops. They end with the session, even on a cluster."""
+    streams = [job for job in list(started) if job.is_running and not job._outlives]
+    has_calls = any(loop.has_calls for loop in [*session.loops])
+    if session.is_open and (has_calls or streams):
+        from map_reduce.client import interrupts
+        from map_reduce.client.progress_bar import print_notice
+
+        if has_calls or interrupts.find_unfinished(streams):
+            print_notice(
+                "a loop has not finished and will stop because its server is closing: read all its "
+                "results first, or call close() on them"
+            )
 
 
 def _close_in_a_thread(session: Session, at_exit: Callable[[], None]) -> None:

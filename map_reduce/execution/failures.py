@@ -48,7 +48,13 @@ from map_reduce.execution.error_text import (
     sanitize_text,
 )
 from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
-from map_reduce.execution.faults import Fault, SetUpAborted, classify, interrupts_script
+from map_reduce.execution.faults import (
+    Fault,
+    SetUpAborted,
+    classify,
+    interrupts_script,
+    is_rejection,
+)
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
@@ -132,12 +138,15 @@ class UserCodeFailure(Exception):
     def is_certain(self) -> bool:
         """Whether another try would certainly fail in the same way.
 
-        True for invalid results of user code, for undefined names, and for exceptions that end
-        programs.
+        True for results that this library rejects, for undefined names, and for exceptions that
+        end programs. A retry would only repeat the side effects of the user's function.
         """
         error = self.original
+        # An earlier step can have returned None to report a temporary failure.
+        has_none = any(item is None for item in self.items)
         return (
             bool(self.headline)
+            or (is_rejection(error) and not has_none)
             or not isinstance(error, Exception)
             or isinstance(error, DETERMINISTIC_ERRORS)
         )

@@ -14,7 +14,10 @@ from collections.abc import Iterator
 from enum import IntEnum
 from types import ModuleType, TracebackType
 
+from map_reduce.errors import BadKeyError, InputTypeError, OutputError
+from map_reduce.execution.error_text import user_frames
 from map_reduce.pickling import PROCESS
+from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import is_in_script
 
 CHAIN_LENGTH_MAX = 100
@@ -51,6 +54,9 @@ _RESOURCE_MESSAGES = re.compile(
 _DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
 
 _ACCESS_DENIED = (401, 403, 407)
+
+_REJECTION_CLASSES = (TypeError, ValueError, BadKeyError, InputTypeError, OutputError)
+"""KeyError is omitted, because a row without a column can be a service's error response."""
 
 
 class Fault(IntEnum):
@@ -105,6 +111,24 @@ def is_interruption(error: BaseException) -> bool:
     return not (is_cancelled or isinstance(error, SystemExit | GeneratorExit | SetUpAborted))
 
 
+def is_rejection(error: BaseException | None) -> bool:
+    """Whether this library raised the error because it cannot use a result, item or key.
+
+    No user code is in the traceback of such an error. That is also true if the user's function is
+    written in C, such as ``int``, but then the traceback ends at a call instead of a ``raise``.
+
+    A result of None does not count, because functions use it to report a temporary failure.
+    """
+    from map_reduce.util.bytecode import is_raise  # late: few tasks fail
+
+    if not isinstance(error, _REJECTION_CLASSES) or user_frames(error.__traceback__):
+        return False
+    if getattr(error, "_is_for_none", False) or (last := _innermost(error.__traceback__)) is None:
+        return False
+    code = last.tb_frame.f_code
+    return code.co_filename.startswith(PACKAGE_FOLDER) and is_raise(code, last.tb_lasti)
+
+
 def classify(error: BaseException | None) -> Fault:
     """Classify an exception together with its causes and the members of its groups."""
     fault = Fault.RECORD
@@ -119,8 +143,9 @@ def classify(error: BaseException | None) -> Fault:
 def _classify_one(error: BaseException) -> Fault:
     if isinstance(error, ImportError) or _is_incomplete_module(error):
         return Fault.NODE
-    # The messages of these classes often quote the record, which can contain any text.
-    message = "" if isinstance(error, ValueError | KeyError) else _join_text_arguments(error)
+    # These messages often quote the record, which can contain any text.
+    quotes_record = isinstance(error, ValueError | KeyError) or is_rejection(error)
+    message = "" if quotes_record else _join_text_arguments(error)
     if isinstance(error, OSError) and error.errno is not None:
         message = str(error.strerror)  # without the file's name
         if error.errno in _NODE_ERRNOS:

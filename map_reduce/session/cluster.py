@@ -96,6 +96,10 @@ class OpenLoop(Protocol):
 
     is_closing: bool
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether calls are queued or running, and the loop was not closed."""
+
     def close(self) -> None:
         """Cancel it, unless it has ended."""
 
@@ -164,6 +168,8 @@ class Session:
             self._closers.callback(closer)
         if node is None:
             self.blocks, self.records = self._open_client_stores()
+        self.open_jobs: dict[str, str] = {}
+        """The names, by id, of this script's jobs that were neither seen to end nor released."""
         self.loops: set[OpenLoop] = set()
         """The loops of this script whose ends the nodes do not know yet."""
         self.loop_capacities: dict[Member, LoopCapacity] = {}

@@ -1,11 +1,19 @@
 """A batch function can be without results. Any other unusable result is a failure."""
 
+import threading
 from functools import partial
 
+import numpy as np
 import pytest
 
 from map_reduce import Options
-from map_reduce.errors import MapReduceWarning
+from map_reduce.errors import (
+    BadKeyError,
+    BadPairError,
+    MapReduceWarning,
+    OutputError,
+    UserCodeError,
+)
 from map_reduce.execution.pipeline.empty_results import returns_only_none
 
 
@@ -72,6 +80,71 @@ def test_a_passing_failure_loses_no_rows(worker_server, tmp_path, result):
         return result
 
     assert worker_server.read([{"a": 1}]).map_batches(fail_once).select("a").count() == 1
+
+
+ROWS = [{"a": 1}]
+
+REJECTIONS = {
+    "flat_map": (lambda rows, f: rows.flat_map(f), 3, TypeError),
+    "dict": (lambda rows, f: rows.flat_map(f), {"a": 1}, TypeError),
+    "quoted error": (lambda rows, f: rows.flat_map(f), "Permission denied", TypeError),
+    "batch": (lambda rows, f: rows.map_batches(f), 3, TypeError),
+    "numpy scalar": (lambda rows, f: rows.map_batches(f), np.int64(3), TypeError),
+    "frame": (lambda rows, f: rows.map_batches(f, format="arrow"), 3, TypeError),
+    "retry": (lambda rows, f: rows.map_batches(f, retry=3), 3, TypeError),
+    "per_item": (lambda rows, f: rows.map_batches(f, per_item=True), [1, 2], ValueError),
+    "with_column": (lambda rows, f: rows.with_column("b", f, "a", batch_size=2), [], ValueError),
+    "after a group": (lambda rows, f: rows.group_by("a").flat_map(f), 3, TypeError),
+    "not a row": (lambda rows, f: rows.map(f).assign(b=str), 3, TypeError),
+    "not a cell": (
+        lambda rows, f: rows.map(f).map_batches(list, format="arrow"),
+        {"a": object()},
+        OutputError,
+    ),
+    "not a pair": (lambda rows, f: rows.map(f).reduce_by_key(max), 3, BadPairError),
+    "count key": (lambda rows, f: rows.count_by(f), [1], BadKeyError),
+    "join key": (lambda rows, f: rows.map(f).join(rows, on="a"), {"a": [1]}, TypeError),
+    "sort key": (lambda rows, f: rows.sort(f, reverse=[True, False]), 1, ValueError),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("build", "result", "error"), REJECTIONS.values(), ids=REJECTIONS)
+def test_rejected_result_is_not_retried(worker_server, calls, build, result, error):
+    pipeline = build(worker_server.read(ROWS), calls.noting("call", lambda _: result))
+    with pytest.raises(error) as caught:
+        pipeline.collect()
+    assert isinstance(caught.value, UserCodeError)
+    assert calls.count("call") == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet"])
+def test_unwritable_row_is_not_retried(worker_server, calls, tmp_path, format):
+    rows = worker_server.read(ROWS).map(calls.noting("call", lambda _: {"a": threading.Lock()}))
+    with pytest.raises(OutputError):
+        rows.save(tmp_path / "out", format)
+    assert calls.count("call") == 1
+
+
+def reject(item):
+    raise TypeError(item)
+
+
+@pytest.mark.parametrize(
+    ("result", "build"),
+    [
+        ("x", lambda items: items.map(reject)),
+        ("x", lambda items: items.map(int)),
+        ("x", lambda items: items.flat_map(partial(map, int))),
+        (None, lambda items: items.assign(b=str)),
+    ],
+)
+def test_error_of_user_code_or_none_is_retried(worker_server, calls, result, build):
+    items = worker_server.read(ROWS).map(calls.noting("call", lambda _: result))
+    with pytest.raises(UserCodeError):
+        build(items).collect()
+    assert calls.count("call") == 2
 
 
 @pytest.mark.long

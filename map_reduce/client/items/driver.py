@@ -127,6 +127,10 @@ class LoopDriver:
         session.loops.add(self)
         self._thread.start()
 
+    @property
+    def has_calls(self) -> bool:
+        return not self.is_closing and len(self._scheduler.ledger) > 0
+
     def call_soon(self, action: Callable[[], None]) -> None:
         self._actions.put(action)
 

@@ -428,11 +428,16 @@ def iterate_results(results: Any) -> Iterator[Any]:
             f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
             f"its {parts} would become the items. Return {advice}"
         )
-    if not (hasattr(results, "__iter__") or hasattr(results, "__getitem__")):
-        raise TypeError(
+    # The scalars of NumPy have these methods too, but cannot be iterated.
+    has_methods = hasattr(results, "__iter__") or hasattr(results, "__getitem__")
+    if not has_methods or getattr(results, "ndim", None) == 0:
+        error = TypeError(
             f"the function returned {shown(results)} instead of a list of items; for a single item "
             "return [item], for none []"
         )
+        # The task is retried after None: see ``faults.is_rejection``.
+        vars(error)["_is_for_none"] = results is None
+        raise error
     return iter(results)
 
 
