@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -17,7 +16,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.installed_imports import (
     digest_of_imports,
     list_packages_of_job,
-    select_large,
+    select_preloadable,
 )
 from map_reduce.shipping.modules import UsedModules
 from map_reduce.util.environment import Secrets, known_secrets
@@ -46,7 +45,7 @@ def describe_imports(
     if not session.is_private or session.inline is not None:
         return b"" if session.is_embedded else digest_of_imports()
     packages = {*list_packages_of_job(without_buffers(pickled), used.installed, used.own)}
-    packages.update(select_large(set(item_packages) - sys.stdlib_module_names))
+    packages.update(select_preloadable(item_packages))
     if session.reads_tables:
         packages.add("pyarrow")
     if not isinstance(work, Job) or work.save_as:

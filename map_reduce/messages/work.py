@@ -43,7 +43,7 @@ class Functions(msgspec.Struct, frozen=True, array_like=True):
     imports: bytes = b""
     """A digest of the installed packages that the script has imported, and of what their import
     depends on. A node imports them only once for jobs with the same digest. For a node in the
-    script's process, the names of the large packages that the job needs."""
+    script's process, the names of the preloadable packages that the job needs."""
     secrets: tuple[tuple[str, bytes], ...] = ()
     """The script's secret variables whose values are in the pickle. Nodes and workers need them to
     keep them out of the cache and the history."""

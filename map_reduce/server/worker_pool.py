@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.shipping.installed_imports import list_packages_of_script
 from map_reduce.system import refuse_on_windows
 from map_reduce.system.machine import find_gpus
 from map_reduce.util.data_folder import make_private
@@ -94,8 +95,6 @@ def start_workers_early(
         raise
     spawner.prepare(prestarted)
     if in_script:
-        from map_reduce.shipping.installed_imports import list_packages_of_script
-
         spawner.preload(list_packages_of_script())
     return StartingWorkers(scratch, spawner)
 

@@ -1,19 +1,35 @@
-"""Summarises the installed packages that the script has imported, and that a job uses."""
+"""Determines which installed packages a job uses, and which of them can be preloaded."""
 
 from __future__ import annotations
 
 import os
 import sys
 import types
-from collections import Counter
 from collections.abc import Callable, Iterable
 
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling.ownership import DEPENDENCIES, MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.util import environment
 
-FEW_MODULES = 20
-"""Importing fewer modules takes no time."""
+PRELOADABLE_MODULES = frozenset(
+    """
+    numpy numpy.fft numpy.ma numpy.polynomial numpy.random
+    pandas
+    pyarrow pyarrow.compute pyarrow.csv pyarrow.dataset pyarrow.json pyarrow.pandas_compat
+    pyarrow.parquet
+    scipy scipy.cluster scipy.fft scipy.integrate scipy.interpolate scipy.io scipy.linalg
+    scipy.ndimage scipy.optimize scipy.signal scipy.sparse scipy.spatial scipy.special scipy.stats
+    sklearn sklearn.cluster sklearn.compose sklearn.datasets sklearn.decomposition sklearn.ensemble
+    sklearn.feature_extraction sklearn.feature_selection sklearn.impute sklearn.linear_model
+    sklearn.manifold sklearn.metrics sklearn.mixture sklearn.model_selection sklearn.naive_bayes
+    sklearn.neighbors sklearn.neural_network sklearn.pipeline sklearn.preprocessing sklearn.svm
+    sklearn.tree
+    torch
+    """.split()  # noqa: SIM905  a list would take a line for each name
+)
+"""The only modules that are imported before a worker has its job: they are slow to import, and
+known to be fork-safe. Submodules are listed by name, because others import unrelated packages, as
+``torch.utils.tensorboard`` does. ``tests/workers/test_preloadable_modules.py`` tests each entry."""
 
 _ALWAYS_IMPORTED = sys.stdlib_module_names | DEPENDENCIES | {THIS_LIBRARY, "cffi", "_cffi_backend"}
 
@@ -28,20 +44,18 @@ def select_packages(modules: Iterable[str], is_sent: Callable[[str], bool]) -> s
 
 def digest_of_imports() -> bytes:
     """Return a digest of the installed packages that the script has imported, and of what else the
-    result of importing them depends on; b"" if that takes no time."""
-    others = [
-        root for name in [*sys.modules] if (root := name.partition(".")[0]) not in _ALWAYS_IMPORTED
-    ]
-    if len(others) < FEW_MODULES:
+    result of importing them depends on; b"" if none of them can be preloaded."""
+    if not select_preloadable(PRELOADABLE_MODULES):
         return b""
-    own = {root for root in {*others} if is_user_module(sys.modules.get(root))}
-    packages = {*others} - own
+    others = {name.partition(".")[0] for name in [*sys.modules]} - _ALWAYS_IMPORTED
+    own = {root for root in others if is_user_module(sys.modules.get(root))}
+    packages = others - own
     variables = environment.collect_variables(whole=False)
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
 
 
 def list_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -> list[str]:
-    """Return the large installed packages that pickled functions and their modules name.
+    """Return the preloadable packages that pickled functions and their modules name.
 
     Args:
         installed, own: as in ``UsedModules``. The first also has the packages that only other
@@ -50,15 +64,15 @@ def list_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -
     roots = {root for root in installed if root.encode() in functions}
     for name in own & sys.modules.keys():
         roots |= _find_named_packages(sys.modules[name])
-    return select_large(roots)
+    return select_preloadable(roots)
 
 
 def list_packages_of_script() -> list[str]:
-    """Return the large installed packages whose modules, functions or classes the script names."""
+    """Return the preloadable packages whose modules, functions or classes the script names."""
     main = sys.modules.get("__main__")
     if main is None or _is_installed_program(main):
         return []  # a tool has started it, such as pytest
-    return select_large(_find_named_packages(main))
+    return select_preloadable(_find_named_packages(main))
 
 
 def _find_named_packages(module: types.ModuleType) -> set[str]:
@@ -68,16 +82,14 @@ def _find_named_packages(module: types.ModuleType) -> set[str]:
             modules.add(value.__name__)
         elif issubclass(type(value), type | types.FunctionType):
             modules.add(str(value.__module__))
-    return {name.partition(".")[0] for name in modules} - _ALWAYS_IMPORTED - MAIN_NAMES
+    return {name.partition(".")[0] for name in modules}
 
 
-def select_large(roots: set[str]) -> list[str]:
-    """Return those of these packages that are installed, and slow to import."""
-    if not roots:
-        return []
-    counts = Counter(name.partition(".")[0] for name in [*sys.modules])
-    large = {root for root in roots if counts[root] >= FEW_MODULES} - _ALWAYS_IMPORTED
-    return sorted(root for root in large if not is_user_module(sys.modules.get(root)))
+def select_preloadable(names: Iterable[str]) -> list[str]:
+    """Return the preloadable modules among these that the script has imported from an installed
+    package."""
+    imported = PRELOADABLE_MODULES.intersection(names) & sys.modules.keys()
+    return sorted(name for name in imported if not is_user_module(sys.modules[name]))
 
 
 def _is_installed_program(main: types.ModuleType) -> bool:

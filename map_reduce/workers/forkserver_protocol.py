@@ -35,10 +35,6 @@ that it is ready."""
 ENDED = b"E"
 """On a handle, with the exit status as in ``Popen.returncode``. The last message."""
 
-HAS_THREADS = "it has started threads"
-"""The last line in the error output of a fork server that cannot fork. The packages that have
-started them follow, as far as they are known."""
-
 MESSAGE_BYTES_MAX = 32
 OPTIONS_BYTES_MAX = 100 << 10
 DESCRIPTORS_PER_FORK = 4

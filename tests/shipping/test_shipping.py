@@ -270,6 +270,7 @@ def test_a_variable_that_does_not_unpickle_is_found(monkeypatch, uses):
 
 
 def test_imports_are_the_same_with_the_same_packages_modules_and_variables(monkeypatch):
+    pytest.importorskip("numpy")
     before = digest_of_imports()
     assert before == digest_of_imports() != b""
     for change in (
@@ -283,12 +284,13 @@ def test_imports_are_the_same_with_the_same_packages_modules_and_variables(monke
     assert digest_of_imports() == before
 
 
-def test_large_packages_of_the_functions_are_named(monkeypatch):
+def test_preloadable_packages_of_the_functions_are_named(monkeypatch):
     helper = type(sys)("helper")
     helper.np = pytest.importorskip("numpy")
     monkeypatch.setitem(sys.modules, "helper", helper)
     assert list_packages_of_job(b"numpy.array", {"numpy"}, set()) == ["numpy"]
     assert list_packages_of_job(b"helper", {"numpy"}, {"helper"}) == ["numpy"]
+    assert list_packages_of_job(b"pytest.fail", {"pytest"}, set()) == []
     assert list_packages_of_job(b"json", {"numpy"}, set()) == []
     assert list_packages_of_job(b"PATH=/envs/numpy/bin", set(), set()) == []
 

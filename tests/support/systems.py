@@ -20,6 +20,7 @@ NEEDS = {
         "workers/test_fork_server.py",
         "workers/test_oom_guard.py",
         "workers/test_preload.py",
+        "workers/test_preloadable_modules.py",
     ),
 }
 

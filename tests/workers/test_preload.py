@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import importlib
 import itertools
 import os
 import pickle
-import pkgutil
 import random
 import subprocess
 import sys
@@ -31,7 +29,8 @@ from worker_orders import (
 
 from map_reduce import Parquet, ServerInterface, reducers
 from map_reduce.messages import Functions
-from map_reduce.pickling import arrival, ownership, process_settings, process_state
+from map_reduce.pickling import arrival, process_settings, process_state
+from map_reduce.shipping import installed_imports
 from map_reduce.shipping.bundle import _prepend_bundle
 from map_reduce.system import processes
 from map_reduce.workers.frames import Imported
@@ -43,6 +42,11 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(not processes.HAS_FORK_SERVER, reason="none on this system"),
 ]
+
+
+def make_preloadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
+    for module in (installed_imports, spawner):
+        monkeypatch.setattr(module, "PRELOADABLE_MODULES", module.PRELOADABLE_MODULES | {*names})
 
 
 def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> None:
@@ -75,7 +79,8 @@ def test_the_packages_of_earlier_jobs_do_not_count_against_a_limit_of_memory(
 ) -> None:
     (tmp_path / "bulky.py").write_text("import numpy\nTABLE = b'x' * (150 << 20)\n")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(ownership, "is_user_module", lambda module: False)
+    make_preloadable(monkeypatch, "bulky")
+    monkeypatch.setattr(installed_imports, "is_user_module", lambda module: False)
     monkeypatch.setitem(sys.modules, "bulky", types.ModuleType("bulky"))
     jobs = map(str, itertools.count())
 
@@ -150,7 +155,7 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
         "import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    importlib.import_module("lively")
+    make_preloadable(monkeypatch, "lively")
 
     def about(index: int, item: Any) -> Any:
         with open(f"/proc/{os.getppid()}/maps") as maps:
@@ -164,7 +169,6 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
                 for task in range(2)
             ]
             assert [result_of(end.outcome()) for end in ends] == [{"is ahead": [is_ahead]}] * 2
-    del sys.modules["lively"]
 
 
 def test_the_package_of_the_items_of_a_loop_is_imported_before_the_fork() -> None:
@@ -198,6 +202,7 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
             pass
 
     monkeypatch.setattr(spawner, "ForkServer", Recorded)
+    make_preloadable(monkeypatch, "pytest")
     worker_spawner = spawner.WorkerSpawner(LaunchSettings("", 0, scratch), in_script=True)
     for job, module in enumerate(["numpy", "numpy", "pytest", "pytest", "numpy"]):
         worker_spawner.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
@@ -216,54 +221,36 @@ def test_a_job_whose_modules_hide_others_causes_no_preloading(
     assert arrival.imported_packages(known)[0] == ()
 
 
-def test_a_package_that_starts_a_thread_stays_with_the_jobs_and_others_do_not(
+@pytest.mark.parametrize("in_script", [True, False], ids=["embedded", "ring"])
+def test_repeated_jobs_preload_only_listed_modules(scratch: Path, in_script: bool) -> None:
+    imported = Imported(("pytest", "numpy", "numpy.linalg", "numpy.random"), {})
+    assert {*imported.names} <= sys.modules.keys()
+    with process_pool(scratch, warm=0, in_script=in_script) as pool:
+        for job in ("first", "second"):
+            pool._spawner.learn(JobKey(job, b"", b"digest"), imported)
+        (server,) = pool._spawner._servers_with_packages()
+        assert [*server.modules] == ["numpy", "numpy.random"]
+
+
+def test_failed_preload_leaves_nothing_behind_for_the_patched_import(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "lively.py").write_text(
-        "import threading, numpy\n"
-        "threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+    (tmp_path / "dated").mkdir()
+    (tmp_path / "dated/tools.py").write_text("ANSWER = 42\n")
+    (tmp_path / "dated/__init__.py").write_text(
+        "import dated.tools\nANSWER = dated.tools.ANSWER\nfrom math import removed\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(ownership, "is_user_module", lambda module: False)
-    lively = importlib.import_module("lively")
+    make_preloadable(monkeypatch, "dated")
 
-    def name(index: int, item: Any) -> Any:
-        with open(f"/proc/{os.getppid()}/maps") as maps:
-            yield lively.__name__, "_multiarray_umath" in maps.read()
+    def patch_and_import(index: int, item: Any) -> Any:
+        vars(__import__("math"))["removed"] = None
+        yield "answer", __import__("dated").ANSWER
 
+    functions = msgspec.structs.replace(functions_of(patch_and_import), imports=b"dated")
     with process_pool(scratch, in_script=True) as pool:
-        jobs = iter(range(1000))
-
-        def is_numpy_ahead() -> bool:
-            job = f"job {next(jobs)}"
-            (is_ahead,) = run(pool, name, [0], job_id=job)["lively"]
-            pool.stop(job)
-            return is_ahead
-
-        eventually(is_numpy_ahead)
-        assert pool._spawner._preloads[b""].threaded == {"lively", "polars"}
-    del sys.modules["lively"]
-
-
-def test_a_job_starts_although_several_of_its_packages_start_threads(
-    scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each fork server names only the first package that imports the one with the thread."""
-    names = [f"uses_lively_{number}" for number in range(4)]
-    (tmp_path / "lively.py").write_text(
-        "import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()\n"
-    )
-    for name in names:
-        (tmp_path / f"{name}.py").write_text("import lively\n")
-        monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
-    monkeypatch.syspath_prepend(tmp_path)
-
-    def echo(index: int, item: Any) -> Any:
-        yield "item", item
-
-    functions = msgspec.structs.replace(functions_of(echo), imports=" ".join(names).encode())
-    with process_pool(scratch, in_script=True) as pool:
-        assert run(pool, echo, [7], functions=functions) == {"item": [7]}
+        pool._spawner.preload(["dated"])
+        assert run(pool, patch_and_import, [0], functions=functions) == {"answer": [42]}
 
 
 def importers_of(pool: Any, *packages: str) -> list[int | None]:
@@ -282,6 +269,7 @@ def packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("first", "second", "third"):
         (tmp_path / f"{name}.py").write_text("import os\nPID = os.getpid()\n")
     (tmp_path / "endless.py").write_text("import signal\nsignal.pause()\n")
+    make_preloadable(monkeypatch, "first", "second", "third", "endless")
     monkeypatch.syspath_prepend(tmp_path)
 
 
@@ -294,6 +282,16 @@ def test_a_fork_server_imports_more_unless_it_has_workers(scratch: Path, package
         assert importers_of(pool, "first", "second") == [server.pid] * 2
         assert importers_of(pool, "second") == [server.pid]  # the older spare one lacks it
         assert importers_of(pool, "third") not in ([server.pid], [None])
+
+
+def test_unlisted_package_of_a_job_is_not_preloaded(
+    scratch: Path, tmp_path: Path, packages: None
+) -> None:
+    (tmp_path / "unlisted.py").write_text("import os\nPID = os.getpid()\n")
+    with process_pool(scratch, in_script=True) as pool:
+        listed, unlisted = importers_of(pool, "first", "unlisted")
+    assert listed is not None
+    assert unlisted is None
 
 
 def test_a_job_does_not_wait_for_packages_of_others(scratch: Path, packages: None) -> None:
@@ -311,38 +309,6 @@ def test_workers_that_save_parquet_begin_with_its_packages(tmp_path: Path) -> No
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         server.read(["libparquet", "pandas"]).map(make_row).save(tmp_path / "a.parquet")
     assert parquet.read_table(tmp_path / "a.parquet").to_pydict() == {"is ahead": [True, True]}
-
-
-@pytest.mark.parametrize(
-    "kind", ["random.Random", "numpy.random.default_rng", "numpy.random.RandomState"]
-)
-def test_generators_with_a_seed_keep_it(tmp_path: Path, kind: str) -> None:
-    (tmp_path / "dice.py").write_text(
-        f"import numpy, random\nloaded = {kind}(6)\nfair = {kind}()\n"
-    )
-    code = """
-import os
-from map_reduce.workers.child import preload
-preload.preload_modules(["no_such_module", "dice"])
-import dice
-for _ in range(2):
-    if not os.fork():
-        preload.reseed_generators()
-        os.write(1, f"{dice.loaded.random()} {dice.fair.random()}\\n".encode())
-        os._exit(0)
-    os.wait()
-"""
-    path = os.pathsep.join([str(tmp_path), *sys.path])
-    reported = subprocess.run(
-        [sys.executable, "-c", code],
-        env={**os.environ, "PYTHONPATH": path},
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout
-    (loaded, fair), (loaded_too, other) = (line.split() for line in reported.splitlines())
-    assert float(loaded) == float(loaded_too) == pkgutil.resolve_name(kind)(6).random()
-    assert fair != other
 
 
 @pytest.mark.parametrize("action", ["pipeline", "job"])

@@ -20,12 +20,13 @@ def no_fork_server(monkeypatch):
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Makes a package ``large`` with this code, which the script seems to have imported."""
+    """Makes a preloadable package ``large`` with this code, as if the script had imported it."""
 
     def write(code):
         (tmp_path / "large.py").write_text(code)
         monkeypatch.syspath_prepend(tmp_path)
         monkeypatch.setitem(sys.modules, "large", sys)
+        monkeypatch.setattr(spawner, "PRELOADABLE_MODULES", {"large"})
 
     return write
 
@@ -56,7 +57,18 @@ def test_a_spare_worker_has_the_packages_of_the_script(scratch, install):
         assert run(pool, has_it, [0]) == {"has it": [True]}
 
 
-@pytest.mark.parametrize("code", ["import time; time.sleep(1000)", "import os; os._exit(7)"])
+def test_spare_worker_does_not_preload_unlisted_package(scratch, install, monkeypatch):
+    install("")
+    monkeypatch.setattr(spawner, "PRELOADABLE_MODULES", {"numpy"})
+    with process_pool(scratch, warm=0, in_script=True) as pool:
+        prepare(pool)
+        spare_pids(pool)
+        assert run(pool, has_it, [0]) == {"has it": [False]}
+
+
+@pytest.mark.parametrize(
+    "code", ["import time; time.sleep(1000)", "import os; os._exit(7)", "1 / 0"]
+)
 def test_a_package_that_hangs_or_crashes_stops_no_job_that_does_not_need_it(scratch, install, code):
     install(code)
     with process_pool(scratch, warm=0, in_script=True) as pool:

@@ -29,7 +29,6 @@ from map_reduce.system.processes.posix import die_with, signal_group
 from map_reduce.util.environment import set_variables, set_worker_share
 from map_reduce.workers.child.preload import (
     end_threads,
-    find_threaded_packages,
     import_optional_parts,
     import_pipeline_parts,
     is_fork_safe,
@@ -44,7 +43,6 @@ from map_reduce.workers.forkserver_protocol import (
     FORK,
     FORK_WITH_PIPELINES,
     FORKED,
-    HAS_THREADS,
     IMPORT,
     MESSAGE_BYTES_MAX,
     OOM_KILLED,
@@ -294,7 +292,7 @@ def _import_packages(names: str) -> int:
 
 def _exit_unless_fork_safe() -> None:
     if not is_fork_safe():
-        print(HAS_THREADS, *find_threaded_packages(), file=sys.stderr)
+        print("it has started threads", file=sys.stderr)
         os._exit(EXIT_HAS_THREADS)
 
 

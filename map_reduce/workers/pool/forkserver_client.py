@@ -39,7 +39,6 @@ from map_reduce.workers.forkserver_protocol import (
     FORK,
     FORK_WITH_PIPELINES,
     FORKED,
-    HAS_THREADS,
     IMPORT,
     KILL,
     MESSAGE_BYTES_MAX,
@@ -116,7 +115,7 @@ class ForkServer:
             OSError: the fork server has ended, or has too many requests.
         """
         with self._lock:
-            self._requests.send((IMPORT + " ".join(names).encode())[:OPTIONS_BYTES_MAX])
+            self._requests.send(IMPORT + " ".join(names).encode())
             self._unanswered += 1
             self.modules = self.modules | dict.fromkeys(names)
 
@@ -174,12 +173,6 @@ class ForkServer:
         start = max(0, os.fstat(errors).st_size - ERROR_BYTES_MAX)
         data = os.pread(errors, ERROR_BYTES_MAX, start)
         return data.decode("utf-8", "replace").strip()
-
-    def find_threaded_packages(self) -> set[str]:
-        """Return those of its packages whose threads have made it end."""
-        _, has_threads, names = self.error_output().rpartition(HAS_THREADS)
-        own = {name.partition(".")[0] for name in self.modules}
-        return own.intersection(names.split()) if has_threads else set()
 
     def end(self) -> None:
         """Kill and reap the fork server. All its workers must have been released."""

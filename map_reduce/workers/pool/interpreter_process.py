@@ -13,9 +13,6 @@ from map_reduce.workers.interpreter import boot_arguments, boot_environment, inh
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool.forkserver_client import installed_at
 
-PACKAGES_CHARACTERS_MAX = 16_000
-"""Half of the longest command line on Windows."""
-
 
 class InterpreterProcess:
     """A worker process with its own interpreter.
@@ -44,8 +41,7 @@ class InterpreterProcess:
         environment = launch.environment()
         if packages:  # only a script's workers have some, and these get all its variables
             environment = {**os.environ, **environment}
-        names = "".join(f"{name} " for name in packages)[:PACKAGES_CHARACTERS_MAX]
-        arguments = [*boot_arguments("worker"), names.rpartition(" ")[0], *launch.arguments()]
+        arguments = [*boot_arguments("worker"), " ".join(packages), *launch.arguments()]
         self._child = ChildProcess(
             arguments, connection, lifeline, errors, boot_environment(environment), launch.as_user()
         )

@@ -6,19 +6,20 @@ those with which the fork server was started. If one of them has changed (a scri
 variable between two jobs), another fork server is started, and the old one ends with its last
 worker.
 
-If jobs need the same packages again and again, another fork server imports these, and the processes
-of such jobs are its forks (``workers/child/preload.py``). A node has few of these fork servers,
-in a part of its memory: those that were used last.
+If jobs need the same packages repeatedly, another fork server preloads them, and the workers of
+such jobs are its forks (``workers/child/preload.py``). Only ``PRELOADABLE_MODULES`` qualify; each
+worker imports all other modules itself. A node keeps the few most recently used of these fork
+servers, within a fraction of its memory.
 
 The jobs of a script name their packages, so these are imported before the first fork. The script's
-first such server begins at once, with the large packages that the script names, or else when the
+first such server begins at once, with the packages that the script names, or else when the
 script opens a table. It imports further ones when a job needs them. The job gets a new server
 instead if the others are at work, or are still importing mostly packages that it does not need.
 
 A fork server can end before it has forked anything, or report other threads (for example because a
 ``.pth`` file imports a library that starts some). Then fork servers are impossible here, and every
 further worker of this pool gets its own interpreter. So it is on macOS and Windows. A script's
-spare interpreters import its large packages while they wait for a job.
+spare interpreters preload its packages while they wait for a job.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
+from map_reduce.shipping.installed_imports import PRELOADABLE_MODULES, select_preloadable
 from map_reduce.system.machine import CgroupMemory, read_process_memory
 from map_reduce.system.processes import HAS_FORK_SERVER, Lifeline
 from map_reduce.workers.exit_status import describe_exit
@@ -76,35 +78,15 @@ class _Preload:
         self.loading: ForkServer | None = None
         """It still imports them, and will replace the other."""
         self.is_possible = True
-        self.threaded = {"polars"}
-        """Packages that start threads, so that each worker has to import them. Finding a further
-        one costs a fork server."""
-
-    def select_forkable(self, names: Iterable[str]) -> list[str]:
-        return [name for name in names if name.partition(".")[0] not in self.threaded]
-
-    def note_failure(self, threaded: set[str]) -> None:
-        """Forget the fork server that was loading. Another one is worth a try without these
-        packages."""
-        self.threaded |= threaded
-        self.is_possible = bool(threaded)
-        self.repeated = dict.fromkeys(self.select_forkable(self.repeated))
-        self.loading = None
 
     def fork_servers(self) -> list[ForkServer]:
         return [entry for entry in (self.fork_server, self.loading) if entry is not None]
 
 
-def _is_installed(name: str) -> bool:
-    """Whether the script has imported this module from an installed package."""
-    from map_reduce.pickling.ownership import is_user_module  # late: few jobs import that much
-
-    return name in sys.modules and not is_user_module(sys.modules.get(name.partition(".")[0]))
-
-
 def _loaded_parts(packages: Sequence[str]) -> list[str]:
-    """The modules of these packages that this process has imported."""
-    return [name for name in [*sys.modules] if name.partition(".")[0] in packages]
+    """The preloadable modules of these packages that this process has imported, in its order."""
+    loaded = (name for name in [*sys.modules] if name in PRELOADABLE_MODULES)
+    return [name for name in loaded if name.partition(".")[0] in packages]
 
 
 def _list_modules(packages: Sequence[str]) -> list[str]:
@@ -200,10 +182,7 @@ class WorkerSpawner:
                     return forked
             self._note_packages((imports or b"").decode().split() if self._in_script else ())
             parts = _loaded_parts([*self._packages]) if is_spare and self._packages else []
-        public = sorted(
-            (name for name in parts if "._" not in name), key=lambda name: name.count(".")
-        )
-        interpreter = InterpreterProcess(self.launch, connection, lifeline, errors, public)
+        interpreter = InterpreterProcess(self.launch, connection, lifeline, errors, parts)
         with self._lock:
             self._interpreters.add(interpreter)
             if self._watch is None:
@@ -230,14 +209,15 @@ class WorkerSpawner:
         imports has done so before, start a fork server that begins with them."""
         if job.is_limited or not (self._in_script or job.imports):
             return
-        names = [*filter(_is_installed, imported.names)] if self._in_script else imported.names
+        allowed = select_preloadable(imported.names) if self._in_script else PRELOADABLE_MODULES
+        names = [name for name in imported.names if name in allowed]
         with self._lock:
             preload = self._preloads.setdefault(job.imports, _Preload())
             if self._in_script and (present := self._find_serving(job.imports.decode().split())):
                 preload.repeated.update(present.modules)
             repeated = [
                 entry
-                for entry in preload.select_forkable(names)
+                for entry in names
                 if preload.importers.setdefault(entry, job.job_id) != job.job_id
             ]
             preload.repeated.update(dict.fromkeys(repeated))
@@ -278,7 +258,7 @@ class WorkerSpawner:
         loading, fork_server = preload.loading, preload.fork_server
         if loading is not None and loading.status is not None:
             log.info("packages are not preloaded: %s", loading.error_output())
-            preload.note_failure(loading.find_threaded_packages())
+            preload.is_possible = False
             self._failures += 1
             self._retire(loading)
         elif loading is not None and loading.is_serving:
@@ -298,8 +278,7 @@ class WorkerSpawner:
         for preload in [*self._preloads.values()]:
             self._refresh(preload)
         own = self._preloads.setdefault(imports, _Preload())
-        own.threaded.update(*(preload.threaded for preload in self._preloads.values()))
-        packages = own.select_forkable(imports.decode().split())
+        packages = [name for name in imports.decode().split() if name in PRELOADABLE_MODULES]
         if (serving := self._find_serving(packages)) is not None or not packages:
             return serving
         if own.is_possible and self._possible and self._failures < AWAITED_FAILURES_MAX:
@@ -316,7 +295,7 @@ class WorkerSpawner:
 
     def _load(self, own: _Preload, packages: Sequence[str]) -> ForkServer:
         """Return a fork server that is importing these packages. Raises OSError."""
-        needed = own.select_forkable(_list_modules(packages))
+        needed = _list_modules(packages)
         for server in reversed(self._servers_with_packages()):
             others = server.modules.keys() - needed
             if server.is_importing and len(others) > len(needed):
