@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy
+import numpy.random
 import pytest
 from waiting import eventually
 from worker_orders import (
