@@ -52,7 +52,8 @@ from map_reduce.session.local_cluster import LocalCluster
 open("calls.log", "w").close()
 with contextlib.ExitStack() as stack:
     if sys.argv[1] == "ring":
-        server = ServerInterface(stack.enter_context(LocalCluster(2)).nodes[0].address, quiet=True)
+        cluster = stack.enter_context(LocalCluster(2))
+        server = ServerInterface(str(cluster.nodes[0].address), quiet=True)
     elif sys.argv[1] == "inline":
         server = ServerInterface("inline", quiet=True)
     else:
@@ -89,7 +90,7 @@ def run(versions, classes, pipeline, mode="1", *, in_module=False, release=None)
         (LATE_CLASS, "2", False),
         (EARLIER_METHOD, "1", True),
         pytest.param(EARLIER_STEP, "inline", False, marks=pytest.mark.slow),
-        pytest.param(CONCURRENT, "2", True, marks=pytest.mark.slow),
+        pytest.param(CONCURRENT, "2", False, marks=pytest.mark.slow),
         pytest.param(EARLIER_STEP, "2", True, marks=pytest.mark.slow),
         pytest.param(LATE_CLASS, "32", True, marks=pytest.mark.slow),
         pytest.param(LATE_CLASS, "ring", False, marks=pytest.mark.slow),
