@@ -29,7 +29,7 @@ _CONTAINERS = (list, tuple, dict, set)
 T = TypeVar("T")
 
 
-class Snapshot:
+class StateSnapshot:
     """The recorded state of everything that some functions and classes refer to.
 
     Args:
@@ -40,7 +40,7 @@ class Snapshot:
         roots: the objects that were passed to :meth:`record`, by ``id``.
     """
 
-    def __init__(self, parent: Snapshot | None = None) -> None:
+    def __init__(self, parent: StateSnapshot | None = None) -> None:
         self.values: ChainMap[tuple[int, str], tuple[Any, Any]]
         self.values = parent.values.new_child() if parent else ChainMap()
         self.roots: dict[int, Any] = {}
@@ -59,7 +59,7 @@ class Snapshot:
 
 def find_classes(items: list[Any]) -> list[type]:
     """Return the classes that these items refer to directly."""
-    walk = _RecordingWalk(Snapshot())
+    walk = _RecordingWalk(StateSnapshot())
     walk.digest_first_part(ITEMS_PART, items)
     return [one for one in walk.definitions if issubclass(type(one), type)]
 
@@ -67,7 +67,7 @@ def find_classes(items: list[Any]) -> list[type]:
 class SnapshotDigester(ItemDigester):
     """Digests items with a snapshot, to which it adds each class that it meets."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: StateSnapshot) -> None:
         super().__init__(with_code=True)
         self.snapshot = snapshot
 
@@ -86,7 +86,7 @@ class SnapshotDigester(ItemDigester):
 class _SnapshotWalk(Walk):
     """Reads recorded values where there are any, and current values elsewhere."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: StateSnapshot) -> None:
         super().__init__(is_input=True)
         self._values = snapshot.values
 

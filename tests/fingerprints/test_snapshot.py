@@ -8,7 +8,7 @@ import pytest
 from map_reduce.execution import inline
 from map_reduce.execution.calls.item_state import ITEM_STATE
 from map_reduce.fingerprints import fingerprint_items
-from map_reduce.fingerprints.snapshot import Snapshot, SnapshotDigester
+from map_reduce.fingerprints.snapshot import SnapshotDigester, StateSnapshot
 
 SOURCE = """
 import collections, dataclasses, itertools, sqlite3, threading
@@ -89,7 +89,7 @@ def load(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_class_that_appears_after_a_call_has_its_original_digest(load, change):
-    module, digester = load(change), SnapshotDigester(Snapshot())
+    module, digester = load(change), SnapshotDigester(StateSnapshot())
     original = fingerprint_items([module.Photo()]).digest
     digester.digest([module.Review("a")])
     module.ask()
@@ -98,7 +98,7 @@ def test_class_that_appears_after_a_call_has_its_original_digest(load, change):
 
 
 def test_item_that_a_global_refers_to_is_digested_with_its_current_contents(load):
-    module, digester = load("memo"), SnapshotDigester(Snapshot())
+    module, digester = load("memo"), SnapshotDigester(StateSnapshot())
     before = digester.digest([module.Review(module.memo)])
     module.memo["a"] = 1
     assert digester.digest([module.Review(module.memo)]) != before

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from map_reduce.execution.batch_reader import ITEM_OBSERVERS
-from map_reduce.fingerprints.snapshot import Snapshot, SnapshotDigester, find_classes
+from map_reduce.fingerprints.snapshot import SnapshotDigester, StateSnapshot, find_classes
 from map_reduce.fingerprints.walk import UNKNOWN_PART, Walk
 from map_reduce.pickling.ownership import MAIN_NAMES
 from map_reduce.util.job_local import SCRIPT_JOB, JobLocal, is_in_script
@@ -25,7 +25,7 @@ class ItemState:
     """The snapshots of one job in this process."""
 
     def __init__(self) -> None:
-        self._snapshot = Snapshot()
+        self._snapshot = StateSnapshot()
         self._digesters: dict[int, SnapshotDigester] = {}
         self._last_parts: dict[str, bytes] | None = None  # as the last inline attempt left them
 
@@ -34,7 +34,7 @@ class ItemState:
         if (job := SCRIPT_JOB.get()) is not None:
             # A change that the script makes between inline attempts is an edit, and must count.
             if self._last_parts is not None and self._last_parts != self._digest_classes():
-                self._snapshot, self._digesters = Snapshot(), {}
+                self._snapshot, self._digesters = StateSnapshot(), {}
             self._last_parts = None
             job.after_attempt.callback(self._end_inline_attempt)
         self._snapshot.record(functions)
@@ -43,7 +43,7 @@ class ItemState:
     def get_digester(self, stage: int) -> SnapshotDigester:
         """Return the digester that all attempts of a call stage share."""
         if stage not in self._digesters:
-            self._digesters[stage] = SnapshotDigester(Snapshot(self._snapshot))
+            self._digesters[stage] = SnapshotDigester(StateSnapshot(self._snapshot))
         return self._digesters[stage]
 
     def _record_classes(self, items: list[Any]) -> None:

@@ -101,6 +101,7 @@ def test_rerun_makes_no_call_until_a_constant_is_edited(
     tmp_path, monkeypatch, pipeline, mode, in_module
 ):
     if mode == "ring":
+        (tmp_path / "shared").mkdir(mode=0o700)
         monkeypatch.setenv("MR_SHARED_CACHE_FOLDER", str(tmp_path / "shared"))
     versions = Versions(tmp_path)
     # Inline mode pickles the script's classes with their globals, so it needs a picklable client.
