@@ -56,6 +56,7 @@ class DiskSpaceMonitor:
     Args:
         keep_mb: MiB that are kept free.
         measure: returns the space of a folder's disk.
+        restore: recreates temporary folders that were deleted. It is called before each decision.
     """
 
     def __init__(
@@ -63,7 +64,9 @@ class DiskSpaceMonitor:
         folders: Sequence[Path],
         keep_mb: int,
         measure: Callable[[Path], DiskSpace] = measure,
+        restore: Callable[[], None] = lambda: None,
     ) -> None:
+        self._restore = restore
         self._folders = folders
         self._keep_bytes = keep_mb << 20
         self._measure = measure
@@ -73,6 +76,10 @@ class DiskSpaceMonitor:
 
     def refusal(self, more_bytes: int = 0) -> str:
         """Return why new data of this size is refused, or "" if it is accepted."""
+        try:
+            self._restore()
+        except OSError as error:
+            return f"nothing can be written to the temporary folder: {error}; restart this node"
         self.make_room()
         for folder in self._folders:
             try:

@@ -97,7 +97,8 @@ class DiskBlockStore(BlockStoreBase):
             raise make_storage_error("blocks", folder, error) from error
 
     def _make_folder(self) -> None:
-        if not self._folder_exists:
+        # A cleaner can delete a temporary folder at any time.
+        if self._temporary or not self._folder_exists:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._folder_exists = True
 

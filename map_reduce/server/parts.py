@@ -254,7 +254,7 @@ def _open_resources(
     closers.callback(store.close)
     replica = LocalReplica(address, record_store)
     folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
-    room = DiskSpaceMonitor(folders, config.disk_keep_mb)
+    room = DiskSpaceMonitor(folders, config.disk_keep_mb, restore=scratch.restore)
     kept = None
     if not base.is_standalone:
         kept = open_kept_parts(config.data_folder or scratch.path, room, base.clock.now_s)

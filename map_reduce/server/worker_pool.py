@@ -7,6 +7,7 @@ does its other imports while that process starts.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -134,7 +135,8 @@ def _launch_settings(
             make_private(config.data_folder)  # it may not exist yet
         # Workers read the files in these folders.
         read = (scratch.folder("fetched"), config.data_folder or scratch.folder("blocks"))
-        user.share((scratch.path, workers), read)
+        scratch.on_restore = partial(user.share, (scratch.path, workers), read)
+        scratch.on_restore()
     if config.worker_file_mb_max != DEFAULT_LIMITS.file_mb_max:
         refuse_on_windows("worker_file_mb_max (MR_WORKER_FILE_MB_MAX)")
     if config.worker_open_files_max != DEFAULT_LIMITS.open_files_max:
@@ -156,4 +158,5 @@ def _launch_settings(
         ),
         variables=frozenset(config.worker_variables.replace(",", " ").split()),
         user=user,
+        restore_scratch=scratch.restore,
     )

@@ -572,7 +572,7 @@ class Session:
 
     def check_usable(self) -> None:
         """Raise ClusterError if this was closed, or if this is a fork of the process that made
-        it."""
+        it. An embedded node also restores its temporary folder, in case that was cleaned."""
         if os.getpid() != self._owner_pid:
             raise ClusterError(
                 f"this connection to a cluster belongs to process {self._owner_pid}, and this "
@@ -580,6 +580,14 @@ class Session:
             )
         if self._closed:
             raise ClusterError("this ServerInterface was closed; create a new one")
+        if self._node is not None:
+            try:
+                self._node.workers.scratch.restore()
+            except OSError as error:
+                raise ClusterError(
+                    f"the temporary folder cannot be restored: {error}; create a new "
+                    "ServerInterface"
+                ) from error
 
     def stop_calls(self) -> None:
         """Stop the calls of a node in this process, and return when their answers are stored."""

@@ -9,6 +9,10 @@ and a machine tests only its own locks. On a local disk it also tests those from
 reboot, also if containers had other host names then, and those of releases that named no machine.
 On a disk without locks, the folder has no such file, and only its owner deletes it.
 
+An idle node does not touch its folder, so the system's cleaner finds it old. systemd-tmpfiles skips
+a locked folder, so the folder itself is locked too. Other cleaners ignore locks, so a node restores
+its folder before it accepts work.
+
 tempfile and shutil are imported only if they are needed, because that takes longer than what a
 small job does with files.
 """
@@ -16,9 +20,11 @@ small job does with files.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from map_reduce.system import machine
@@ -28,6 +34,7 @@ from map_reduce.system.files import (
     disk_bytes,
     lasting_temporary_folder,
     lock_file,
+    lock_folder,
     open_descriptor,
     remove_tree,
     replace_file,
@@ -86,18 +93,32 @@ def make_room(folder: Path, size_bytes: int) -> bool:
 
 
 class ScratchFolder:
-    """A new temporary folder, deleted by :meth:`close`."""
+    """A new temporary folder, deleted by :meth:`close`. Safe to use from many threads.
+
+    Attributes:
+        on_restore: called after :meth:`restore` has recreated folders, to set their permissions.
+    """
 
     def __init__(self) -> None:
         remove_abandoned()
+        self.on_restore: Callable[[], None] = lambda: None
         self._owner_pid = os.getpid()
+        self._mutex = threading.RLock()  # a finalizer or a signal handler can re-enter
+        self._is_closed = False
+        self._subfolders: frozenset[Path] = frozenset()
+        self._locks = contextlib.ExitStack()
         self.path = Path(_scratch_parent(), PREFIX + os.urandom(8).hex())
         self.path.mkdir(mode=0o700)
+        self._uid = self.path.stat().st_uid  # a network file system can map it to another user
+        self._acquire_locks()
+
+    def _acquire_locks(self) -> None:
+        self._locks.enter_context(lock_folder(self.path))
         unlocked = self.path / f"{LOCK_NAME}.new"
-        self._lock = open(unlocked, "wb", opener=DELETABLE)  # noqa: SIM115  # held until close
+        file = self._locks.enter_context(open(unlocked, "wb", opener=DELETABLE))  # noqa: SIM115
         self._lock_path = unlocked
         try:
-            lock_file(self._lock.fileno())
+            lock_file(file.fileno())
         except OSError:  # this disk has no locks
             return
         # Under its final name, others would have found the file unlocked, and deleted the folder.
@@ -107,13 +128,47 @@ class ScratchFolder:
     def folder(self, name: str) -> Path:
         """Return a subfolder; it is made if missing."""
         path = self.path / name
-        path.mkdir(exist_ok=True)
+        with self._mutex:
+            path.mkdir(exist_ok=True)
+            self._subfolders |= {path}
         return path
+
+    def restore(self) -> None:
+        """Recreate the folder, its lock file and its subfolders if a cleaner has deleted them.
+
+        Raises:
+            OSError: they cannot be created, or another user has taken the folder's name.
+        """
+        with self._mutex:
+            if self._is_closed or self._is_intact():
+                return
+            self.path.mkdir(mode=0o700, exist_ok=True)
+            # Other users know the name by now, and can create files in the parent folder.
+            if self.path.is_symlink() or self.path.stat().st_uid != self._uid:
+                raise PermissionError(errno.EACCES, "it was deleted and replaced", str(self.path))
+            # The folder can also have been recreated as the parent of another, with a public mode.
+            self.path.chmod(0o700)
+            for path in self._subfolders:
+                path.mkdir(exist_ok=True)
+            self.on_restore()
+            # Delete the old lock file first: unlocked, it would mark the folder as abandoned.
+            discard_file(self._lock_path)
+            self._locks.close()
+            self._acquire_locks()
+
+    def _is_intact(self) -> bool:
+        try:
+            is_own = self.path.lstat().st_uid == self._uid
+        except FileNotFoundError:
+            return False
+        return is_own and all(map(os.path.exists, (self._lock_path, *self._subfolders)))
 
     def close(self) -> None:
         if os.getpid() != self._owner_pid:
             return  # the folder belongs to the parent process
-        self._lock.close()
+        with self._mutex:
+            self._is_closed = True
+            self._locks.close()
         with contextlib.suppress(OSError):
             if os.listdir(self.path) == [self._lock_path.name]:
                 discard_file(self._lock_path)

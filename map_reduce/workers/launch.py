@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ class LaunchSettings(NamedTuple):
     variables: frozenset[str] = frozenset()  # that user code gets although they look like secrets
     user: WorkerUser | None = None  # None: the node's user
     own_variables: tuple[tuple[str, str], ...] = ()  # that the node itself does not have
+    restore_scratch: Callable[[], None] = lambda: None  # recreates ``scratch`` if it was deleted
 
     def environment(self) -> Mapping[str, str]:
         """The environment of an interpreter that starts now."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
+from map_reduce import ServerInterface
 from map_reduce.system import machine
 from map_reduce.system.files import lock_file
 from map_reduce.util.fs import LOCK_NAME
@@ -147,3 +149,64 @@ def test_folders_of_others_are_not_touched(temporary):
     (temporary / "something-else").mkdir()
     ScratchFolder().close()
     assert len(list(temporary.iterdir())) == 2
+
+
+def is_locked(folder):
+    """Test the folder's lock as systemd-tmpfiles does."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        lock_file(descriptor)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
+@pytest.mark.skipif(os.name != "posix", reason="Windows has no locks on folders")
+@pytest.mark.parametrize("deleted", ["", "*.lock", "blocks"])
+def test_restore_recreates_private_locked_folder_after_cleaning(temporary, deleted):
+    scratch = ScratchFolder()
+    scratch.folder("blocks")
+    assert is_locked(scratch.path)
+    before = sorted(scratch.path.iterdir())
+    (path,) = scratch.path.glob(deleted) if deleted else [scratch.path]
+    (shutil.rmtree if path.is_dir() else os.unlink)(path)
+    scratch.path.mkdir(mode=0o755, exist_ok=True)
+    scratch.on_restore = lambda: (scratch.path / "blocks").chmod(0o710)
+
+    scratch.restore()
+    remove_abandoned()
+
+    assert sorted(scratch.path.iterdir()) == before
+    assert scratch.path.stat().st_mode & 0o777 == 0o700
+    assert (scratch.path / "blocks").stat().st_mode & 0o777 == 0o710
+    assert is_locked(scratch.path)
+    scratch.close()
+    scratch.restore()
+    assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.skipif(os.name != "posix", reason="Windows cannot delete a folder that is in use")
+def test_restore_rejects_symlink_at_folder_path(temporary):
+    scratch = ScratchFolder()
+    shutil.rmtree(scratch.path)
+    (other := temporary / "other").mkdir()
+    scratch.path.symlink_to(other)
+    with pytest.raises(PermissionError, match="replaced"):
+        scratch.restore()
+    assert list(other.iterdir()) == []
+    scratch.close()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_workers_do_not_inherit_folder_lock(temporary):
+    def list_open_files(_):
+        return [os.path.realpath(entry.path) for entry in os.scandir("/proc/self/fd")]
+
+    with ServerInterface("embedded", quiet=True) as server:
+        (folder,) = temporary.glob(f"{PREFIX}*")
+        (in_worker,) = server.map(list_open_files, [0])
+        assert str(folder) in list_open_files(0)
+        assert str(folder) not in in_worker

@@ -31,6 +31,7 @@ open_unfollowed = _system.open_unfollowed
 read_at = _system.read_at
 write_at = _system.write_at
 lock_file = _system.lock_file
+lock_folder = _system.lock_folder
 sync_data = _system.sync_data
 sync_path = _system.sync_path
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 
 from map_reduce.system import IS_LINUX, IS_MACOS
 from map_reduce.system.paths import AnyPath
@@ -56,6 +56,21 @@ def lock_file(descriptor: int, *, wait: bool = False) -> None:
         BlockingIOError: it is locked, perhaps by this process.
     """
     fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextmanager
+def lock_folder(folder: AnyPath) -> Iterator[None]:
+    """Lock a folder if its file system allows that, so that systemd-tmpfiles does not clean it.
+
+    Programs that this process starts do not inherit the lock. Raises nothing.
+    """
+    with ExitStack() as stack:
+        with suppress(OSError):
+            descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            # On NFS, an exclusive lock would need a descriptor that is open for writing.
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        yield
 
 
 def sync_data(descriptor: int) -> None:

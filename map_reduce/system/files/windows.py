@@ -18,7 +18,7 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from ctypes import wintypes
 
 from map_reduce.system.files.access_lists import grants_to_everyone
@@ -133,6 +133,11 @@ def lock_file(descriptor: int, *, wait: bool = False) -> None:
         if (error := _last_error()).winerror == _LOCK_VIOLATION:
             raise BlockingIOError(errno.EAGAIN, "the file is locked")
         raise error
+
+
+def lock_folder(folder: AnyPath) -> AbstractContextManager[None]:
+    """Do nothing: Windows has no locks on folders."""
+    return nullcontext()
 
 
 def sync_data(descriptor: int) -> None:

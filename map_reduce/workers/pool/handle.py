@@ -90,6 +90,7 @@ class WorkerHandle:
         self._fault = ""
         self._reader = node_frame_reader()
         self._outgoing = bytearray()
+        spawner.launch.restore_scratch()
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             path = spawner.launch.scratch / os.urandom(8).hex()
             self._output_file = processes.create_output(path)
@@ -137,6 +138,7 @@ class WorkerHandle:
         would take longer than a small attempt itself."""
         if self._folder is None:
             launch = self._spawner.launch
+            launch.restore_scratch()
             folder = task.folder(launch.scratch)
             folder.mkdir()
             self._folder = folder
