@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable
 from datetime import datetime
 
 from map_reduce.messages.identifiers import Member
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 
 SHORT_ID_LENGTH = 8
 
@@ -32,6 +33,15 @@ def printable(text: str) -> str:
 def address_column_width(members: Iterable[Member]) -> int:
     """Return the width of the column for these addresses; names of pods, for example, are long."""
     return max([20, *(len(str(member)) for member in members)]) + 2
+
+
+def format_gpu_wait(job_id: str, flags: str) -> str:
+    """Return the warning for a run that has lost its last GPU node."""
+    return (
+        f"job {short_id(job_id)} has lost its last node with enough GPUs, and is waiting up to "
+        f"{CUT_OFF_S_MAX / 60:g} minutes for one. Start the node again, or cancel the job: "
+        f"map-reduce cancel {short_id(job_id)}{flags}"
+    )
 
 
 def format_missing_nodes(waiting_for: Iterable[object], answering: Collection[str]) -> str:

@@ -17,7 +17,7 @@ from functools import partial
 
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.outage import Blockage, Outage
-from map_reduce.client.formatting import format_missing_nodes, short_id
+from map_reduce.client.formatting import format_gpu_wait, format_missing_nodes, short_id
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.progress import JobTimer
 from map_reduce.client.progress_bar import ProgressBar, print_notice
@@ -75,6 +75,7 @@ class JobMonitor:
         self._name = name
         self._show_progress = show_progress
         self._failures_told: set[str] = set()
+        self._awaits_gpus = False
         self._inputs = list(inputs)
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
@@ -205,6 +206,9 @@ class JobMonitor:
                     if position is not None and _is_beyond(status, position):
                         bar.show(status.progress)
                         return status
+                    if status.awaits_gpus and not self._awaits_gpus:
+                        _warn(bar, format_gpu_wait(self._job_id, self._session.flags))
+                    self._awaits_gpus = status.awaits_gpus
                     if not status.waiting_for:
                         blockage = None
                     elif blockage is None:

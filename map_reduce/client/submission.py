@@ -134,7 +134,8 @@ class PipelineStages(NamedTuple):
         plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
             a function that stores a block of the job's input, and one for a block that stays after
             the job's end.
-        is_hidden, source_names, streams, has_loop, begins_small: as in :class:`StagePlan`.
+        is_hidden, source_names, streams, has_loop, begins_small, had_gpus: as in
+            :class:`StagePlan`.
         is_awaited: whether the script does nothing else until the end, so that its files stay.
     """
 
@@ -148,6 +149,7 @@ class PipelineStages(NamedTuple):
     has_loop: bool = False
     begins_small: bool = False
     is_awaited: bool = False
+    had_gpus: bool = False
 
 
 def submit(
@@ -232,6 +234,7 @@ def submit(
                 streams=stages.streams,
                 has_loop=stages.has_loop,
                 begins_small=stages.begins_small,
+                had_gpus=stages.had_gpus,
             )
             if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
                 from map_reduce.client import termination  # late: few jobs make calls

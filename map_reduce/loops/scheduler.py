@@ -24,7 +24,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.loops import LoopCapacity, LoopEvent, LoopOrder
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.tally import Failures, Skipping
-from map_reduce.messages.timeouts import NO_NODE_S_MAX
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX, NO_NODE_S_MAX
 from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt, TaskRules, Work
 
 LOSSES_MAX = 20
@@ -82,6 +82,7 @@ class LoopScheduler:
         self._orders: list[tuple[Member, LoopOrder]] = []
         self._capacities: dict[Member, LoopCapacity] = {}
         self._refusal: tuple[Member, str] | None = None
+        self._had_gpus = False
         self._stalled_s = 0.0  # for how long tasks have waited that no node can run
         self._listed_s = math.inf  # when the members were last noted during that time
         unlimited = replace(settings.rules, skips_max=-1)
@@ -90,6 +91,11 @@ class LoopScheduler:
     @property
     def slots(self) -> int:
         return sum(node.slots for node in self.nodes.values())
+
+    @property
+    def awaits_gpus(self) -> bool:
+        """Whether tasks are waiting because the loop has lost its last GPU node."""
+        return self._had_gpus and self._stalled_s > 0
 
     @property
     def batches_wanted(self) -> int:
@@ -128,8 +134,14 @@ class LoopScheduler:
         for batch in batches:
             self.ledger.add(batch)
 
-    def note_capacity(self, member: Member, capacity: LoopCapacity) -> None:
-        """Record a node's capacity, which also shows that it accepts orders."""
+    def note_capacity(
+        self, member: Member, capacity: LoopCapacity, *, is_cached: bool = False
+    ) -> None:
+        """Record a node's capacity, which also shows that it accepts orders.
+
+        Args:
+            is_cached: whether it was reported before this loop started, so the node may be gone.
+        """
         rules, self._capacities[member] = self._settings.rules, capacity
         slots = min(capacity.slots, rules.workers_per_node or capacity.slots)
         if rules.gpus_per_worker:
@@ -137,6 +149,8 @@ class LoopScheduler:
         if slots and member not in rules.avoided_nodes:
             node = NodeState(member, slots, reader=False, heard_s=0.0)
             self.nodes.setdefault(member, node).slots = slots
+            if rules.gpus_per_worker and not is_cached:
+                self._had_gpus = True
 
     def note_event(self, member: Member, event: LoopEvent) -> None:
         raise NotImplementedError
@@ -151,7 +165,11 @@ class LoopScheduler:
         self._listed_s = now_s
         has_slots = [member for member, capacity in self._capacities.items() if capacity.slots]
         is_lacking = bool(has_slots) and not {*has_slots} - {*rules.avoided_nodes}
-        if has_slots and not is_lacking and self._capacities.keys() >= {*members}:
+        if self._had_gpus:
+            if self._stalled_s > CUT_OFF_S_MAX:
+                failure = job_failures.gpus_did_not_return(rules.gpus_per_worker, CUT_OFF_S_MAX)
+                self.ledger.fail(failure)
+        elif has_slots and not is_lacking and self._capacities.keys() >= {*members}:
             self.ledger.fail(job_failures.no_gpus(rules.gpus_per_worker))
         elif self._stalled_s > NO_NODE_S_MAX:
             self.ledger.fail(self._describe_stall(is_lacking))

@@ -296,6 +296,8 @@ class JobStatus(Response, frozen=True):
     """From the master of a job that streams: as many parts after ``GetJob.position`` as fit."""
     is_loop: bool = False
     """Whether it is a loop, whose results go only to its script."""
+    awaits_gpus: bool = False
+    """Whether it is waiting because it has lost its last GPU node."""
 
 
 class GetOutput(ClientRequest, frozen=True):

@@ -107,6 +107,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
         reserved: never read. It keeps the next field at its position in stored specifications.
         has_loop: whether it is certain that a client reads these parts.
         begins_small: whether small work begins with few tasks (``client/pipeline/small_start.py``).
+        had_gpus: whether an earlier job of the same loop has run on a GPU node.
     """
 
     stages: Annotated[tuple[Stage, ...], msgspec.Meta(min_length=1, max_length=STAGES_MAX)]
@@ -119,6 +120,7 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
     reserved: bool = False
     has_loop: bool = False
     begins_small: bool = False
+    had_gpus: bool = False
 
     def labelled_stages(self) -> list[Stage]:
         """Return the stages that the job's progress lists."""

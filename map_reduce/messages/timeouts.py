@@ -151,7 +151,8 @@ seconds, and a greeting that is given up has to be paid for again."""
 
 CUT_OFF_S_MAX = 1800.0
 """A client with a running job waits so long for its own network. The time in which its machine
-sleeps does not count. A node waits as long for a silent script whose connection is open."""
+sleeps does not count. A node waits as long for a silent script whose connection is open, and a run
+for its last GPU node, whose machine may be rebooting."""
 
 SCRIPT_ABSENT_S = 15.0
 """A node frees what a loop has there if its script has had no connection to it for this long. That

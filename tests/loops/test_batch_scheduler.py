@@ -9,7 +9,7 @@ from map_reduce.loops.scheduler import LOSSES_MAX
 from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopCapacity
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.tally import COUNTERS_MAX, Tally
-from map_reduce.messages.timeouts import NO_NODE_S_MAX
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX, NO_NODE_S_MAX
 from map_reduce.messages.work import (
     Counts,
     Failed,
@@ -210,6 +210,39 @@ def test_a_loop_fails_for_gpus_only_when_all_nodes_have_answered():
     story.scheduler.note_capacity(B, LoopCapacity(2))
     story.scheduler.note_members([A, B])
     assert "GPU" in story.ledger.failure.message
+
+
+def lose_gpu_node(*, is_cached=False):
+    story = LoopStory({A: 2}, gpus_per_worker=1)
+    story.scheduler.note_capacity(B, LoopCapacity(2, 1), is_cached=is_cached)
+    story.add(1)
+    story.lose(B)
+    return story
+
+
+def test_loop_waits_for_lost_gpu_node_until_timeout():
+    story = lose_gpu_node()
+    for story.now_s in range(int(CUT_OFF_S_MAX) + 2):
+        assert story.ledger.failure is None
+        story.scheduler.note_members([A])
+    assert "within 30 minutes" in story.ledger.failure.message
+
+
+def test_loop_resumes_when_gpu_node_returns():
+    story = lose_gpu_node()
+    for story.now_s in range(int(2 * NO_NODE_S_MAX)):
+        story.scheduler.note_members([A])
+    assert story.scheduler.awaits_gpus
+    story.scheduler.note_capacity(C, LoopCapacity(2, 1))
+    story.scheduler.note_members([A, C])
+    assert not story.scheduler.awaits_gpus
+    assert [member for member, _ in story.act()] == [C]
+
+
+def test_new_loop_does_not_wait_for_gpu_node_of_earlier_run():
+    story = lose_gpu_node(is_cached=True)
+    story.scheduler.note_members([A])
+    assert "no node has that many GPUs" in story.ledger.failure.message
 
 
 @pytest.mark.parametrize("cause", ["no node", "package", "it is silent"])

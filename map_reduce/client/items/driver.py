@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from map_reduce.client.formatting import format_gpu_wait
 from map_reduce.client.items.links import LinkIsCleared, LocalLink, LoopIsOver, NodeLink, RemoteLink
 from map_reduce.client.items.needs import SharedBytes
 from map_reduce.client.items.state import LoopIdentity, describe_loop, describe_progress
@@ -275,7 +276,7 @@ class LoopDriver:
                 self._links[member] = link
                 # A known capacity saves a round trip.
                 if (capacity := session.loop_capacities.get(member)) is not None:
-                    self._scheduler.note_capacity(member, capacity)
+                    self._scheduler.note_capacity(member, capacity, is_cached=True)
 
     def _on_members(self, members: Sequence[Member]) -> None:
         """Take a new list of members: drop nodes that stay silent, and try lost ones again."""
@@ -286,7 +287,10 @@ class LoopDriver:
             if self._silent_rounds[member] > rounds_max:
                 self._lose(link, "it did not answer")
         self._set_members(members)
+        awaited_gpus = self._scheduler.awaits_gpus
         self._scheduler.note_members(members)
+        if self._scheduler.awaits_gpus and not awaited_gpus:
+            log.warning("%s", format_gpu_wait(self._identity.job_id, self._session.flags))
 
     def _on_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
         self.reached_s = max(self.reached_s, link.reached_s)

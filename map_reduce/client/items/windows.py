@@ -73,8 +73,8 @@ def map_in_windows(
         mapped = collection.read(runner, data, options).map(function, **limits)
         return collection.Pipeline(runner, replace(mapped._step, name=name), options)
 
-    def start(data: ItemInput, options: Options) -> PipelineHandle[Any]:
-        return build(data, options)._start_for_loop(name)
+    def start(data: ItemInput, options: Options, had_gpus: bool) -> PipelineHandle[Any]:
+        return build(data, options)._start_for_loop(name, had_gpus=had_gpus)
 
     build(ItemInput((), keyed=False, length=length), options)
     is_one_job = bool(policy and policy.dedupe)  # no job knows the answers of an earlier one
@@ -126,7 +126,7 @@ class WindowLoop:
     """Reads the windows, and hands out the results of their jobs.
 
     Args:
-        start: submits the job for some items.
+        start: submits the job for some items. It is told whether the loop has used a GPU node.
         length: the number of items, if it is known.
         rate_per_s: the limit for calls; 0 if there is none.
         is_one_job: whether all items are one window, whatever their size.
@@ -134,7 +134,7 @@ class WindowLoop:
 
     def __init__(
         self,
-        start: Callable[[ItemInput, Options], PipelineHandle[Any]],
+        start: Callable[[ItemInput, Options, bool], PipelineHandle[Any]],
         options: Options,
         length: int | None,
         rate_per_s: float,
@@ -148,6 +148,7 @@ class WindowLoop:
         self._pause_s = 1 / rate_per_s if rate_per_s else 0.0
         self._input_error: Exception | None = None
         self._has_more = True
+        self._had_gpus = False
         self._items_read = self._skipped = 0
         self._warned: set[str] = set()  # the subjects of the run's warnings
 
@@ -216,12 +217,15 @@ class WindowLoop:
         if skip is not None and skip.share != 1 and not is_whole:
             options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
-        handle = self._start(data, options)
+        handle = self._start(data, options, self._had_gpus)
         handle._share_warnings(self._warned)
         handle._summarize = bar.add_job
         try:
             yield from handle._stream(handle._stream_parts(None, ordered, bar))
             self._skipped += handle.skipped_total
+            # A job whose results all came from the cache has run no task.
+            if options.gpus_per_worker and handle._monitor.status().progress.map_tasks_done:
+                self._had_gpus = True
         except BadRecordsError as error:
             if options is not self._options:
                 error.args = (

@@ -470,17 +470,19 @@ class Actions(Generic[T_co]):
         return handle
 
     def _start_to_stream(
-        self, action: str, name: str = "", *, has_loop: bool = False
+        self, action: str, name: str = "", *, has_loop: bool = False, had_gpus: bool = False
     ) -> PipelineHandle[T_co]:
         with one_run():
             planned = self._plan(action, plan.StoreItems())
-            planned = planned._replace(streams=True, has_loop=has_loop, is_awaited=False)
+            planned = planned._replace(
+                streams=True, has_loop=has_loop, had_gpus=had_gpus, is_awaited=False
+            )
             return self._start(planned, name)
 
-    def _start_for_loop(self, name: str = "") -> PipelineHandle[T_co]:
+    def _start_for_loop(self, name: str = "", *, had_gpus: bool = False) -> PipelineHandle[T_co]:
         """Start a run that only a loop reads. It ends with the script, even if the loop's iterator
         is never closed."""
-        handle = self._start_to_stream("iteration", name, has_loop=True)
+        handle = self._start_to_stream("iteration", name, has_loop=True, had_gpus=had_gpus)
         self._runner.end_with_script(handle)
         return handle
 

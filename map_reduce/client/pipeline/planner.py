@@ -66,6 +66,7 @@ class Planned(NamedTuple):
     sources: tuple[steps.SourceFacts, ...]
     streams: bool = False
     has_loop: bool = False
+    had_gpus: bool = False
     earlier_jobs: tuple[EarlierJob, ...] = ()
     is_for_table: bool = False
     is_for_script: bool = False

@@ -142,6 +142,7 @@ class PipelineRunner:
                 staging,
                 streams=planned.streams,
                 has_loop=planned.has_loop,
+                had_gpus=planned.had_gpus,
                 is_awaited=planned.is_awaited,
                 is_for_table=planned.is_for_table,
                 shared_stages=shared_stages,
@@ -197,6 +198,7 @@ class PipelineRunner:
         *,
         streams: bool = False,
         has_loop: bool = False,
+        had_gpus: bool = False,
         is_awaited: bool = False,
         is_for_table: bool = False,
         shared_stages: int = 0,
@@ -225,6 +227,7 @@ class PipelineRunner:
             source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
             streams=streams,
             has_loop=has_loop,
+            had_gpus=had_gpus,
             is_awaited=is_awaited,
             begins_small=begins_small,
         )

@@ -140,6 +140,7 @@ class Journal:
         self.state = JobState()
         self.stage = 0  # whose ledger is read and written
         self.restarts = 0  # of the job, as ``scheduling/stages.py`` describes them
+        self.had_gpus = False  # is stored with each write of the job's state
         self._clock = clock
         self._birth = birth
         self._members = birth.members  # of the job's own record, at its last change
@@ -186,6 +187,7 @@ class Journal:
         if seen_epoch:
             self.lease.note_claim(lease.lease_s)
         self.state = JobState.decode(lease.payload)
+        self.had_gpus = self.state.had_gpus
         return self.state
 
     def read_stage_ends(self) -> Steps[list[tuple[StageEnd, BlockRef]]]:
@@ -300,7 +302,7 @@ class Journal:
     def _write_state(self, state: JobState) -> Steps[None]:
         def payload(stored: bytes) -> bytes:
             cancel = JobState.decode(stored).cancel
-            return msgspec.structs.replace(state, cancel=cancel).encode()
+            return msgspec.structs.replace(state, cancel=cancel, had_gpus=self.had_gpus).encode()
 
         lease_s = self.lease.length_s
         lease = yield from self._change("", fenced(self.epoch, payload, lease_s))

@@ -341,6 +341,8 @@ class JobMaster:
         if not (yield from self._with_retries(partial(journal.claim, self._seen_epoch))):
             return False
         self._cancel = journal.state.cancel
+        if spec.plan is not None and spec.plan.had_gpus:
+            journal.had_gpus = True
         if journal.state.ending is not None:
             raise Fenced(self.job_id, Lease(journal.epoch, None))
         if spec.job_id != self.job_id:
@@ -395,6 +397,7 @@ class JobMaster:
             near=context.me.member if context.has_free_slot() else None,
             stage=stage,
             timeline=None if previous is None else previous.timeline,
+            had_gpus=self.state.journal.had_gpus,
         )
 
     def _start_stage(self, first: Event) -> None:
@@ -579,20 +582,26 @@ class JobMaster:
 
     def _handle(self, event: Event) -> None:
         with self._lock:
-            scheduler = self.state.scheduler
+            scheduler, journal = self.state.scheduler, self.state.journal
             assert scheduler is not None
+            assert journal is not None
             assert self._ender is not None
-            ready = scheduler.parts_ready
+            ready, awaited_gpus = scheduler.parts_ready, scheduler.awaits_gpus
             effects = scheduler.handle(event, self._context.clock.now_s())
+            has_first_gpus = scheduler.had_gpus and not journal.had_gpus
+            journal.had_gpus = scheduler.had_gpus
             for effect in effects:  # under one lock, so status never shows half an end
                 if isinstance(effect, Finish):
                     self.state.ending = self._ender.job_end
         if log.isEnabledFor(logging.DEBUG):
             decisions = "; ".join(map(_describe, effects)) or "nothing"
             log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
+        # The next master must know of the GPU node, even if this one dies before its next renewal.
+        if has_first_gpus:
+            self._schedule_write()
         for effect in effects:
             self._execute(effect)
-        if scheduler.parts_ready > ready:
+        if scheduler.parts_ready > ready or scheduler.awaits_gpus != awaited_gpus:
             self._context.changes.note(self.job_id)
 
     def _execute(self, effect: SchedulerEffect) -> None:
@@ -646,6 +655,7 @@ class JobMaster:
             assert journal is not None
             renew_s = min(journal.lease_s, journal.lease.length_s) / RENEWALS_PER_LEASE
             due = self._context.clock.now_s() - journal.renewed_s >= renew_s
+            due = due or journal.had_gpus != journal.state.had_gpus
             if self._writing or not (due or self._pending_batch):
                 return
             self._writing = True

@@ -80,6 +80,7 @@ class MasterState:
                 title=self.title,
                 spec=self._spec_ref,
                 ready=() if message.position is None else self._ready_after(message.position),
+                awaits_gpus=self.scheduler is not None and self.scheduler.awaits_gpus,
             )
 
     def is_ahead_of(self, position: StreamPosition) -> bool:

@@ -152,6 +152,15 @@ def no_gpus(gpus: int) -> Failure:
     )
 
 
+def gpus_did_not_return(gpus: int, seconds: float) -> Failure:
+    return Failure(
+        NoNodeError.__name__,
+        f"the job has gpus_per_worker={gpus}, but it lost its last node with that many GPUs, and "
+        f"none became available within {seconds / 60:g} minutes. Start such a node, check it with "
+        "`map-reduce status`, then submit the job again.",
+    )
+
+
 def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
     """The failure of a job whose tasks no node has accepted for ``seconds``."""
     last = ""

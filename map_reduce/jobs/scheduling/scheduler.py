@@ -58,6 +58,7 @@ The rules:
 7.  **End.** Every wait has a limit. A silent node's attempts are lost after ``node_silence_s_max``,
     and an attempt that its node does not mention after ``unlisted_s_max``. A job fails after
     ``no_node_s_max`` if no node accepts its tasks or can read its input. Busy nodes are waited for.
+    A job that has lost its last GPU node waits for ``CUT_OFF_S_MAX``, so that the node can reboot.
     If a silent node turns out to be only slow, the job allows twice its silence from then on.
 8.  **Speculate.** If slots are free and no task waits for them, a task that is much slower than
     expected is started a second time on another node, if the job and the cluster allow it
@@ -228,6 +229,7 @@ class JobScheduler:
         near: the node that gets the first task; None: different ones for different jobs.
         stage: which stage of a pipeline the specification describes (``stages.py``).
         timeline: that of the job's previous stage, to be continued.
+        had_gpus: whether the job has had a GPU node before this scheduler was created.
     """
 
     def __init__(
@@ -241,6 +243,7 @@ class JobScheduler:
         near: Member | None = None,
         stage: StageTasks = NO_STAGE,
         timeline: TimelineRecorder | None = None,
+        had_gpus: bool = False,
     ) -> None:
         self.spec = spec
         self.limits = limits
@@ -294,7 +297,7 @@ class JobScheduler:
             )
         self._input_figures: InputFigures | None = None  # None until the first call of figures()
         self._effects: list[SchedulerEffect] = []
-        self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s)
+        self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s, had_gpus)
         self._silence_s_max = limits.node_silence_s_max
         self._real_s = now_s
         self._now_s = now_s  # without the scheduler's own pauses: rule 10
@@ -376,6 +379,16 @@ class JobScheduler:
         """How many parts a client can read before the end."""
         return 0 if self.stream is None else len(self.stream.ready)
 
+    @property
+    def had_gpus(self) -> bool:
+        """Whether the job needs GPUs and has had a node with enough of them."""
+        return self._stall_timeout.had_gpus
+
+    @property
+    def awaits_gpus(self) -> bool:
+        """Whether the job is waiting because it has lost its last GPU node."""
+        return self.had_gpus and not self.nodes.slots_total and self.ending is None
+
     def figures(self) -> Figures:
         """The cost of the committed tasks. Takes time in proportion to their number."""
         if self._input_figures is None:
@@ -428,6 +441,7 @@ class JobScheduler:
     def _on_taken_over(self, event: TakenOver) -> None:
         """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
         self.nodes.update([node.for_job(self.spec.rules) for node in event.nodes], self._now_s)
+        self._stall_timeout.note_nodes(self.nodes)
         if self.spec.splits:
             from map_reduce.jobs.scheduling.recovery import adopt, restore
 
@@ -920,6 +934,7 @@ class JobScheduler:
         slots_before = self.nodes.slots_total
         usable = [node.for_job(self.spec.rules) for node in event.nodes]
         gone = self.nodes.update(usable, self._now_s)
+        self._stall_timeout.note_nodes(self.nodes)
         for node in gone:
             for attempt in list(node.attempts.values()):
                 self._lose(attempt, f"{node.member} is gone", stop=False)

@@ -221,6 +221,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     with the ends of the stages that are done; ``cuts`` belong to the next one. Its shards
     begin with ``shard_members``, since the job's first members may be gone by then.
     ``calls_reserved``: the most calls that masters have granted in it (``call_budget.py``).
+    ``had_gpus``: whether the job has had a node with the GPUs that it needs (``stall_timeout.py``).
     """
 
     cuts: tuple[int, ...] | None = None
@@ -230,6 +231,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     stages: tuple[BlockRef, ...] = ()
     shard_members: Config = ()
     calls_reserved: int = 0
+    had_gpus: bool = False
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

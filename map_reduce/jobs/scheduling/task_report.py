@@ -56,6 +56,8 @@ def _bars(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
 def _waits_for(scheduler: JobScheduler) -> str:
     """Why waiting tasks are not given to a node."""
     nodes, ledger = scheduler.nodes, scheduler.ledger
+    if scheduler.awaits_gpus:
+        return "no node has enough GPUs"
     if not nodes.slots_total:
         return "no node has worker processes"
     queue = scheduler.map_queue or scheduler.final_queue
