@@ -33,18 +33,21 @@ def is_lasting(error: BaseException) -> bool:
 def read_http_status(error: BaseException) -> int | None:
     """Return the status in an exception of an HTTP client; None for other exceptions.
 
-    For boto3, throttling is reported as 429 and any other error as None. AWS also uses the status
-    400 for transient errors, so its status does not show whether a retry can succeed.
+    For boto3, only 429 is reported. AWS also uses the status 400 for transient errors, so its other
+    statuses do not show whether a retry can succeed.
     """
     for holder in (error, getattr(error, "response", None)):
         for name in ("status_code", "status"):
             if isinstance(status := getattr(holder, name, None), int):
                 return status
     response = getattr(error, "response", None)
-    if _get_nested(response, "ResponseMetadata", "HTTPStatusCode") == 429:
-        return 429
-    code = str(_get_nested(response, "Error", "Code"))
-    return 429 if any(part in code for part in _AWS_THROTTLING_CODES) else None
+    return 429 if _get_nested(response, "ResponseMetadata", "HTTPStatusCode") == 429 else None
+
+
+def is_throttled(error: BaseException) -> bool:
+    """Whether a service has asked its client to slow down."""
+    code = str(_get_nested(getattr(error, "response", None), "Error", "Code"))
+    return read_http_status(error) == 429 or any(part in code for part in _AWS_THROTTLING_CODES)
 
 
 def read_retry_after_s(error: BaseException) -> float:

@@ -13,7 +13,7 @@ from loopback_only import loopback_only
 from map_reduce import Retry
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.outages import looks_like_outage
-from map_reduce.util.retry_after import read_http_status
+from map_reduce.util.retry_after import is_throttled, read_http_status
 
 pytestmark = pytest.mark.long
 
@@ -140,13 +140,14 @@ def fail_bedrock(service, status, code):
         (424, "ModelErrorException", False),
     ],
 )
-def test_boto3_errors_are_retried_and_throttling_counts_as_429(
+def test_boto3_errors_are_retried_and_throttling_is_recognised(
     service, status, code, is_throttling
 ):
     error = fail_bedrock(service, status, code)
     assert Retry().covers(error)
-    assert read_http_status(error) == (429 if is_throttling else None)
-    assert looks_like_outage(error, None) == is_throttling
+    assert is_throttled(error) == is_throttling
+    # With the status 400, a smaller batch can fit the quota, so the batch must still be split.
+    assert looks_like_outage(error, None) == (status == 429)
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -190,6 +191,7 @@ def test_malformed_response_and_details_are_ignored(value):
     error = ValueError()
     error.response = error.details = value
     assert read_http_status(error) is None
+    assert not is_throttled(error)
     assert Retry().covers(error)
     assert choose_wait_s(Retry(backoff_s=0), 1, error) == 0
 

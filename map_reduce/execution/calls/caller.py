@@ -30,7 +30,7 @@ from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.tally import Failures
 from map_reduce.util.job_local import is_in_script
-from map_reduce.util.retry_after import read_http_status
+from map_reduce.util.retry_after import is_throttled
 
 RECORDS_PER_ROUND = 100
 """After this many admissions, the calls get their turn on the event loop."""
@@ -183,7 +183,7 @@ class CallRunner:
             call.conclude(*returned)
             if call.error is None or needs_no_retry(call.error):
                 break
-            if read_http_status(call.error) == 429:
+            if is_throttled(call.error):
                 self._refused += 1
                 self._refused_retries += number > 1
             if (wait_s := self._retry_wait_s(call.error, number)) is None:
