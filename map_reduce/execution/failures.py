@@ -51,6 +51,7 @@ from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES
 from map_reduce.execution.faults import (
     Fault,
     SetUpAborted,
+    can_report_failure,
     classify,
     interrupts_script,
     is_rejection,
@@ -142,11 +143,11 @@ class UserCodeFailure(Exception):
         end programs. A retry would only repeat the side effects of the user's function.
         """
         error = self.original
-        # An earlier step can have returned None to report a temporary failure.
-        has_none = any(item is None for item in self.items)
+        # The rejected item can be an earlier step's report of a temporary failure.
+        can_be_temporary = any(map(can_report_failure, self.items))
         return (
             bool(self.headline)
-            or (is_rejection(error) and not has_none)
+            or (is_rejection(error) and not can_be_temporary)
             or not isinstance(error, Exception)
             or isinstance(error, DETERMINISTIC_ERRORS)
         )

@@ -116,17 +116,27 @@ def is_rejection(error: BaseException | None) -> bool:
 
     No user code is in the traceback of such an error. That is also true if the user's function is
     written in C, such as ``int``, but then the traceback ends at a call instead of a ``raise``.
-
-    A result of None does not count, because functions use it to report a temporary failure.
+    Errors that were passed to :func:`allow_retry` do not count.
     """
     from map_reduce.util.bytecode import is_raise  # late: few tasks fail
 
     if not isinstance(error, _REJECTION_CLASSES) or user_frames(error.__traceback__):
         return False
-    if getattr(error, "_is_for_none", False) or (last := _innermost(error.__traceback__)) is None:
+    if getattr(error, "_allows_retry", False) or (last := _innermost(error.__traceback__)) is None:
         return False
     code = last.tb_frame.f_code
     return code.co_filename.startswith(PACKAGE_FOLDER) and is_raise(code, last.tb_lasti)
+
+
+def can_report_failure(result: object) -> bool:
+    """Whether functions commonly return such a value to report a temporary failure."""
+    return result is None or result is False or isinstance(result, str | bytes)
+
+
+def allow_retry(error: Exception) -> Exception:
+    """Mark and return the error for an unusable result that another call can correct."""
+    vars(error)["_allows_retry"] = True
+    return error
 
 
 def classify(error: BaseException | None) -> Fault:

@@ -2,6 +2,7 @@
 
 import threading
 from functools import partial
+from pathlib import PurePath
 
 import numpy as np
 import pytest
@@ -71,7 +72,9 @@ def test_functions_without_results_are_recognised(function):
     assert returns_only_none(function) == (function in WITHOUT_RESULTS)
 
 
-@pytest.mark.parametrize("result", [None, [{"error": "busy"}]])
+@pytest.mark.parametrize(
+    "result", [None, False, "busy", {"error": "busy"}, [{"error": "busy"}], ["busy"]]
+)
 def test_a_passing_failure_loses_no_rows(worker_server, tmp_path, result):
     def fail_once(rows):
         if (tmp_path / "failed").exists():
@@ -86,8 +89,8 @@ ROWS = [{"a": 1}]
 
 REJECTIONS = {
     "flat_map": (lambda rows, f: rows.flat_map(f), 3, TypeError),
-    "dict": (lambda rows, f: rows.flat_map(f), {"a": 1}, TypeError),
-    "quoted error": (lambda rows, f: rows.flat_map(f), "Permission denied", TypeError),
+    "true": (lambda rows, f: rows.flat_map(f), True, TypeError),
+    "quoted error": (lambda rows, f: rows.flat_map(f), PurePath("Permission denied"), TypeError),
     "batch": (lambda rows, f: rows.map_batches(f), 3, TypeError),
     "numpy scalar": (lambda rows, f: rows.map_batches(f), np.int64(3), TypeError),
     "frame": (lambda rows, f: rows.map_batches(f, format="arrow"), 3, TypeError),

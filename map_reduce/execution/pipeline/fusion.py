@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
+from map_reduce.execution.faults import allow_retry, can_report_failure
 from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.record_steps import Batcher, ItemStream, StepCount
@@ -424,10 +425,12 @@ def iterate_results(results: Any) -> Iterator[Any]:
         advice = "a list of items; for a single one, [item]"
         if is_table:
             advice = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
-        raise TypeError(
+        error = TypeError(
             f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
             f"its {parts} would become the items. Return {advice}"
         )
+        # A string or a dict in place of a list can be a service's error response.
+        raise error if is_table else allow_retry(error)
     # The scalars of NumPy have these methods too, but cannot be iterated.
     has_methods = hasattr(results, "__iter__") or hasattr(results, "__getitem__")
     if not has_methods or getattr(results, "ndim", None) == 0:
@@ -435,9 +438,7 @@ def iterate_results(results: Any) -> Iterator[Any]:
             f"the function returned {shown(results)} instead of a list of items; for a single item "
             "return [item], for none []"
         )
-        # The task is retried after None: see ``faults.is_rejection``.
-        vars(error)["_is_for_none"] = results is None
-        raise error
+        raise allow_retry(error) if can_report_failure(results) else error
     return iter(results)
 
 
