@@ -177,8 +177,9 @@ class Options(_KeywordOptions, frozen=True):
             cluster's ``MR_BACKUPS``.
         priority: the job's share of the slots relative to other jobs, from 0.01 to 100. A job with
             priority 2 gets twice as many slots as one with the default priority of 1.
-        result_ttl_s: the number of seconds to keep unfetched results after the job ends. Defaults
-            to each node's ``MR_RESULT_TTL``.
+        result_ttl_s: the number of seconds to keep results after the job ends. Defaults to each
+            node's ``MR_RESULT_TTL``. If neither is set, results are kept for a week, or for an hour
+            after they were fetched or saved.
         profile: whether to measure the time spent in your functions. :meth:`JobHandle.explain`
             shows the profile.
         cache: True or a :class:`Cache` to store the outputs of ``map`` and reuse those of earlier

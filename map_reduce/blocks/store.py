@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
@@ -15,7 +16,7 @@ from map_reduce.messages.identifiers import (
     UNCHECKED,
     digest_of,
 )
-from map_reduce.messages.names import NamesByJob
+from map_reduce.messages.names import NamesByJob, job_of
 from map_reduce.system.files import discard_file
 
 log = logging.getLogger(__name__)
@@ -77,6 +78,9 @@ class BlockStore(Protocol):
     def usage(self) -> tuple[int, int]:
         """Return the number of whole blocks, and their bytes."""
 
+    def bytes_by_job(self) -> Counter[str]:
+        """Return the total size of each job's whole blocks, by the job's id."""
+
     def close(self) -> None:
         """Release everything; delete the files of a store that was opened as temporary."""
 
@@ -112,6 +116,14 @@ class BlockStoreBase:
         with self._lock:
             ref = self._refs.get(name)
         return ref if ref is not None and ref.digest else None
+
+    def bytes_by_job(self) -> Counter[str]:
+        with self._lock:
+            refs = list(self._refs.values())
+        sizes: Counter[str] = Counter()
+        for ref in refs:
+            sizes[job_of(ref.name)] += ref.size_bytes
+        return sizes
 
     def watch(self, changed: Callable[[str], None]) -> None:
         self._changed = changed

@@ -7,6 +7,7 @@ The tier of a block affects only speed. A worker process needs a file; asking fo
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -96,6 +97,10 @@ class TieredBlockStore:
     def usage(self) -> tuple[int, int]:
         memory, disk = self._memory.usage(), self._disk.usage()
         return memory[0] + disk[0], memory[1] + disk[1]
+
+    def bytes_by_job(self) -> Counter[str]:
+        with self._demotion:
+            return self._memory.bytes_by_job() + self._disk.bytes_by_job()
 
     def close(self) -> None:
         self._memory.close()

@@ -11,10 +11,11 @@ is handled. So another thread handles it.
 from __future__ import annotations
 
 import contextlib
+import shlex
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import list_cluster_jobs
@@ -22,7 +23,9 @@ from map_reduce.client.formatting import printable, short_id
 from map_reduce.client.progress_bar import print_notice
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob
+from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
+from map_reduce.util.redaction import redact_address
 
 LISTED_JOBS_MAX = 5
 
@@ -44,6 +47,8 @@ class NamedJob(Protocol):
 class StartedJob(NamedJob, Protocol):
     """A job that this program has started, as its handle shows it."""
 
+    _save_arguments: dict[str, Any] | None
+
     @property
     def is_running(self) -> bool: ...
 
@@ -52,7 +57,7 @@ class StartedJob(NamedJob, Protocol):
 
 
 def handle_interrupt(
-    session: Session, interrupt: BaseException, running: Sequence[NamedJob], fallback: str = ""
+    session: Session, interrupt: BaseException, running: Sequence[StartedJob], fallback: str = ""
 ) -> None:
     """Handle an interrupt once, and tell the user on standard error.
 
@@ -95,18 +100,52 @@ def _cancel_all(session: Session, fallback: str) -> None:
         print_notice(fallback)
 
 
-def _format_still_running(session: Session, running: Sequence[NamedJob]) -> str:
+def _format_still_running(session: Session, running: Sequence[StartedJob]) -> str:
     """Say that these jobs go on, and give the commands for them."""
     job_id = short_id(running[0].id)
     flags = session.flags
     verb = "is" if len(running) == 1 else "are"
+    fetch = f'map-reduce fetch {job_id}{flags}, or server.attach("{job_id}").result()'
+    if (arguments := running[0]._save_arguments) is not None:
+        fetch = _format_save(job_id, flags, **arguments)
     return (
         f"interrupted; {_format_jobs(running)} {verb} still running:\n"
         f"    to see progress: map-reduce status{flags}\n"
-        f"    to get results:  map-reduce fetch {job_id}{flags}, "
-        f'or server.attach("{job_id}").result()\n'
+        f"    to get results:  {fetch}\n"
         f"    to cancel it:    map-reduce cancel {job_id}{flags}"
     )
+
+
+def _format_save(
+    job_id: str,
+    flags: str,
+    folder: str = "FOLDER",
+    mode: str = "error",
+    single_file: bool = False,
+    header: bool | Sequence[str] | None = None,
+    storage_options: Mapping[str, Any] | None = None,
+) -> str:
+    """Return the command and the Python call that complete an interrupted ``save``."""
+    folder = redact_address(folder) if is_address(folder) else folder
+    words, arguments = ["--output", folder], [repr(folder)]
+    if mode != "error":
+        words += ["--mode", mode]
+        arguments.append(f"mode={mode!r}")
+    if single_file:
+        words.append("--single-file")
+        arguments.append("single_file=True")
+    if header:
+        words.append("--write-header" if header is True else f"--write-header={','.join(header)}")
+    if header is not None:
+        arguments.append(f"header={header!r}")
+    if storage_options:
+        # The options can contain credentials, so the user has to fill them in.
+        arguments.append("storage_options=...")
+    call = f'server.attach("{job_id}").save({", ".join(arguments)})'
+    # The command has no flags for these arguments.
+    if header is False or storage_options:
+        return call
+    return f"map-reduce fetch {job_id} {shlex.join(words)}{flags}, or {call}"
 
 
 def _format_jobs(jobs: Sequence[NamedJob]) -> str:

@@ -104,6 +104,8 @@ class JobControl(StoredInput):
         self._results: Any = None  # set by the subclass when it has fetched them
         self._bad_records: BadRecords | MapReduceError | None = None  # once they were fetched
         self._earlier_jobs: Sequence[EarlierJob] = ()  # those that the same action has run
+        # If the results are files: the arguments of ``save`` that would fetch them, where known.
+        self._save_arguments: dict[str, Any] | None = {} if job and job.save_as else None
         self._has_shown_report = False
         # A job that is only a part of a run has another function here.
         self._summarize: Callable[[JobStatus, float], None] | None = None
@@ -366,6 +368,11 @@ class JobControl(StoredInput):
     def _delete(self) -> None:
         self._monitor.release()
 
+    def _mark_fetched(self) -> None:
+        # An explicit lifetime, such as that of persisted items, does not depend on fetches.
+        if self._job is None or self._job.options.result_ttl_s is None:
+            self._monitor.mark_fetched()
+
     @contextlib.contextmanager
     def _waiting(self, timeout_s: float | None) -> Iterator[float]:
         """Let one thread at a time wait; yields the time at which it began to wait."""
@@ -489,11 +496,14 @@ class JobControl(StoredInput):
         """Release the job, and show its report."""
         self._keep_bad_records()
         self.release()
+        # A pinned job is not deleted yet, and ``map-reduce fetch`` never unpins its job.
+        self._mark_fetched()
         self._show_report()
 
     def _finish_saving(self) -> None:
         """Show the report, and leave the results in the cluster."""
         self._keep_bad_records()  # they can be read after the node of this process has ended
+        self._mark_fetched()
         self._show_report()
 
     def _show_report(self) -> None:

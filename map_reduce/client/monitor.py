@@ -29,7 +29,7 @@ from map_reduce.errors import (
     JobTimeoutError,
     Refused,
 )
-from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus, StreamPosition
+from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus, MarkFetched, StreamPosition
 from map_reduce.session.cluster import Session
 
 log = logging.getLogger(__name__)
@@ -122,7 +122,7 @@ class JobMonitor:
             self._session.open_jobs.pop(self._job_id, None)
             if self._session.inline is not None:
                 self._session.inline.clean_up(self._job_id)
-            self._unpin_inputs()
+            self._unpin_inputs(were_read=status.failure is None)
         return status
 
     def cancel(self) -> None:
@@ -140,6 +140,16 @@ class JobMonitor:
             with contextlib.suppress(ClusterError):
                 self._session.check_usable()
                 self._poller.release()
+
+    def mark_fetched(self) -> None:
+        """Notify the cluster that the results were consumed. If that fails, they expire later."""
+        if self.is_released:
+            return
+        try:
+            self._session.check_usable()
+            self._poller.send(MarkFetched(self._job_id))
+        except ClusterError as error:
+            log.info("job %s could not be marked as fetched: %s", self._job_id, error)
 
     def timeout_error(self, timeout_s: float | None) -> JobTimeoutError:
         """Return the error for a wait that has timed out."""
@@ -257,10 +267,13 @@ class JobMonitor:
             f'ServerInterface().attach("{short_id(self._job_id)}") follows it'
         )
 
-    def _unpin_inputs(self) -> None:
+    def _unpin_inputs(self, *, were_read: bool = False) -> None:
         while self._inputs:
             with contextlib.suppress(IndexError):  # another thread does the same
-                self._inputs.pop().let_go()
+                data = self._inputs.pop()
+                data.let_go()
+                if were_read:
+                    data._mark_fetched()
 
 
 def _warn(bar: ProgressBar, text: str) -> None:

@@ -176,6 +176,15 @@ class ReleaseJob(ClientRequest, frozen=True):
     job_id: str
 
 
+class MarkFetched(ClientRequest, frozen=True):
+    """A client has fetched or saved all results, so they can expire sooner. -> Done, NoJob
+
+    Nodes of version 0.7 reject this request. They keep no results for longer than fetched ones.
+    """
+
+    job_id: str
+
+
 class NoJob(Response, frozen=True):
     """This node does not know the job; other nodes may."""
 

@@ -88,6 +88,8 @@ class CheckVerdict(Response, frozen=True):
 class GetNode(ClientRequest, frozen=True):
     """Ask for the node's status. -> NodeStatus"""
 
+    with_job_bytes: bool = False
+
 
 class JobLine(msgspec.Struct, frozen=True, array_like=True):
     job_id: str
@@ -102,6 +104,7 @@ class JobLine(msgspec.Struct, frozen=True, array_like=True):
     owner: str = ""
     title: str = ""
     unwritten_on: Config = ()  # the first members of its records that may not be written yet
+    final_phase: str = ""  # from a watcher that knows how the job has ended
 
 
 class MissingNode(msgspec.Struct, frozen=True, array_like=True):
@@ -152,6 +155,7 @@ class NodeStatus(Response, frozen=True):
     disk: Usage = Usage()  # bytes of the disk that has the least room
     log: tuple[tuple[float, str], ...] = ()  # its last warnings, after their seconds since 1970
     code_digest: str = ""  # see ``_version.py``; a node inside a script has none
+    job_bytes: tuple[tuple[str, int], ...] = ()  # if requested: the size of each job's blocks
 
 
 class AcceptNodes(NodeRequest, frozen=True):

@@ -40,6 +40,10 @@ ENVIRONMENT_PREFIX = "MR_"
 Config = TypeVar("Config", bound="_Settings")
 
 
+class DefaultSeconds(float):
+    """A default duration. Its type distinguishes it from an equal value that the user has set."""
+
+
 def _setting(
     default: Any,
     variable: str,
@@ -282,7 +286,12 @@ class NodeConfig(_Settings):
         description="user that workers run as, if the node is root; unset: the node's",
     )
     result_ttl_s: float = _setting(
-        3600.0, "RESULT_TTL", 1, 365 * 86400, "seconds that results are kept after a job ends"
+        DefaultSeconds(3600),
+        "RESULT_TTL",
+        1,
+        365 * 86400,
+        "seconds that results are kept after a job ends; unset: a week, or an hour once they are "
+        "fetched or saved",
     )
     repair_interval_s: float = _setting(
         60.0, "REPAIR_INTERVAL", 0.1, 86400, "seconds between two checks for missing copies"

@@ -25,6 +25,7 @@ from map_reduce.messages import (
     GetJob,
     GetRestoredWork,
     GetTasks,
+    MarkFetched,
     Message,
     OrderAttempts,
     ReleaseJob,
@@ -75,6 +76,7 @@ class JobHandlers(NamedTuple):
             # Without a certificate, only this node's user can connect.
             CancelJob: lambda m: masters.cancel(m.job_id, m.by or user_name()),
             ReleaseJob: masters.release,
+            MarkFetched: masters.watcher.mark_fetched,
             ReportAttempts: lambda m: answer_each(m.reports, receive),
             AttemptsRunning: receive,
             OrderAttempts: attempts.handle_orders,

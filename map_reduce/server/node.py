@@ -93,6 +93,9 @@ if TYPE_CHECKING:  # a node imports what it needs of these: see ``parts.py``
 
 log = logging.getLogger(__name__)
 
+SIZED_JOBS_MAX = 5000
+"""A status reports the sizes of at most this many jobs, the largest ones, to fit into a message."""
+
 
 DIRECTORY_INTERVAL_S = 1.0
 CACHE_INTERVAL_S = 1.0
@@ -354,7 +357,7 @@ class Node:
             NewPastJobs: self.history.news,
             CheckFiles: lambda m: self._check_files(m.files),
             GetPackages: self._describe_packages,
-            GetNode: lambda m: self._status(),
+            GetNode: lambda m: self._status(with_job_bytes=m.with_job_bytes),
             AcceptNodes: lambda m: self._accept_nodes(),
             StopNode: lambda m: self._request_stop(),
         }
@@ -379,11 +382,12 @@ class Node:
         assert reply is not None
         return reply
 
-    def _status(self) -> NodeStatus:
+    def _status(self, *, with_job_bytes: bool = False) -> NodeStatus:
         local, ring = self._parts.local, self._parts.ring
         predecessor, successors = ring.service.view()
         blocks, block_bytes = local.store.usage()
         load, disk = self._load.measure(), local.room.fullest()
+        job_bytes = local.store.bytes_by_job().most_common(SIZED_JOBS_MAX) if with_job_bytes else []
         return NodeStatus(
             member=self.peers.member,
             pid=os.getpid(),
@@ -394,6 +398,7 @@ class Node:
             slots_busy=len(local.pool.running()),
             blocks=blocks,
             block_bytes=block_bytes,
+            job_bytes=tuple(job_bytes),
             jobs=self._list_jobs(),
             watched=self._parts.masters.watcher.lines(),
             predecessor=predecessor,

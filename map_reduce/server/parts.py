@@ -29,6 +29,7 @@ from map_reduce.jobs.master.directory import NodeDirectory
 from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.lookup import find_master
 from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.jobs.master.retention import Retention
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.messages import (
@@ -53,7 +54,7 @@ from map_reduce.server.cache import (
     open_ring_cache,
     store_stage,
 )
-from map_reduce.server.configs import ClusterConfig, NodeConfig
+from map_reduce.server.configs import ClusterConfig, DefaultSeconds, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.job_handlers import JobHandlers
 from map_reduce.server.job_outcomes import final_value, record_unreported_end
@@ -478,6 +479,8 @@ def _build_masters(
         store_stage=partial(store_stage, cache.store, ring.blocks, local.scratch.path),
         has_engine=local.remote_workers is not None,
     )
-    masters = MasterRegistry(context, local.store, result_ttl_s=base.config.result_ttl_s)
+    ttl_s = base.config.result_ttl_s
+    retention = Retention(ttl_s, is_default=isinstance(ttl_s, DefaultSeconds))
+    masters = MasterRegistry(context, local.store, retention=retention)
     base.closers.callback(masters.close)
     return masters

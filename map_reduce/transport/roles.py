@@ -28,6 +28,7 @@ from map_reduce.messages import (
     GetLoopData,
     GetLoopEvents,
     GetTasks,
+    MarkFetched,
     OrderLoop,
     PutPiece,
     ReleaseJob,
@@ -42,7 +43,7 @@ WARN_DAYS = 14
 """Nodes warn this many days before a certificate expires."""
 
 _ABOUT_A_JOB = (
-    *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob),
+    *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob, MarkFetched),
     *(OrderLoop, TakeLoopData, GetLoopEvents, GetLoopData, AttendLoop, AwaitLoopAnswers),
 )
 

@@ -2,13 +2,14 @@
 
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from waiting import eventually
 
 from map_reduce import Options
 from map_reduce.client.cluster.jobs import JobInfo, merge_job_lines
 from map_reduce.client.formatting import format_missing_nodes
-from map_reduce.client.history import records
+from map_reduce.client.history import listing, records
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobLostError
 from map_reduce.messages import JobLine, JobStatus, Progress
@@ -34,6 +35,26 @@ def test_without_a_master_watchers_report_the_missing_nodes():
     assert merge_job_lines(lines) == [
         JobInfo("job", "words", "watched", "", 2, ("gone:9",), waits_for="gone:9")
     ]
+
+
+def test_watcher_that_knows_the_final_phase_wins_over_other_watchers():
+    informed = msgspec.structs.replace(line("watched"), final_phase="done")
+    lines = [("a:1", line("watched")), ("b:1", informed)]
+    for order in (lines, lines[::-1]):
+        assert merge_job_lines(order) == [JobInfo("job", "words", "done", "", 1)]
+
+
+def test_kept_job_older_than_the_listed_history_is_shown_as_done(monkeypatch):
+    history = [
+        JobInfo(f"{n}", "", "done", "", 1, ended_at_s=1e9 - n, kept=False) for n in range(99)
+    ]
+    watched = JobInfo("98", "", "watched", "", 1, disk_bytes=2_500_000)
+    monkeypatch.setattr(listing, "list_cluster_jobs", lambda _: [watched])
+    monkeypatch.setattr(listing, "past_jobs", lambda _, count=None: history[:count])
+    jobs = listing.all_jobs(None, 2)
+    assert [(job.id, job.phase) for job in jobs] == [("0", "done"), ("1", "done"), ("98", "done")]
+    assert listing._format_table(jobs, 100).split()[-3:] == ["kept", "2.5", "MB"]
+    assert [job.phase for job in listing._kept_jobs(None)] == ["done"]
 
 
 def test_a_missing_node_is_distinguished_from_the_one_now_at_its_address():

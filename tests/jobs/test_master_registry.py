@@ -12,6 +12,7 @@ from simulated_ring import after, cut_off, masters_of, run_of
 
 from map_reduce.errors import Unreachable
 from map_reduce.jobs.effects import ThreadGroup, to_bitmap
+from map_reduce.jobs.master import retention
 from map_reduce.jobs.master.orders import Orders
 from map_reduce.jobs.scheduling.effects import Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
@@ -27,6 +28,7 @@ from map_reduce.messages import (
     Functions,
     GetJob,
     JobStatus,
+    MarkFetched,
     No,
     Queued,
     ReleaseJob,
@@ -35,7 +37,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.records.lease import Lease
-from map_reduce.testing.virtual_cluster.node import RESULT_TTL_S
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 
 NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
@@ -43,17 +44,36 @@ NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
 
 @pytest.mark.long
 @pytest.mark.parametrize("ttl_s", [0.0, 60.0])
-def test_results_are_kept_for_their_time_and_no_longer(ttl_s: float) -> None:
+def test_results_are_kept_for_their_time_and_no_longer(
+    ttl_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "UNFETCHED_TTL_S", 120.0)
     run = run_of(rules=TaskRules(result_ttl_s=ttl_s))
     after(run, 20)
     [master] = masters_of(run)
-    run.world.now_us += int((ttl_s or RESULT_TTL_S) * SECOND_US) - 30 * SECOND_US
+    run.world.now_us += int((ttl_s or retention.UNFETCHED_TTL_S) * SECOND_US) - 30 * SECOND_US
     after(run, 1)
     assert masters_of(run) == [master]
     run.world.now_us += 30 * SECOND_US
     after(run, 1)
     assert masters_of(run) == []
     assert all(node.masters.watcher.lines() == () for node in run.nodes)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("ttl_s", "is_kept"), [(0.0, False), (86400.0, True)])
+def test_fetched_results_expire_early_unless_the_job_sets_a_ttl(
+    ttl_s: float, is_kept: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("map_reduce.testing.virtual_cluster.node.RESULT_TTL_S", 60.0)
+    run = run_of(rules=TaskRules(result_ttl_s=ttl_s))
+    after(run, 20)
+    [master] = masters_of(run)
+    assert master.masters.watcher.mark_fetched(MarkFetched(run.cluster.spec.job_id)) == Done()
+    after(run, 1)
+    run.world.now_us += 100 * SECOND_US
+    after(run, 1)
+    assert bool(masters_of(run)) == is_kept
 
 
 @pytest.mark.parametrize(("released", "messages"), [(True, [True]), (False, [False])])

@@ -15,6 +15,7 @@ from map_reduce.jobs.master import watcher
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.leases import LeasePolicy
+from map_reduce.jobs.master.retention import UNFETCHED_TTL_S, Retention
 from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
@@ -27,6 +28,7 @@ from map_reduce.messages import (
     GetJob,
     JobSpec,
     JobsWatched,
+    MarkFetched,
     NoJob,
     Progress,
     Stage,
@@ -57,7 +59,7 @@ class Me(NamedTuple):
 class World:
     """The driver, the clock and the store of one watcher, and all that it hears."""
 
-    def __init__(self, plan: StagePlan | None = None) -> None:
+    def __init__(self, plan: StagePlan | None = None, *, is_default: bool = False) -> None:
         self.now = 100.0
         self.lease = Lease(1, MASTER, LEASE_S, JobState().encode())
         self.version = 1
@@ -101,7 +103,7 @@ class World:
         self.watcher = Watcher(
             around,
             self,
-            result_ttl_s=TTL_S,
+            retention=Retention(TTL_S, is_default),
             is_mine=lambda job_id: False,
             take_over=lambda job_id, spec, lease: self.taken.append(lease.epoch),
         )
@@ -239,6 +241,52 @@ def test_results_that_expired_while_all_nodes_were_down_are_deleted_first(world)
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S + len(NODES) * TTL_STAGGER_S)
     assert (ME.address, True) in world.ended
+
+
+def finished_world(phase: str, age_s: float, *, is_default: bool = True, **state: float) -> World:
+    """Return a node that has just started, and has read the record of a finished job."""
+    world = World(is_default=is_default)
+    ending = JobEnd(Progress(phase), ended_at_s=time.time() - age_s)
+    world.lease = Lease(1, None, 0.0, JobState(None, ending, **state).encode())
+    world.rounds(2 * LEASE_S + len(NODES) * TTL_STAGGER_S)
+    return world
+
+
+@pytest.mark.parametrize(
+    ("phase", "age_s", "is_default", "is_deleted"),
+    [
+        ("done", UNFETCHED_TTL_S - TTL_S, True, False),
+        ("done", UNFETCHED_TTL_S + TTL_S, True, True),
+        ("done", 2 * TTL_S, False, True),
+        ("failed", 2 * TTL_S, True, True),
+        ("cancelled", 2 * TTL_S, True, True),
+    ],
+)
+def test_only_unfetched_results_without_a_setting_last_a_week(phase, age_s, is_default, is_deleted):
+    assert bool(finished_world(phase, age_s, is_default=is_default).ended) == is_deleted
+
+
+@pytest.mark.parametrize(("fetch_age_s", "is_deleted"), [(TTL_S / 2, False), (2 * TTL_S, True)])
+def test_results_expire_an_hour_after_their_fetch_despite_a_restart(fetch_age_s, is_deleted):
+    world = finished_world("done", 10 * TTL_S, fetched_at_s=time.time() - fetch_age_s)
+    assert bool(world.ended) == is_deleted
+
+
+def test_watcher_deletes_results_whose_fetch_another_watcher_recorded():
+    notified, other = finished_world("done", 10 * TTL_S), finished_world("done", 10 * TTL_S)
+    assert notified.watcher.mark_fetched(MarkFetched(JOB)) == Done()
+    notified.rounds(1)
+    other.lease = notified.lease
+    for elapsed_s in (watcher.REREAD_S, TTL_S + len(NODES) * TTL_STAGGER_S):
+        assert other.ended == []
+        other.now += elapsed_s
+        other.rounds(1)
+    assert other.ended
+
+
+def test_watcher_lists_the_final_phase_of_a_job_without_a_master():
+    [line] = finished_world("failed", 0).watcher.lines()
+    assert line.final_phase == "failed"
 
 
 def test_a_job_whose_record_was_deleted_is_deleted_here(world):

@@ -24,6 +24,14 @@ def test_the_promised_settings_and_their_defaults():
     assert cluster.replicas == configs.DHT_REPLICATION_SIZE
 
 
+def test_default_result_ttl_is_an_hour_but_differs_from_an_explicit_hour():
+    default = dataclasses.replace(NodeConfig.from_environment({}), slots=1)
+    explicit = NodeConfig.from_environment({"MR_RESULT_TTL": "3600"})
+    assert default.result_ttl_s == explicit.result_ttl_s == 3600.0
+    assert isinstance(default.result_ttl_s, configs.DefaultSeconds)
+    assert not isinstance(explicit.result_ttl_s, configs.DefaultSeconds)
+
+
 def test_each_setting_has_its_environment_variable():
     environ = {
         "MR_REQUEST_TIMEOUT": "0.25",

@@ -32,7 +32,7 @@ CLIENTS_ASK = {
     *("GetCluster", "GetNeighbours", "FindSuccessor", "GetNode", "Ping"),
     *("GetPlace", "GetArcs", "CompareArc", "GetReplica", "GetRecord", "ListRecords"),
     *("CheckFunctions", "GetCheck", "CheckFiles", "PutPiece", "GetPiece"),
-    *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob"),
+    *("SubmitJob", "GetJob", "GetTasks", "CancelJob", "ReleaseJob", "MarkFetched"),
     *("OrderLoop", "GetLoopEvents", "GetLoopData", "AttendLoop", "AwaitLoopAnswers"),
     *("TakeLoopData", "BuildBlocks", "AttendParts"),
     *("ListPastJobs", "GetPastJobs", "GetOutput", "GetPackages"),

@@ -24,6 +24,7 @@ from map_reduce.messages import (
     Done,
     GetJob,
     JobStatus,
+    MarkFetched,
     NoJob,
     Progress,
     ReleaseJob,
@@ -157,7 +158,7 @@ class JobPoller:
                 return
         self.send(message)
 
-    def send(self, message: CancelJob | ReleaseJob) -> bool:
+    def send(self, message: CancelJob | ReleaseJob | MarkFetched) -> bool:
         """Send the message to a node that knows the job; False if no node does.
 
         Raises:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+import msgspec
 
 from map_reduce.client.cluster.status import fetch_node_statuses
 from map_reduce.client.explain import JobReport
@@ -14,7 +17,7 @@ from map_reduce.errors import (
     ConfigError,
     JobLostError,
 )
-from map_reduce.messages import ENDED, CallProgress, Figures, JobLine, NodeStatus
+from map_reduce.messages import ENDED, CallProgress, Figures, JobLine, NodeStatus, Progress
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
 
@@ -30,7 +33,7 @@ class JobInfo:
     Attributes:
         id: for :meth:`ServerInterface.attach`.
         phase: ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``; ``watched``
-            if the job's master does not answer.
+            if the job's master does not answer, and no other node knows that the job has ended.
         master: the address of the job's master; "" if there is none or it is silent.
         epoch: the number of masters that the job has had.
         waiting_for: addresses of nodes without which the job cannot go on.
@@ -44,6 +47,7 @@ class JobInfo:
         owner: the name in the certificate of the client that submitted it, or else its user.
         title: a display title with the job's name, input and script.
         fraction, remaining_s: see :class:`JobProgress`; None unless it is mapping or reducing.
+        disk_bytes: the size of the job's data on all nodes that answer, including copies.
     """
 
     id: str
@@ -63,15 +67,20 @@ class JobInfo:
     title: str = ""
     fraction: float | None = None
     remaining_s: float | None = None
+    disk_bytes: int = 0
 
 
 def list_cluster_jobs(session: Session, *, patient: bool = True) -> list[JobInfo]:
     """Ask all nodes for their jobs; raises ClusterError if none answers."""
-    nodes, silent = fetch_node_statuses(session, patient=patient)
+    nodes, silent = fetch_node_statuses(session, patient=patient, with_job_bytes=True)
     if not nodes:
         raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
     answering = {str(member) for member in nodes}
-    return merge_job_lines(iter_job_lines(nodes), session.cluster.replicas, answering)
+    sizes: Counter[str] = Counter()
+    for node in nodes.values():
+        sizes.update(dict(node.job_bytes))
+    jobs = merge_job_lines(iter_job_lines(nodes), session.cluster.replicas, answering)
+    return [replace(job, disk_bytes=sizes[job.id]) for job in jobs]
 
 
 def iter_job_lines(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, JobLine]]:
@@ -84,10 +93,12 @@ def iter_job_lines(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, Jo
 def latest_job_lines(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine, str]]:
     """Return each job's line from its latest master, with that node's address; or else the line of
     the node that knows the latest master, and ""."""
-    best: dict[str, tuple[tuple[int, bool], JobLine, str]] = {}
+    best: dict[str, tuple[tuple[int, bool, bool], JobLine, str]] = {}
     for address, line in lines:
         is_master = line.progress.phase != "watched"
-        rank = (line.epoch, is_master)
+        rank = (line.epoch, is_master, bool(line.final_phase))
+        if line.final_phase:
+            line = msgspec.structs.replace(line, progress=Progress(line.final_phase))
         if line.job_id not in best or rank > best[line.job_id][0]:
             best[line.job_id] = rank, line, address if is_master else ""
     return [(line, master) for _, line, master in best.values()]

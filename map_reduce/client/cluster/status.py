@@ -43,7 +43,7 @@ def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
 
 
 def fetch_node_statuses(
-    session: Session, *, patient: bool = True
+    session: Session, *, patient: bool = True, with_job_bytes: bool = False
 ) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
     """Return the status of each node, and of those that do not answer, the reason.
 
@@ -59,7 +59,7 @@ def fetch_node_statuses(
     )
     for member in members:
         try:
-            nodes[member] = peers.request(member.address, GetNode(), NodeStatus)
+            nodes[member] = peers.request(member.address, GetNode(with_job_bytes), NodeStatus)
         except ClusterError as error:
             silent[member] = str(error)
     return nodes, silent

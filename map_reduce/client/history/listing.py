@@ -17,6 +17,7 @@ from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
 from map_reduce.client.formatting import (
     format_duration,
     format_phase,
+    format_size,
     format_timestamp,
     printable,
     short_id,
@@ -55,6 +56,9 @@ def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
     current = list_cluster_jobs(session)
     source = ClusterHistory(session)
     past = {info.id: info for info in past_jobs(source, len(current) + past_max)}
+    # A job that the cluster still keeps can be older than any number of deleted ones.
+    if any(job.phase in (*ENDED, "watched") and job.id not in past for job in current):
+        past = {info.id: info for info in past_jobs(source)}
     jobs = []
     for job in current:
         ended = past.pop(job.id, None)
@@ -76,6 +80,13 @@ def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
         jobs.append(job)
     jobs += [*past.values()][: None if past_max == math.inf else int(past_max)]
     return sorted(jobs, key=lambda job: (job.phase in ENDED, -(job.ended_at_s or math.inf)))
+
+
+def _kept_jobs(session: Session) -> list[JobInfo]:
+    """Return the jobs that the cluster still has. Raises ClusterError."""
+    jobs = list_cluster_jobs(session)
+    # Just after a restart, only the history knows which jobs have ended.
+    return all_jobs(session, 0) if any(job.phase == "watched" for job in jobs) else jobs
 
 
 def _to_job_info(line: PastJobLine) -> JobInfo:
@@ -124,7 +135,7 @@ def format_job_list(
             note = f"{error}\n\nthese jobs ran inside scripts:\n\n"
         else:
             with session, explaining_outage(session):
-                jobs = all_jobs(session, past_max) if past_max else list_cluster_jobs(session)
+                jobs = all_jobs(session, past_max) if past_max else _kept_jobs(session)
                 health = health if as_json else check_health(session)
     if as_json:
         return msgspec.json.format(msgspec.json.encode(jobs), indent=1).decode()
@@ -159,6 +170,7 @@ def _cells(job: JobInfo) -> dict[str, str]:
         "ended": "" if job.ended_at_s is None else format_timestamp(job.ended_at_s),
         "took": format_duration(job.time_s) if job.time_s else "",
         "results": ("kept" if job.kept else "gone") if job.phase == "done" else "",
+        "disk": format_size(job.disk_bytes) if job.disk_bytes else "",
     }
 
 
@@ -166,7 +178,7 @@ def _format_row(cells: dict[str, str], widths: dict[str, int]) -> str:
     fitted = []
     for head, width in widths.items():
         text = cells[head] if len(cells[head]) <= width else f"{cells[head][: width - 3]}..."
-        fitted.append(text.rjust(width) if head == "took" else text.ljust(width))
+        fitted.append(text.rjust(width) if head in ("took", "disk") else text.ljust(width))
     return COLUMN_GAP.join(fitted).rstrip()
 
 

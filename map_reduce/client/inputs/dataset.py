@@ -68,6 +68,9 @@ class StoredInput:
         if can_delete:
             self._delete()
 
+    def _mark_fetched(self) -> None:
+        """Record that a job has read all the data. A dataset's lifetime does not depend on that."""
+
     def _delete(self) -> None:
         raise NotImplementedError
 

@@ -408,6 +408,7 @@ class Actions(Generic[T_co]):
         ``schema`` is for columns that the steps do not show.
         """
         from map_reduce.client.pipeline import saving
+        from map_reduce.client.results import destinations
 
         check_format(format, TASK_FORMATS)
         handle: PipelineHandle[T_co] | None = None
@@ -429,6 +430,13 @@ class Actions(Generic[T_co]):
                 shared_stages,
                 is_awaited=True,
             )
+            handle._save_arguments = {
+                "folder": destinations.locate_folder(folder),
+                "mode": options.mode,
+                "single_file": options.single_file,
+                "header": header,
+                "storage_options": storage_options,
+            }
             yield handle
             handle.release()
 
@@ -459,6 +467,7 @@ class Actions(Generic[T_co]):
             planned = self._plan(name_call("save", format), output)
             planned = planned._replace(shared_stages=shared_stages, is_awaited=is_awaited)
             handle = self._start(planned, name, staging)
+        handle._save_arguments = {}
         return self._with_schema(handle, schema)
 
     def _with_schema(
@@ -491,6 +500,7 @@ class Actions(Generic[T_co]):
         check_format(save_as, TASK_FORMATS)
         handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
         handle._is_as_job = True
+        handle._save_arguments = {}
         return handle
 
     def _plan(

@@ -24,7 +24,7 @@ from map_reduce.client.results.staged_files import (
     open_staging,
     remove_staging,
 )
-from map_reduce.errors import NoNodeError, Unreachable
+from map_reduce.errors import ClusterError, JobLostError, NoNodeError, Unreachable
 from map_reduce.execution.pipeline import partitions
 from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_header
 from map_reduce.execution.reduce.output_writer import ResultWriter
@@ -94,6 +94,10 @@ def staging_in(
             yield staging if made else None
         except (KeyboardInterrupt, SystemExit, NoNodeError, Unreachable):
             continues = job_continues()
+            raise
+        except JobLostError as error:
+            # If the nodes were only out of reach, a later fetch needs the staged files.
+            continues = isinstance(error.__cause__, ClusterError) and job_continues()
             raise
         finally:
             if not continues:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.client.cluster.outage import despite_outage
+from map_reduce.client.formatting import short_id
 from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.results.fetch import (
     ResultPairs,
@@ -80,8 +81,9 @@ class ResultReader:
         """Raise JobError if the tasks have written files instead of pairs."""
         if saved_as := saved_format(status):
             raise JobError(
-                f"the tasks of job {self._job_id} wrote its results as {saved_as} files, "
-                "because of save_as: fetch them with save(folder), or start it without save_as"
+                f"the tasks of job {self._job_id} wrote its results as {saved_as} files, which can "
+                "only be saved. Call save(folder) on the job's handle, or run: map-reduce fetch "
+                f"{short_id(self._job_id)} --output FOLDER{self._session.flags}"
             )
 
     def check_files_match(self, status: JobStatus, format: str, *, by_key: bool) -> None:
@@ -94,6 +96,6 @@ class ResultReader:
             )
         if format not in ("", saved_as):
             raise ConfigError(
-                f"the tasks of job {self._job_id} wrote its results as {saved_as}, because "
-                f"of save_as; they cannot be saved as {format}. Start it without save_as"
+                f"the tasks of job {self._job_id} wrote its results as {saved_as}, so they cannot "
+                f"be saved as {format}. Omit the format, or run the job again with that format"
             )

@@ -238,6 +238,12 @@ class JobMaster:
             return bool(self.state.waiting_for)
 
     @property
+    def final_phase(self) -> str:
+        """The phase in which the job has ended, or "" while it runs."""
+        with self._lock:
+            return "" if self.state.ending is None else self.state.ending.progress.phase
+
+    @property
     def was_master(self) -> bool:
         return self.state.scheduler is not None
 

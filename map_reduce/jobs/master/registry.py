@@ -1,6 +1,6 @@
 """Keeps the masters of the jobs that this node runs.
 
-An ended job is kept with its result until the client releases it or ``result_ttl_s`` have passed.
+An ended job is kept with its result until a client releases it or it expires (``retention.py``).
 Requests about a job whose master is not here go to the watcher (``watcher.py``).
 """
 
@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from map_reduce.jobs.effects import Steps, ThreadGroup
 from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.master import JobMaster
+from map_reduce.jobs.master.retention import Retention
 from map_reduce.jobs.master.watcher import SpecificationStore, Watcher
 from map_reduce.jobs.scheduling.events import Cancel, NodesKnown, NodeSlots
 from map_reduce.jobs.scheduling.job_failures import CANCELLED
@@ -38,6 +39,9 @@ log = logging.getLogger(__name__)
 COUNTING_JOBS_MAX = 100
 """Only the latest jobs show their counters in the list, which limits the size of the reply."""
 
+ENDED_LINES_MAX = 2000
+"""Maximum number of finished jobs in the list. A week's jobs might not fit into one reply."""
+
 TICK_S_MIN, TICK_S_MAX = 0.25, 1.0
 
 TICKS_PER_S_MAX = 200
@@ -47,17 +51,13 @@ RELEASED = "the job was released before it finished"
 
 
 class MasterRegistry:
-    """Holds the masters of the jobs that this node runs.
-
-    Args:
-        result_ttl_s: how long an ended job is kept for its client.
-    """
+    """Holds the masters of the jobs that this node runs."""
 
     def __init__(
-        self, context: MasterContext, store: SpecificationStore, *, result_ttl_s: float
+        self, context: MasterContext, store: SpecificationStore, *, retention: Retention
     ) -> None:
         self._context = context
-        self._result_ttl_s = result_ttl_s
+        self._retention = retention
         self._lock = threading.Lock()
         self._jobs: dict[str, JobMaster] = {}
         self._released: set[str] = set()  # forgotten as soon as they have ended
@@ -66,7 +66,7 @@ class MasterRegistry:
         self.watcher = Watcher(
             context,
             store,
-            result_ttl_s=result_ttl_s,
+            retention=retention,
             is_mine=lambda job_id: self._job(job_id) is not None,
             take_over=self._begin,
         )
@@ -170,6 +170,8 @@ class MasterRegistry:
     def lines(self) -> tuple[JobLine, ...]:
         with self._lock:
             jobs = list(self._jobs.values())
+        omitted = set([job for job in jobs if job.ended_s is not None][:-ENDED_LINES_MAX])
+        jobs = [job for job in jobs if job not in omitted]
         oldest = len(jobs) - COUNTING_JOBS_MAX
         return tuple(job.state.line(counters=at >= oldest) for at, job in enumerate(jobs))
 
@@ -229,10 +231,10 @@ class MasterRegistry:
             job.announce_end()
 
     def forget_expired(self) -> None:
-        """Release jobs whose results were not fetched in time, and those that clients released.
+        """Delete the jobs that have expired, and those that clients released.
 
         A released job whose end cannot be written, since its record has lost its majority, is
-        forgotten too.
+        forgotten too. Only watchers know when results were fetched, so they delete such jobs.
         """
         now_s = self._context.clock.now_s()
         with self._lock:
@@ -243,8 +245,8 @@ class MasterRegistry:
                 self._forget(job.job_id)
             elif job.ended_s is None:
                 continue
-            elif now_s - job.ended_s > (ttl_s := job.result_ttl_s or self._result_ttl_s):
-                log.info("results of job %s were kept for %g s", job.job_id, ttl_s)
+            elif now_s > self._retention.expires_s(job.result_ttl_s, job.final_phase, job.ended_s):
+                log.info("results of job %s were kept for %.0f s", job.job_id, now_s - job.ended_s)
                 self._forget(job.job_id)
 
     def close(self) -> None:

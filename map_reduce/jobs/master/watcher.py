@@ -5,8 +5,10 @@ once in a round for all its jobs. Records are read in other threads, since that 
 (``jobs/effects.py``). Handlers answer from the watcher's memory. If a job has ended and its
 master is gone, its record is read when a client asks.
 
-When the time to live of an ended job is over, the first watcher in the order of the ring deletes
-the job everywhere. Its master cannot do this if it has died.
+When a finished job expires (``retention.py``), the first watcher in the order of the ring deletes
+the job everywhere. Its master cannot do this if it has died. A client that has fetched the results
+notifies one watcher, which writes the time to the job's record. The other watchers find it there,
+because they read the record again periodically.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from map_reduce.jobs.master.context import MasterContext, send_end_job
 from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
 from map_reduce.jobs.master.journal import call_limit_s
 from map_reduce.jobs.master.master import reported_job_id
+from map_reduce.jobs.master.retention import Retention
 from map_reduce.jobs.master.specification import read_specification
 from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts, parts_from
 from map_reduce.messages import (
@@ -38,6 +41,7 @@ from map_reduce.messages import (
     AttemptsRunning,
     BlockRef,
     Busy,
+    Done,
     EndJob,
     GetJob,
     GetTasks,
@@ -45,6 +49,7 @@ from map_reduce.messages import (
     JobOver,
     JobStatus,
     JobsWatched,
+    MarkFetched,
     Message,
     NoJob,
     Progress,
@@ -79,6 +84,10 @@ JOBS_PER_S_MAX = 1000
 TTL_STAGGER_S = 5.0
 
 
+REREAD_S = 1800.0
+"""Interval between reads of a finished job's record. Shorter than fetched results are kept."""
+
+
 JOBS_PER_REQUEST_MAX = 1000
 
 
@@ -111,6 +120,10 @@ class _WatchedJob(msgspec.Struct):
     busy: bool = False  # a thread is working on it
     asked: Member | None = None  # the master whose answer is awaited
     ended_s: float | None = None  # when this node learnt of its end
+    final_phase: str = ""  # known once the end is read from the record
+    fetched_s: float | None = None  # when its results were fetched, according to the record
+    has_unwritten_fetch: bool = False  # a client has reported a fetch that the record lacks
+    next_read_s: float = 0.0  # when to read the record again, after the job's end
     cancel: str = ""  # the reason to write to the record
     release: bool = False  # release it when it has ended
     failed: bool = False  # the last time that a thread worked on it
@@ -119,29 +132,25 @@ class _WatchedJob(msgspec.Struct):
     note: str = ""  # what happened to this node as its master
 
 
-_SlowWork = Callable[[str, _WatchedJob, Birth], Steps[None]]
+_SlowWork = Callable[[str, _WatchedJob, Birth], Steps[object]]
 """Slow work for a job."""
 
 
 class Watcher:
-    """Watches the jobs whose specification this node has. Safe to use from many threads.
-
-    Args:
-        result_ttl_s: how long an ended job is kept.
-    """
+    """Watches the jobs whose specification this node has. Safe to use from many threads."""
 
     def __init__(
         self,
         context: MasterContext,
         store: SpecificationStore,
         *,
-        result_ttl_s: float,
+        retention: Retention,
         is_mine: Callable[[str], bool],
         take_over: TakeOver,
     ) -> None:
         self._context = context
         self._store = store
-        self._result_ttl_s = result_ttl_s
+        self._retention = retention
         self._is_mine = is_mine
         self._take_over = take_over
         self._changed: deque[str] = deque()  # names of new and deleted blocks
@@ -184,7 +193,7 @@ class Watcher:
             lease = job.watch.lease
             ending = self._endings.get(message.job_id)
             if ending is None and (job.ended_s is not None or job.birth is None):
-                self._start(message.job_id, job, self._read_record)
+                self._start(message.job_id, job, self._load_ending)
                 if not job.waiting_for:
                     return Busy()
             shown = ending or JobEnd(job.progress)
@@ -227,6 +236,17 @@ class Watcher:
             job.release = job.release or release
             return True
 
+    def mark_fetched(self, message: MarkFetched) -> Message:
+        """Start writing to a job's record that its results were fetched."""
+        self._apply_block_changes()
+        with self._lock:
+            job = self._jobs.get(message.job_id)
+            if job is None:
+                return NoJob(message.job_id)
+            job.has_unwritten_fetch = True
+            self._start(message.job_id, job, self._write_fetch)
+            return Done()
+
     @property
     def has_jobs(self) -> bool:
         return bool(self._changed or self._jobs)
@@ -256,6 +276,7 @@ class Watcher:
                     note=job.note,
                     owner=job.owner,
                     title=job.title,
+                    final_phase=job.final_phase,
                 )
                 for job_id, job in list(self._jobs.items())[-LINES_MAX:]
                 if not self._is_mine(job_id)
@@ -273,7 +294,9 @@ class Watcher:
         by_master: dict[Member, list[str]] = {}
         with self._lock:
             for job_id, job in list(self._jobs.items()):
-                if job.busy or self._is_mine(job_id):
+                if job.has_unwritten_fetch and not job.release:
+                    self._start(job_id, job, self._write_fetch)
+                if job.busy or (self._is_mine(job_id) and job.fetched_s is None):
                     continue
                 if job.ended_s is not None:
                     self._check_ended(job_id, job, now_s)
@@ -301,7 +324,7 @@ class Watcher:
         rank = self._rank(job_id, job.watch.lease.master)
         step = job.watch.step(now_s, rank, self._context.me.allowance_s)
         if step is WatchStep.READ:
-            self._start(job_id, job, self._read_record)
+            self._start(job_id, job, self._load_ending)
         elif step is WatchStep.TAKE:
             master, epoch = job.watch.lease.master, job.watch.lease.epoch
             log.info("job %s: its master %s does not answer, epoch %d", job_id, master, epoch)
@@ -312,14 +335,18 @@ class Watcher:
         if job.birth is None and now_s - job.ended_s > TTL_STAGGER_S:
             self._start(job_id, job, self._read_record)  # to learn how long to keep it
             return
-        first_s = job.ended_s + (job.result_ttl_s or self._result_ttl_s) + TTL_STAGGER_S
+        first_s = TTL_STAGGER_S + self._retention.expires_s(
+            job.result_ttl_s, job.final_phase, job.ended_s, job.fetched_s
+        )
         if job.release or (
             now_s > first_s and now_s > first_s + TTL_STAGGER_S * self._rank(job_id, None)
         ):
             self._delete(job_id, job)
-            job.ended_s = (
-                now_s  # this node gets the message too and forgets the job, or tries again
-            )
+            # This node gets the message too and forgets the job. Otherwise it tries again later.
+            job.ended_s = now_s
+        elif now_s > max(job.next_read_s, job.ended_s + TTL_STAGGER_S):
+            job.next_read_s = now_s + REREAD_S
+            self._start(job_id, job, self._read_record)
 
     def _delete(self, job_id: str, job: _WatchedJob) -> None:
         self._context.broadcast(EndJob(job_id, blocks=True))
@@ -387,27 +414,38 @@ class Watcher:
             return birth
         return job.birth
 
-    def _read_record(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
-        """Read the job's record."""
+    def _read_record(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[JobEnd | None]:
+        """Read the job's record, and return the job's end if the record has one."""
         state = yield from self._read_state(birth.record())
         lease = Lease.decode(state.value)
         if state.deleted:
             yield from send_end_job(self._context.me.member, EndJob(job_id, blocks=True))
-            return
+            return None
         past = entry_from_record(job_id, state.value)
         if past is not None:
             self._context.note_past(past)  # its master may have died before it notified any node
         job_state = JobState.decode(lease.payload)
-        ending = (
-            None if job_state.ending is None else (yield from self._load_parts(job_state.ending))
-        )
+        ending = job_state.ending
         now_s = self._context.clock.now_s()
         with self._lock:
             job.waiting_for = ()
             job.watch.note_record(lease, state.version, now_s)
             if ending is None:
-                return
-            job.ended_s = now_s - _age_s(ending) if job.ended_s is None else job.ended_s
+                return None
+            job.final_phase, job.next_read_s = ending.progress.phase, now_s + REREAD_S
+            if job.ended_s is None:
+                job.ended_s = now_s - _age_s(ending.ended_at_s)
+            if job.fetched_s is None and job_state.fetched_at_s:
+                job.fetched_s = now_s - _age_s(job_state.fetched_at_s)
+        return ending
+
+    def _load_ending(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
+        """Read the job's record, and cache its end with the list of its results for clients."""
+        ending = yield from self._read_record(job_id, job, birth)
+        if ending is None:
+            return
+        ending = yield from self._load_parts(ending)
+        with self._lock:
             self._endings[job_id] = ending
             while len(self._endings) > ENDINGS_KEPT_MAX:
                 self._endings.popitem(last=False)
@@ -448,6 +486,24 @@ class Watcher:
         with self._lock:
             job.cancel = ""
 
+    def _write_fetch(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
+        """Write the time of the first fetch to a finished job's record."""
+        fetched_at_s = time.time()
+
+        def payload(stored: bytes) -> bytes | None:
+            state = JobState.decode(stored)
+            if state.fetched_at_s or state.ending is None:
+                return None
+            return msgspec.structs.replace(state, fetched_at_s=fetched_at_s).encode()
+
+        try:
+            yield ChangeRecord(birth.record(), change_payload(payload), self._call_limit_s)
+        except ClusterError as error:
+            log.warning("job %s stays for longer: cannot record its fetch: %s", job_id, error)
+        with self._lock:
+            job.has_unwritten_fetch = False
+        yield from self._read_record(job_id, job, birth)
+
     def _poll_master(self, master: Member, job_ids: list[str]) -> Steps[None]:
         message = WatchJobs(tuple(job_ids))
         epochs: Iterable[int | None]
@@ -474,8 +530,8 @@ class Watcher:
                     job.watch.note_silence(denied=epoch == 0)
 
 
-def _age_s(ending: JobEnd) -> float:
-    """How long ago the job ended. So results don't get a new time to live after all nodes were
-    stopped. The clocks of nodes differ a little, so a short time counts as none."""
-    age_s = time.time() - ending.ended_at_s if ending.ended_at_s else 0.0
+def _age_s(at_s: float) -> float:
+    """Return the age of a timestamp in a record, so that a restart does not extend a job's
+    lifetime. The clocks of nodes differ a little, so a short time counts as none."""
+    age_s = time.time() - at_s if at_s else 0.0
     return age_s if age_s > AGE_S_MIN else 0.0

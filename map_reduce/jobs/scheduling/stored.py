@@ -222,6 +222,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     begin with ``shard_members``, since the job's first members may be gone by then.
     ``calls_reserved``: the most calls that masters have granted in it (``call_budget.py``).
     ``had_gpus``: whether the job has had a node with the GPUs that it needs (``stall_timeout.py``).
+    ``fetched_at_s``: when a client first fetched or saved all results, in seconds since 1970, or 0.
     """
 
     cuts: tuple[int, ...] | None = None
@@ -232,6 +233,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     shard_members: Config = ()
     calls_reserved: int = 0
     had_gpus: bool = False
+    fetched_at_s: float = 0.0
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

@@ -24,6 +24,7 @@ from map_reduce.jobs.master.context import MasterContext
 from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.jobs.master.lookup import find_master
 from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.jobs.master.retention import Retention
 from map_reduce.jobs.master.watcher import SpecificationStore
 from map_reduce.jobs.scheduling.events import NodeSlots
 from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
@@ -183,7 +184,9 @@ class SimulatedJobService:
             changes=ChangeListeners(),
             scheduler=cluster.scheduler,
         )
-        self.masters = MasterRegistry(context, blocks, result_ttl_s=RESULT_TTL_S)
+        self.masters = MasterRegistry(
+            context, blocks, retention=Retention(RESULT_TTL_S, is_default=True)
+        )
         self._handlers = JobHandlers(self.masters, attempts)
         self._answers = self._handlers.answers()
         first_s = draws.within(0, 250) / 1000

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -21,9 +22,10 @@ from map_reduce.cli import doctor
 from map_reduce.cli.entry_point import main
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
+from map_reduce.client.monitor import JobMonitor
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, JobCancelledError, JobLostError
-from map_reduce.messages import CancelJob, ReleaseJob
+from map_reduce.messages import CancelJob, MarkFetched, ReleaseJob
 from map_reduce.session.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.long
@@ -290,6 +292,73 @@ def test_ctrl_c_ends_the_client_and_not_the_job(
     assert f"map-reduce cancel {found[2]} --address {address}" in output
     gate.touch()
     assert server.attach(found[1]).result(WAIT_S) == {"a": 1, "b": 1}
+
+
+def test_command_advised_after_ctrl_c_completes_the_save(
+    server: ServerInterface,
+    command: Command,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    (tmp_path / "my rows").mkdir()
+    (tmp_path / "my rows" / "part-00000.csv").write_text("old\n")
+    rows = server.read([{"number": 1}])
+    with monkeypatch.context() as patch:
+        patch.setattr(JobMonitor, "wait", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            rows.save(tmp_path / "my rows", "csv", mode="overwrite", header=["n"])
+    output = capsys.readouterr().err
+    advice = re.search(r"map-reduce (fetch .*), or", output)
+    assert advice is not None, output
+    arguments = shlex.split(advice[1])
+    error = command(*arguments[:2], status=1)
+    assert "--output FOLDER" in error
+    assert "save_as" not in error
+    assert main(arguments) == 0
+    assert [path.read_text() for path in (tmp_path / "my rows").glob("*.csv")] == ["n\n1\n"]
+
+
+def test_jobs_command_counts_all_copies_of_a_dataset(
+    server: ServerInterface, command: Command
+) -> None:
+    dataset = server.dataset([os.urandom(200_000)])
+
+    def copies() -> int:
+        jobs = json.loads(command("jobs", "--json"))
+        return sum(job["disk_bytes"] for job in jobs if job["id"] == dataset.id) // 200_000
+
+    eventually(lambda: copies() == 3)
+
+
+@pytest.mark.parametrize("way", ["wait", "save", "fetch", "input"])
+def test_job_is_marked_as_fetched_only_if_its_results_were_consumed(
+    server: ServerInterface,
+    command: Command,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    way: str,
+) -> None:
+    send, accepted = JobPoller.send, []
+
+    def record(poller: JobPoller, message: MarkFetched) -> bool:
+        if is_accepted := send(poller, message):
+            accepted.append(message)
+        return is_accepted
+
+    monkeypatch.setattr(JobPoller, "send", record)
+    job = server.startup(["a"], words, total)
+    ways: dict[str, Callable[[], object]] = {
+        "wait": job.wait,
+        "save": lambda: job.save(tmp_path / "out"),
+        "fetch": lambda: command("fetch", job.id),
+        "input": lambda: server.read(job).collect(),
+    }
+    ways[way]()
+    assert (MarkFetched(job.id) in accepted) == (way != "wait")
 
 
 PROGRAM = """

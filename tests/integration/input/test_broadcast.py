@@ -200,7 +200,7 @@ def test_broadcast_fails_as_result_does(server):
     with pytest.raises(ZeroDivisionError):
         server.startup([1], lambda *_: 1 / 0, reducers.sum).broadcast(WAIT_S)
     as_files = server.startup([1], lambda *pair: [pair], reducers.sum, save_as="text")
-    with pytest.raises(JobError, match="save_as"):
+    with pytest.raises(JobError, match="can only be saved"):
         as_files.broadcast(WAIT_S)
     as_files.release()
     endless = server.startup([1], lambda *_: hang(), reducers.sum)
