@@ -304,8 +304,7 @@ def test_command_advised_after_ctrl_c_completes_the_save(
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    (tmp_path / "my rows").mkdir()
-    (tmp_path / "my rows" / "part-00000.csv").write_text("old\n")
+    server.read([{"old": 0}]).save(tmp_path / "my rows", "csv")
     rows = server.read([{"number": 1}])
     with monkeypatch.context() as patch:
         patch.setattr(JobMonitor, "wait", interrupt)
