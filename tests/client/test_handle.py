@@ -67,6 +67,7 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         peers=SimpleNamespace(silences=0, overdue_at_s=-math.inf),
         last_members=(),
         flags="",
+        open_jobs={},
     )
     job = JobHandle(cast(Session, access), SubmittedJob("a job", None), "", show_progress=False)
 
