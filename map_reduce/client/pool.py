@@ -30,8 +30,10 @@ class Pool(ServerPool):
     Args:
         processes: the number of workers. Defaults to one per processor, or per slot of the cluster.
         initializer, initargs: each worker calls ``initializer(*initargs)`` before its first call.
+            Without a cluster, a lock, queue or shared value in ``initargs`` makes the standard
+            class run the pool, with a warning.
         maxtasksperchild: the number of calls or chunks after which a worker is replaced.
-        context: accepted for compatibility. The start method has no effect.
+        context: used only if the standard class runs the pool.
         options: as for :meth:`ServerInterface.executor`.
 
     Raises:
@@ -56,5 +58,4 @@ class Pool(ServerPool):
             owned.callback(server.close)
             if not server.is_embedded:
                 server._announce()
-            super().__init__(server._loops(), arguments, options)
-            self._taskqueue.owned.push(owned.pop_all())
+            super().__init__(server._loops(), arguments, options, context, owned)

@@ -100,7 +100,6 @@ def _prepare_process(bundle: CodeBundle) -> None:
     sys.modules["__main__"] = main
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
-    PROCESS.import_sites = bundle.import_sites
     PROCESS.variables = {} if bundle.is_private else bundle.variables
     if (stamp := bundle.settings.get("folder")) is not None:  # earlier releases send none
         _enter_folder(stamp)
@@ -143,6 +142,7 @@ def _serve_sources(bundle: CodeBundle) -> None:
 
 def _load_bundle(bundle: CodeBundle) -> None:
     kept: set[str] = set()
+    PROCESS.import_sites = bundle.import_sites
     try:
         if PROCESS.adds_bundles:
             kept = PROCESS.files.keys() & sys.modules.keys()

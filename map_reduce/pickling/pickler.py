@@ -72,7 +72,7 @@ _REGISTRY_TYPES = (dict, list, set, weakref.WeakValueDictionary, weakref.WeakSet
 
 _NEW_ARGUMENT_METHODS = ("__getnewargs__", "__getnewargs_ex__", "__reduce__", "__reduce_ex__")
 
-_ARRAY_NAMES = frozenset(("ndarray", "memmap", "recarray", "matrix"))
+ARRAY_NAMES = frozenset(("ndarray", "memmap", "recarray", "matrix"))
 
 BY_VALUE = object()
 """Returned by methods of :class:`Pickler` if the other process cannot find the object by name."""
@@ -81,7 +81,7 @@ BY_VALUE = object()
 def is_array_view(value: Any) -> bool:
     """Whether this is an array of NumPy that does not own its memory, as a memmap is."""
     kind = type(value)
-    is_array = kind.__name__ in _ARRAY_NAMES and kind.__module__.partition(".")[0] == "numpy"
+    is_array = kind.__name__ in ARRAY_NAMES and kind.__module__.partition(".")[0] == "numpy"
     return is_array and value.base is not None
 
 
@@ -158,7 +158,7 @@ class Pickler(pickle.Pickler):
             and (marker := markers.reduce_marker(value)) is not NotImplemented
         ):
             return marker
-        if self.links_memmaps and kind.__name__ in _ARRAY_NAMES and is_writable_memmap(value):
+        if self.links_memmaps and kind.__name__ in ARRAY_NAMES and is_writable_memmap(value):
             return reduce_memmap(value)
         if kind.__name__ == "JSONDecoder" and kind.__module__ == "json.decoder":
             return reduce_json_decoder(self, value)  # by name: small jobs do not load json

@@ -57,6 +57,9 @@ class ProcessState:
         """Sends a frame to the node, if this is a worker."""
         self.send_log_record: Callable[[bytes, str], None] | None = None
         """Sends a packed log record and its line to the node, if this is a worker."""
+        self.mark_loading: Callable[[], contextlib.AbstractContextManager[None]]
+        self.mark_loading = contextlib.nullcontext
+        """Attributes a worker's output within the block to the loading of functions."""
         self.find_item_number: Callable[[], int | None] = lambda: None
         """Returns the number of the item for which a worker logs, or None."""
         self.memory_mb_max = 0

@@ -1,4 +1,4 @@
-"""Explains that the objects which ``multiprocessing`` shares do not work in workers.
+"""Detects the objects that ``multiprocessing`` shares, and explains why workers cannot use them.
 
 They work only in children of the process that has made them. Most refuse to be pickled. The
 objects of a manager fail when they are unpickled on another machine (``managers.py``). A connection
@@ -7,8 +7,13 @@ would arrive as the number of a descriptor, which means another file in a worker
 
 from __future__ import annotations
 
+import gc
+import mmap
 import traceback
+import types
 from typing import Any
+
+from map_reduce.pickling.pickler import is_writable_memmap
 
 ADVICE = (
     "Workers share no objects with your script or with each other, except those of a Manager on "
@@ -20,6 +25,49 @@ MANAGER_OBJECT = (
     "an object of a multiprocessing.Manager, which workers can reach only while the manager runs, "
     f"on the script's machine, and as the script's user. {ADVICE}"
 )
+
+
+def holds_shared_object(root: object) -> bool:
+    """Whether an object is or contains a lock, queue or shared value. Globals do not count."""
+    pending = [root]
+    seen: set[int] = set()
+    while pending:
+        value = pending.pop()
+        kind = type(value)
+        # Every such object contains a semaphore or a block of the shared heap.
+        if kind.__name__ in ("SemLock", "BufferWrapper"):
+            return True
+        if id(value) in seen or issubclass(kind, type | types.ModuleType | types.FrameType):
+            continue
+        seen.add(id(value))
+        if type(value) is types.FunctionType:
+            pending += (value.__closure__, value.__defaults__, value.__kwdefaults__)
+        else:
+            pending += gc.get_referents(value)
+    return False
+
+
+def views_shared_memory(array: Any) -> bool:
+    """Whether a NumPy array is a writable view of memory that other processes can share.
+
+    Memmaps do not count, because workers write their changes back to the file.
+    """
+    if not array.flags.writeable:
+        return False
+    owner = array
+    while owner is not None:
+        if isinstance(owner, mmap.mmap):
+            # Only the repr shows whether a mapping is copy-on-write.
+            return "ACCESS_COPY" not in repr(owner) and not is_writable_memmap(array)
+        if isinstance(owner, memoryview):
+            owner = owner.obj
+        elif hasattr(owner, "_b_base_"):
+            # An object of ctypes keeps the buffer that it was created from in ``_objects``.
+            kept = owner._objects.values() if isinstance(owner._objects, dict) else [owner._objects]
+            owner = next((part for part in kept if isinstance(part, memoryview)), owner._b_base_)
+        else:
+            owner = getattr(owner, "base", None)
+    return False
 
 
 def is_from_manager(error: BaseException | None) -> bool:

@@ -23,6 +23,7 @@ import io
 import os
 import re
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -90,6 +91,15 @@ class OutputMarker:
         with contextlib.suppress(AttributeError, OSError, ValueError):  # closed by user code
             sys.stdout.flush()
         self.write_mark(kind)
+
+    @contextlib.contextmanager
+    def mark_loading(self) -> Iterator[None]:
+        """Attribute the output within the block to the loading of functions."""
+        self.mark(LOADING)
+        try:
+            yield
+        finally:
+            self.mark(LOADED)
 
     def mark_piece(self, first: int) -> None:
         """Give the next lines to the task from this record on, which a later attempt can repeat."""

@@ -62,7 +62,7 @@ class _AddedBundle:
         PROCESS.adds_bundles = True
         packed = buffers.map_packed(path)
         pickled, own_buffers = (data, []) if packed is None else buffers.unpack(packed)
-        with self.using_later_globals():
+        with self.using_later_globals(), PROCESS.mark_loading():
             self.run_call: Callable[..., CallOutcome] = load_functions(
                 pickled, PROCESS.memory_mb_max, own_buffers
             ).map

@@ -151,6 +151,7 @@ def test_a_failure_concerns_only_its_own_result(pool, capsys):
     assert pool.apply(abs, [-1]) == 1
 
 
+@pytest.mark.filterwarnings("ignore:the pool could not run a call")
 def test_a_failing_initializer_ends_an_endless_imap(server):
     with server.pool(1, int, ["x"]) as pool:
         results = pool.imap(abs, itertools.count())
@@ -362,3 +363,99 @@ def test_nested_pools_ctrl_c_and_the_end_of_the_script(run):
         threading.Thread(target=outlive_the_script).start()
     """
     assert run(script) == ["[1, 2]", "interrupted", "3"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "create",
+    ["Pool", "partial(Pool, context=context)", "ServerInterface('embedded', quiet=True).pool"],
+)
+def test_shared_objects_in_initargs_use_the_standard_class(run, create):
+    script = f"""
+        import multiprocessing, types, warnings
+        from functools import partial
+        from map_reduce import Pool, ServerInterface
+
+        def start(given):
+            global shared
+            shared = given
+
+        def add(n):
+            with shared.total.get_lock():
+                shared.total.value += n
+            shared.queues[0].put(n)
+
+        if __name__ == "__main__":
+            context = multiprocessing.get_context("spawn")
+            total, queue = context.Value("i"), context.SimpleQueue()
+            with warnings.catch_warnings(record=True) as recorded:
+                warnings.simplefilter("ignore", DeprecationWarning)
+                pool = {create}(2, start, [types.SimpleNamespace(total=total, queues=[queue])])
+            with pool:
+                pool.map_async(add, [1, 2, 3])
+                pool.close()
+                pool.join()
+            print(total.value, sorted(queue.get() for _ in range(3)))
+            print(["no fault tolerance" in str(item.message) for item in recorded])
+    """
+    assert run(script) == ["6 [1, 2, 3]", "[True]"]
+
+
+@pytest.mark.long
+def test_manager_proxy_in_initargs_keeps_our_workers(run):
+    script = """
+        import multiprocessing
+        from map_reduce import Pool
+
+        if __name__ == "__main__":
+            with multiprocessing.Manager() as manager, Pool(1, id, [manager.Lock()]) as pool:
+                print(pool.apply(lambda: 1))
+    """
+    assert run(script) == ["1"]
+
+
+@pytest.mark.long
+def test_output_of_an_import_is_not_repeated_by_workers(run):
+    script = """
+        import noisy
+        from map_reduce import Pool
+
+        with Pool(2, print, ["ready"], maxtasksperchild=1) as pool:
+            pool.map(noisy.work, [1, 2], 1)
+    """
+    noisy = """
+        print("imported")
+        def work(_):
+            print("called")
+    """
+    assert sorted(run(script, noisy=noisy)) == ["called", "called", "imported", "ready", "ready"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["map", "imap"])
+def test_pool_that_runs_during_an_import_stops_with_an_error(run, method):
+    script = """
+        import warnings
+        from map_reduce.errors import FunctionError
+
+        warnings.simplefilter("ignore")
+        try:
+            import recursive
+        except FunctionError as error:
+            print("the module recursive starts a job when it is imported" in str(error))
+    """
+    recursive = f"""
+        import pathlib
+        from map_reduce import Pool
+
+        def work(n):
+            return n
+
+        # This bounds the depth if the library does not.
+        with open("imports", "a") as file:
+            file.write("x")
+        if len(pathlib.Path("imports").read_text()) < 7:
+            with Pool(1) as pool:
+                list(pool.{method}(work, [1]))
+    """
+    assert run(script, recursive=recursive) == ["True"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import signal
 from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -12,6 +13,9 @@ from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.workers.preparation import Preparation
+
+CALLER_WAITS = ContextVar("caller waits", default=False)
+"""Whether the current thread is in a blocking method of a ``Pool``, which raises any error."""
 
 
 class PoolArguments(NamedTuple):

@@ -14,13 +14,14 @@ import multiprocessing.pool
 import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from map_reduce.client.items.context import LoopContext
 from map_reduce.client.items.dispatch import CallDispatcher
 from map_reduce.client.items.executor import ClusterExecutor, check_call_options, kind_of
-from map_reduce.client.items.pool_arguments import PoolArguments
+from map_reduce.client.items.pool_arguments import CALLER_WAITS, PoolArguments
 from map_reduce.client.items.pool_packing import PoolPacker
+from map_reduce.client.items.pool_warnings import PoolWarnings
 from map_reduce.client.items.queued_calls import CallRange, WorkerTraceback, open_outcome
 from map_reduce.errors import JobCancelledError, UserCodeError
 from map_reduce.execution.loops.submitted_calls import (
@@ -30,6 +31,9 @@ from map_reduce.execution.loops.submitted_calls import (
     run_chunk,
 )
 from map_reduce.job import Options
+from map_reduce.pickling.arrays import VIEW_OBSERVER
+from map_reduce.pickling.module_loader import find_endless_import
+from map_reduce.pickling.ownership import find_import_site
 from map_reduce.util.user_warnings import warn
 
 AHEAD_PER_WORKER = 2
@@ -41,6 +45,8 @@ TASK_BYTES = 1 << 10
 
 PoolTask = tuple[int, int, Callable[..., Any], Any, Any]
 """The key of its result object, its number there, and its function, arguments and keywords."""
+
+T = TypeVar("T")
 
 _standard: Any = multiprocessing.pool  # its stubs have only the public names
 
@@ -58,12 +64,7 @@ class PoolTasks:
         session.check_usable()
         slots = session.count_slots()
         self.workers = pool.workers_max or slots
-        if self.workers > slots and session.inline is None:
-            warn(
-                f"only {slots} of the pool's {self.workers} processes can run at a time, because "
-                "there are no more slots, so calls that wait for each other can hang. Omit the "
-                "number of processes to use all slots"
-            )
+        self.warnings = PoolWarnings()
         context = context._replace(show_progress=False, report_level=logging.DEBUG)
         options = check_call_options(options, "Pool")
         if session.inline is not None:  # the script's own functions and globals are used
@@ -71,7 +72,13 @@ class PoolTasks:
             self._packer = self._executor._packer
             self._dispatcher = self._executor._dispatcher
         else:
-            self._packer = packer = PoolPacker(session, options, pool)
+            self._packer = packer = self._pickle(PoolPacker, session, options, pool)
+            if self.workers > slots:
+                warn(
+                    f"only {slots} of the pool's {self.workers} processes can run at a time, "
+                    "because there are no more slots, so calls that wait for each other can hang. "
+                    "Omit the number of processes to use all slots"
+                )
             self._dispatcher = CallDispatcher(context, packer.job, pool._replace(prints_here=True))
         self._dispatcher.serves_pool = True
         self.results: dict[int, Any] = {}
@@ -99,6 +106,21 @@ class PoolTasks:
         threading.Thread(
             target=self._feed, args=(recipient, *entry), name="map-reduce-imap", daemon=True
         ).start()
+
+    def prepare_imap(self, function: Callable[..., Any]) -> None:
+        """Bundle the function now if this thread is importing a module.
+
+        A feeder would block on that module's import lock, and could not detect that the workers
+        repeat the import endlessly.
+        """
+        if find_import_site() is None:
+            return
+        try:
+            self._pickle(self._packer.pack, (function, (), {}))
+        except Exception as error:
+            # Any other error occurs again for each task, and becomes its result.
+            if find_endless_import(str(error)):
+                raise
 
     def close(self) -> None:
         """Note that the pool, or one of its feeders, has no more tasks."""
@@ -162,7 +184,8 @@ class PoolTasks:
         try:
             if function is _standard._helper_reraises_exception:  # reading the input has failed
                 function(*arguments)
-            call, needs = self._packer.pack((function, tuple(arguments), dict(keywords)))
+            unpacked = function, tuple(arguments), dict(keywords)
+            call, needs = self._pickle(self._packer.pack, unpacked)
             kind = kind_of(arguments[0] if function is run_chunk else function)
             self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
         except Exception as error:  # noqa: BLE001  it belongs to the task's result
@@ -170,6 +193,16 @@ class PoolTasks:
             recipient.take(number, [error])
             return 0
         return count_call_bytes(call) + sum(len(part.data) for part in needs.shared[1:])
+
+    def _pickle(self, pack: Callable[..., T], *arguments: Any) -> T:
+        """Return ``pack(*arguments)``, and warn if it has copied an array from shared memory."""
+        token = VIEW_OBSERVER.set(self.warnings.inspect_view)
+        try:
+            packed = pack(*arguments)
+        finally:
+            VIEW_OBSERVER.reset(token)
+        self.warnings.report_shared_array()
+        return packed
 
 
 class _ResultRecipient:
@@ -184,6 +217,7 @@ class _ResultRecipient:
     def __init__(self, tasks: PoolTasks) -> None:
         self.answered = 0
         self._tasks = tasks
+        self._is_awaited = CALLER_WAITS.get()
         self._lock = threading.Lock()  # a task that cannot be sent fails in the caller's thread
 
     def begin(self) -> bool:
@@ -197,21 +231,23 @@ class _ResultRecipient:
             for number, outcome in enumerate(outcomes, first):
                 result = self._tasks.results.get(self.key)
                 if result is not None and not self._tasks.is_terminated:
-                    _set_outcome(result, number, outcome)
+                    self._set_outcome(result, number, outcome)
         with self._tasks.changed:
             self.answered += len(outcomes)
             self._tasks.changed.notify_all()
 
-
-def _set_outcome(result: Any, number: int, outcome: CallOutcome | BaseException) -> None:
-    value, is_error = open_outcome(outcome)
-    if is_error and isinstance(cause := value.__cause__, WorkerTraceback):
-        if isinstance(value, UserCodeError) and str(value).startswith(UNPICKLABLE_RESULT):
-            value = _standard.MaybeEncodingError(value, ...)
-        object.__setattr__(value, "__cause__", _standard.RemoteTraceback(str(cause)))
-    try:
-        result._set(number, (not is_error, value))
-    except (Exception, SystemExit) as error:  # noqa: BLE001  a callback can raise anything
-        traceback.print_exc()  # programs with callbacks seldom read the result
-        result._error_callback = None
-        _standard.ApplyResult._set(result, number, (False, error))
+    def _set_outcome(self, result: Any, number: int, outcome: CallOutcome | BaseException) -> None:
+        value, is_error = open_outcome(outcome)
+        if is_error and isinstance(cause := value.__cause__, WorkerTraceback):
+            if isinstance(value, UserCodeError) and str(value).startswith(UNPICKLABLE_RESULT):
+                value = _standard.MaybeEncodingError(value, ...)
+            object.__setattr__(value, "__cause__", _standard.RemoteTraceback(str(cause)))
+        # Many programs never read the results of asynchronous calls.
+        if is_error and not (self._is_awaited or getattr(result, "_error_callback", None)):
+            self._tasks.warnings.report_failure(value)
+        try:
+            result._set(number, (not is_error, value))
+        except (Exception, SystemExit) as error:  # noqa: BLE001  a callback can raise anything
+            traceback.print_exc()  # programs with callbacks seldom read the result
+            result._error_callback = None
+            _standard.ApplyResult._set(result, number, (False, error))

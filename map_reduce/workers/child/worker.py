@@ -72,7 +72,7 @@ from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import log_warnings_of_process
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
-from map_reduce.workers.capture import LOADED, LOADING, RESTARTED, OutputMarker
+from map_reduce.workers.capture import RESTARTED, OutputMarker
 from map_reduce.workers.child.leftovers import Leftovers
 from map_reduce.workers.confinement import Limits, confine, describe_file_limits
 from map_reduce.workers.crashes import describe_exception
@@ -197,6 +197,7 @@ class WorkerProcess:
         """Run attempts. Does not return."""
         PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
         PROCESS.send_log_record = self._output.write_record
+        PROCESS.mark_loading = self._output.mark_loading
         PROCESS.find_item_number = lambda: self._tracker.find_item_number()
         log_warnings_of_process()
         signal.signal(signals.INTERRUPT, self._handle_interrupt)
@@ -255,12 +256,11 @@ class WorkerProcess:
                 if self._functions is None:
                     if compiled is not None:
                         compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
-                    self._output.mark(LOADING)
                     known = len(sys.modules)
                     try:
-                        self._functions = start_job(order, pickled)
+                        with self._output.mark_loading():
+                            self._functions = start_job(order, pickled)
                     finally:
-                        self._output.mark(LOADED)
                         self._stdout_bytes_at_load = self._output.stdout_bytes
                     # Only here, so that the user's modules are imported as in the script.
                     _name_process(self._node, run.worker_number)

@@ -1,0 +1,59 @@
+"""Warns of problems that a program for the standard ``Pool`` would not notice."""
+
+from __future__ import annotations
+
+import threading
+import traceback
+from concurrent.futures import BrokenExecutor
+from typing import Any
+
+from map_reduce.errors import MapReduceError, MapReduceWarning
+from map_reduce.pickling.shared_objects import views_shared_memory
+from map_reduce.util.user_warnings import prepare_warning
+
+_SHARED_ARRAY = (
+    "a NumPy array that is sent to the pool's workers is a view of shared memory. The workers get "
+    "copies of it, so they do not see later changes, and their writes are lost. Return the values "
+    "instead, or pass the Array, RawArray or SharedMemory itself in initargs and create the view "
+    "in the initializer. If nothing writes to the array, set its flags.writeable to False"
+)
+
+
+class PoolWarnings:
+    """Issues each warning once for a pool, at the line that created it. Any thread can use it."""
+
+    def __init__(self) -> None:
+        self._warn = prepare_warning()
+        self._lock = threading.Lock()
+        self._subjects: set[object] = set()
+        self._has_shared_array = False
+
+    def inspect_view(self, array: Any) -> None:
+        """Record whether an array that is being pickled is a writable view of shared memory."""
+        self._has_shared_array = self._has_shared_array or views_shared_memory(array)
+
+    def report_shared_array(self) -> None:
+        """Warn if such an array was pickled. Call this only after pickling has succeeded."""
+        if self._has_shared_array:
+            self._warn_once(_SHARED_ARRAY, _SHARED_ARRAY)
+
+    def report_failure(self, error: BaseException) -> None:
+        """Warn if a call has failed for a reason other than an exception in its function."""
+        if isinstance(error, MapReduceError | MapReduceWarning | BrokenExecutor):
+            self._warn_once(
+                type(error),
+                "the pool could not run a call. Its result raises this error, and further errors "
+                f"of this type are not reported. {type(error).__name__}: {error}",
+            )
+
+    def _warn_once(self, subject: object, text: str) -> None:
+        with self._lock:
+            if subject in self._subjects:
+                return
+            self._subjects.add(subject)
+        try:
+            self._warn(text)
+        except MapReduceWarning:
+            # A filter has turned the warning into an error. Raising it in one of the pool's
+            # threads would leave results unfinished forever.
+            traceback.print_exc(limit=0, chain=False)

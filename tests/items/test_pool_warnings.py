@@ -1,0 +1,163 @@
+"""``Pool`` warns of lost calls and writes, and falls back to the standard class for locks."""
+
+import ctypes
+import mmap
+import multiprocessing
+import warnings
+from functools import partial
+from multiprocessing.shared_memory import SharedMemory
+from types import SimpleNamespace
+
+import pytest
+
+from map_reduce import ServerInterface
+from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning
+from map_reduce.pickling.shared_objects import holds_shared_object, views_shared_memory
+from map_reduce.session.local_cluster import LocalCluster
+
+numpy = pytest.importorskip("numpy")
+
+
+class Unloadable:
+    def __reduce__(self):
+        return int, ("x",)
+
+
+def list_warnings(recorded):
+    return [str(item.message) for item in recorded if item.category is MapReduceWarning]
+
+
+@pytest.fixture
+def recorded():
+    """Record every warning, including repetitions."""
+    with warnings.catch_warnings(record=True) as recorded:
+        warnings.simplefilter("always")
+        yield recorded
+
+
+@pytest.fixture
+def shared_array():
+    return numpy.frombuffer(multiprocessing.RawArray("d", 4))
+
+
+@pytest.mark.parametrize("method", ["apply_async", "map_async", "imap"])
+def test_unsendable_calls_warn_once(server, recorded, method):
+    with server.pool() as pool:
+        for _ in range(3):
+            getattr(pool, method)(id, [multiprocessing.Lock()])
+        pool.close()
+        pool.join()
+    [text] = list_warnings(recorded)
+    assert "multiprocessing.synchronize.Lock" in text
+    assert recorded[0].filename == __file__
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("initializer", "argument", "reason"),
+    [(None, Unloadable(), "cannot be unpickled"), (partial(int, "x"), 1, "initializer failed")],
+)
+def test_calls_that_a_worker_cannot_start_warn_once(
+    server, recorded, initializer, argument, reason
+):
+    with server.pool(1, initializer) as pool:
+        for _ in range(3):
+            pool.apply_async(id, [argument]).wait()
+    [text] = list_warnings(recorded)
+    assert reason in text
+
+
+def test_errors_that_the_program_receives_or_causes_do_not_warn(server, recorded):
+    lock = multiprocessing.Lock()
+    errors = []
+    with server.pool() as pool:
+        with pytest.raises(InputTypeError):
+            pool.map(id, [lock])
+        pool.apply_async(id, [lock], error_callback=errors.append).wait()
+        pool.apply_async(int, ["x"]).wait()
+    assert len(errors) == 1
+    assert list_warnings(recorded) == []
+
+
+@pytest.mark.filterwarnings("error")
+def test_warnings_as_errors_are_printed_and_results_still_finish(server, shared_array, capsys):
+    with server.pool() as pool:
+        results = pool.imap(len, [shared_array, multiprocessing.Lock()])
+        assert results.next(60) == 4
+        with pytest.raises(InputTypeError):
+            results.next(60)
+    assert capsys.readouterr().err.count("MapReduceWarning") == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("location", ["global", "argument", "initargs"])
+def test_view_of_shared_memory_warns_once(server, recorded, shared_array, location):
+    function = eval("lambda _: len(array)", {"array": shared_array if location == "global" else ""})
+    with server.pool(1, id, [shared_array if location == "initargs" else None]) as pool:
+        pool.map(function, [shared_array if location == "argument" else None] * 3, 1)
+    [text] = list_warnings(recorded)
+    assert "view of shared memory" in text
+
+
+def test_writable_views_of_shared_memory_are_detected(shared_array):
+    views = [
+        shared_array[1:].view(numpy.recarray),
+        numpy.lib.stride_tricks.as_strided(shared_array),
+        numpy.frombuffer(multiprocessing.Array("d", 4).get_obj()),
+        numpy.ctypeslib.as_array(multiprocessing.RawArray("i", 4)),
+        numpy.ctypeslib.as_array(multiprocessing.RawArray(ctypes.c_int * 2, 2)[1]),
+        numpy.frombuffer(mmap.mmap(-1, 8)),
+    ]
+    assert [*map(views_shared_memory, views)] == [True] * len(views)
+    memory = SharedMemory(create=True, size=8)
+    try:
+        assert views_shared_memory(numpy.ndarray(1, buffer=memory.buf))
+    finally:
+        memory.unlink()
+
+
+def test_private_and_read_only_views_and_memmaps_are_not_detected(shared_array, tmp_path):
+    shared_array.flags.writeable = False
+    views = [
+        shared_array,
+        numpy.zeros(4)[1:],
+        numpy.frombuffer(bytearray(8)),
+        numpy.ctypeslib.as_array((ctypes.c_int * 2)()),
+        numpy.memmap(tmp_path / "file", mode="w+", shape=4),
+        numpy.memmap(tmp_path / "file", mode="c"),
+    ]
+    assert [*map(views_shared_memory, views)] == [False] * len(views)
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        multiprocessing.RLock,
+        multiprocessing.Event,
+        multiprocessing.Queue,
+        multiprocessing.SimpleQueue,
+        partial(multiprocessing.Value, "i"),
+        partial(multiprocessing.RawArray, "i", 2),
+    ],
+)
+def test_nested_shared_object_is_found(create):
+    shared = create()
+    assert holds_shared_object([{"key": SimpleNamespace(part=shared)}])
+    assert holds_shared_object(lambda: shared)
+    assert not holds_shared_object(eval("lambda: shared", {"shared": shared}))
+
+
+def test_other_unpicklable_initargs_remain_an_error(server):
+    with pytest.raises(FunctionError, match="generator"):
+        server.pool(1, id, [(n for n in "ab")])
+
+
+@pytest.mark.long
+@pytest.mark.posix
+def test_lock_in_initargs_is_an_error_on_a_cluster():
+    with (
+        LocalCluster(1) as cluster,
+        ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,
+        pytest.raises(FunctionError, match="Lock"),
+    ):
+        server.pool(1, id, [multiprocessing.Lock()])
