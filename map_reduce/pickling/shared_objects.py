@@ -8,12 +8,9 @@ would arrive as the number of a descriptor, which means another file in a worker
 from __future__ import annotations
 
 import gc
-import mmap
 import traceback
 import types
 from typing import Any
-
-from map_reduce.pickling.pickler import is_writable_memmap
 
 ADVICE = (
     "Workers share no objects with your script or with each other, except those of a Manager on "
@@ -44,29 +41,6 @@ def holds_shared_object(root: object) -> bool:
             pending += (value.__closure__, value.__defaults__, value.__kwdefaults__)
         else:
             pending += gc.get_referents(value)
-    return False
-
-
-def views_shared_memory(array: Any) -> bool:
-    """Whether a NumPy array is a writable view of memory that other processes can share.
-
-    Memmaps do not count, because workers write their changes back to the file.
-    """
-    if not array.flags.writeable:
-        return False
-    owner = array
-    while owner is not None:
-        if isinstance(owner, mmap.mmap):
-            # Only the repr shows whether a mapping is copy-on-write.
-            return "ACCESS_COPY" not in repr(owner) and not is_writable_memmap(array)
-        if isinstance(owner, memoryview):
-            owner = owner.obj
-        elif hasattr(owner, "_b_base_"):
-            # An object of ctypes keeps the buffer that it was created from in ``_objects``.
-            kept = owner._objects.values() if isinstance(owner._objects, dict) else [owner._objects]
-            owner = next((part for part in kept if isinstance(part, memoryview)), owner._b_base_)
-        else:
-            owner = getattr(owner, "base", None)
     return False
 
 

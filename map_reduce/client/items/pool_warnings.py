@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import mmap
 import threading
 import traceback
 from concurrent.futures import BrokenExecutor
 from typing import Any
 
 from map_reduce.errors import MapReduceError, MapReduceWarning
-from map_reduce.pickling.shared_objects import views_shared_memory
+from map_reduce.pickling.pickler import is_writable_memmap
 from map_reduce.util.user_warnings import prepare_warning
 
 _SHARED_ARRAY = (
@@ -17,6 +18,29 @@ _SHARED_ARRAY = (
     "instead, or pass the Array, RawArray or SharedMemory itself in initargs and create the view "
     "in the initializer. If nothing writes to the array, set its flags.writeable to False"
 )
+
+
+def views_shared_memory(array: Any) -> bool:
+    """Whether a NumPy array is a writable view of memory that other processes can share.
+
+    Memmaps do not count, because workers write their changes back to the file.
+    """
+    if not array.flags.writeable:
+        return False
+    owner = array
+    while owner is not None:
+        if isinstance(owner, mmap.mmap):
+            # Only the repr shows whether a mapping is copy-on-write.
+            return "ACCESS_COPY" not in repr(owner) and not is_writable_memmap(array)
+        if isinstance(owner, memoryview):
+            owner = owner.obj
+        elif hasattr(owner, "_b_base_"):
+            # An object of ctypes keeps the buffer that it was created from in ``_objects``.
+            kept = owner._objects.values() if isinstance(owner._objects, dict) else [owner._objects]
+            owner = next((part for part in kept if isinstance(part, memoryview)), owner._b_base_)
+        else:
+            owner = getattr(owner, "base", None)
+    return False
 
 
 class PoolWarnings:
