@@ -69,27 +69,27 @@ def _blocking(method: Callable[P, T]) -> Callable[P, T]:
     """Wrap a method that waits for its calls. It raises their errors, so they need no warning."""
 
     @functools.wraps(method)
-    def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+    def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
         token = CALLER_WAITS.set(True)
         try:
             return method(*arguments, **keywords)
         finally:
             CALLER_WAITS.reset(token)
 
-    return with_short_traceback(call)
+    return with_short_traceback(call_public)
 
 
 def _lazy(method: Callable[P, T]) -> Callable[P, T]:
     """Wrap a method whose calls are submitted by another thread."""
 
     @functools.wraps(method)
-    def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+    def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
         pool: Any = arguments[0]
         if pool._state == RUN and not pool._is_standard:
             pool._taskqueue.prepare_imap(arguments[1] if arguments[1:] else keywords.get("func"))
         return method(*arguments, **keywords)
 
-    return with_short_traceback(call)
+    return with_short_traceback(call_public)
 
 
 class ServerPool(multiprocessing.pool.Pool):
