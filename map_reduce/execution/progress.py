@@ -25,6 +25,7 @@ from map_reduce.messages.work import Rest
 from map_reduce.system.files import delete_file
 
 if TYPE_CHECKING:
+    from map_reduce.execution.loops.early_results import EarlyResults
     from map_reduce.execution.pipeline.step_meter import StepMeter
 
 SPLIT_GAIN_MIN = 2
@@ -105,6 +106,7 @@ class ProgressTracker:
         is_alive: whether the job's functions have given a sign of life since the last report.
         failures: the records and keys that it has skipped.
         steps: measures the steps, if the task is one of a pipeline.
+        early_results: those that the watcher can send, if the records are an executor's calls.
     """
 
     window = RecordWindow()  # for attempts that map nothing
@@ -131,6 +133,7 @@ class ProgressTracker:
         self.failures = Failures()
         self._earlier_failures = Failures()  # those of the pieces that have ended
         self.steps: StepMeter | None = None
+        self.early_results: EarlyResults | None = None
         self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
         self._batch = _NO_BATCH
         self._start_s = time.monotonic()

@@ -120,7 +120,7 @@ def select_functions(
     if isinstance(functions.map, LoopFunction):
         from map_reduce.execution.loops.batch import select_for_batch  # late: jobs do not need it
 
-        return select_for_batch(functions.map, tracker)
+        return select_for_batch(functions.map, order, tracker)
     if not isinstance(functions.map, StagedFunctions) or isinstance(work, CheckWork):
         if order.rules.divide_by_time:
             return functions._replace(shows_borders=functions.combiner_shows_borders)

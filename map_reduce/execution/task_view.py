@@ -33,6 +33,7 @@ class TaskView(RunningTask):
             self.number = work.first_partition
         elif isinstance(work, MapWork):
             self.number = order.attempt.task + work.first * SPLITS_MAX
+            self.has_fallback_node = work.has_fallback_node
 
     def keep_alive(self) -> None:
         self._tracker.is_alive = True

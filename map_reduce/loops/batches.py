@@ -14,6 +14,8 @@
    workers, so that these are reused.
 7. An urgent task (``pending_errors.py``) takes the slot of a later one. Only its node knows whether
    it is still queued, so it is withdrawn first. If it has already started, nothing is stopped.
+8. If one of an executor's calls is slow, its attempt sends the results of the earlier calls. These
+   are complete, so they do not run again if the attempt fails.
 """
 
 from __future__ import annotations
@@ -29,7 +31,13 @@ from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopEvent
+from map_reduce.messages.loops import (
+    BatchEvent,
+    BatchProgressed,
+    BatchShortened,
+    BatchWithdrawn,
+    LoopEvent,
+)
 from map_reduce.messages.work import HEAVY_S, AttemptId, Failed, MapOutput, MapWork, Rest
 
 BATCHES_PER_SLOT = 4
@@ -77,7 +85,7 @@ class BatchScheduler(LoopScheduler):
         return most if most is not None and most < max(2, self.slots) else math.inf
 
     def note_event(self, member: Member, event: LoopEvent) -> None:
-        assert isinstance(event, BatchEnded | BatchShortened | BatchWithdrawn)
+        assert isinstance(event, BatchEvent)
         self._stop_unwanted()
         if (attempt := self.attempts.get(event.attempt)) is None:  # it was stopped
             return
@@ -85,6 +93,8 @@ class BatchScheduler(LoopScheduler):
         assert isinstance(task, MapTask)
         if isinstance(event, BatchShortened):
             self._shorten(attempt, task, event.rest)
+        elif isinstance(event, BatchProgressed):
+            self._on_progress(attempt, task, event)
         elif isinstance(event, BatchWithdrawn):
             self._on_withdrawal(attempt, task)
         else:
@@ -149,6 +159,9 @@ class BatchScheduler(LoopScheduler):
             if len(self.attempts) >= attempts_max:
                 return
             node = min(self._choose_nodes(task), key=rank)
+            # A node that has the task's packages may be about to respond.
+            if self.pending_nodes and node.member in self.ledger.batches[task.index].avoided:
+                return
             # The reader needs early items first, so this task must not queue behind later ones.
             if node.queued >= 0:
                 self._withdraw([a for a in node.attempts.values() if a.task.place > task.place])
@@ -171,7 +184,9 @@ class BatchScheduler(LoopScheduler):
             return
         # A task that avoids some nodes stays, because the free slot could be on one of these.
         waiting = [a for a in self.attempts.values() if a.waits and not a.task.avoid]
-        self._withdraw(waiting[-free_slots:])
+        members = {node.member for node in free}
+        movable = [a for a in waiting if members - self.ledger.batches[a.task.index].avoided]
+        self._withdraw(movable[-free_slots:])
 
     def _withdraw(self, attempts: list[Attempt]) -> None:
         for attempt in attempts:
@@ -192,7 +207,15 @@ class BatchScheduler(LoopScheduler):
             self._settings.job_id, "map", task.index, task.attempts_begun, 1, task.first
         )
         patience_s = PATIENCE * item_s or HEAVY_S
-        work = MapWork(batch.split, 1, first=task.first, last=task.last, patience_s=patience_s)
+        work = MapWork(
+            batch.split,
+            1,
+            first=task.first,
+            last=task.last,
+            patience_s=patience_s,
+            sends_early_results=self._settings.sends_early_results,
+            has_fallback_node=bool(self.nodes.keys() - {node.member, *task.unfit, *batch.avoided}),
+        )
         # After a failure, the worker notes what it is mapping, so that a crash can name the item.
         is_isolated = bool(task.endings or task.known_bad or task.unfit)
         task.attempts_begun += 1
@@ -230,13 +253,21 @@ class BatchScheduler(LoopScheduler):
             # A backup still has the old range, so its outcome would overlap the new task.
             self._stop_all([other for other in task.attempts if other is not attempt])
 
+    def _on_progress(self, attempt: Attempt, task: MapTask, event: BatchProgressed) -> None:
+        """Complete the items before a slow one (rule 8)."""
+        end = event.first + event.part.records
+        # After a gap, or if no item would remain, the attempt's outcome delivers the results.
+        if event.first == task.first and end < (task.end or 0):
+            self._stop_all([other for other in task.attempts if other is not attempt])
+            self.ledger.complete_before(task, end, event.part.inline)
+
     def _on_output(self, attempt: Attempt, task: MapTask, output: MapOutput) -> None:
         attempt.node.refusals = 0
         self._task_s = output.counts.wall_s
         self._end(attempt, "map")
         self._stop_all([*task.attempts])
         self.metrics.add(output.counts)
-        self.ledger.complete(task, output)
+        self.ledger.complete(task, output, repeated=task.first - attempt.id.first)
         if task.index not in self.ledger.batches:
             self._rest_item_s.pop(task.index, None)
             self._result_bytes.pop(task.index, None)
@@ -248,7 +279,11 @@ class BatchScheduler(LoopScheduler):
         """Retry a task, or else fail the loop at the bad item, after those before it (rule 4)."""
         self._end(attempt, "failed")
         self._errors.add(task, None if failed.suspect is None else failed.record)
+        # The retry policy must not wait for the task to fail on nodes that never get it.
+        task.unfit |= self.ledger.batches[task.index].avoided
         if (failure := self._judge(attempt, failed)) is None:
+            if self._settings.sends_early_results:
+                self._split_after_skipped(task)
             self._requeue(task)
             return
         self._stop_all([*task.attempts])
@@ -268,6 +303,14 @@ class BatchScheduler(LoopScheduler):
         if rest is not None:
             self.ledger.put_back(task)
         self.ledger.fail(failure, (rest or task).place)
+
+    def _split_after_skipped(self, task: MapTask) -> None:
+        """Make each skipped item the last one of its task. Workers number early results by
+        counting them, so a gap would assign results to the wrong items."""
+        offset = self.ledger.batches[task.index].split.first_index
+        for position in sorted((bad.position for bad in task.known_bad), reverse=True):
+            if self.ledger.divide(task, position - offset + 1) is not None:
+                self._stop_all([*task.attempts])
 
     def _stop_unwanted(self) -> None:
         """Stop the attempts at the tasks that a failure has cancelled."""

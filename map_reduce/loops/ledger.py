@@ -20,6 +20,7 @@ from typing import NamedTuple
 from map_reduce.jobs.scheduling.tally import NO_TALLY, JobTally
 from map_reduce.jobs.scheduling.tasks import MapTask
 from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.identifiers import Member
 from map_reduce.messages.splits import BlockItems, InlineItems
 from map_reduce.messages.tally import BadRecord, Tally
 from map_reduce.messages.work import Failure, Functions, MapOutput, SideInput
@@ -41,6 +42,7 @@ class LoopBatch(NamedTuple):
         item_s: the expected time of an item; 0 if it is unknown.
         data: is kept alive until all items have their outcomes.
         digest, tokens: are stored with the answer of its only item, if the loop has a cache.
+        avoided: nodes that lack one of its packages. They get it only if there is no other node.
     """
 
     split: InlineItems | BlockItems
@@ -50,6 +52,7 @@ class LoopBatch(NamedTuple):
     data: object = None
     digest: bytes = b""
     tokens: ObjectTokens = ()
+    avoided: frozenset[Member] = frozenset()
 
     @property
     def size_bytes(self) -> int:
@@ -65,6 +68,7 @@ class ItemOutcomes(NamedTuple):
         results: pickled, of all but those that are ``left_out``.
         bad: the errors of the first ones that are skipped.
         stored_id: the id of the answer that a lane has found in the cache for the only item.
+        repeated: the number of extra results at the start, whose items were completed earlier.
     """
 
     first: int
@@ -74,6 +78,7 @@ class ItemOutcomes(NamedTuple):
     left_out: Sequence[int] = ()
     bad: Sequence[BadRecord] = ()
     stored_id: int | None = None
+    repeated: int = 0
 
     @property
     def memory_bytes(self) -> int:
@@ -197,13 +202,21 @@ class LoopLedger:
         self.put_back(rest)
         return rest
 
-    def complete(self, task: MapTask, output: MapOutput) -> None:
-        """Take the outcomes of all items of an open task."""
+    def complete(self, task: MapTask, output: MapOutput, repeated: int = 0) -> None:
+        """Take the outcomes of all items of an open task. See :class:`ItemOutcomes`."""
         tally = output.tally
         part = None if output.kept is None else output.kept.part
         results = b"" if part is None else part.inline
         self.count(tally, task.place)
         self.complete_with(task, results, output.counts.wall_s, tally.left_out, tally.skipped)
+        self.outcomes[-1] = self.outcomes[-1]._replace(repeated=repeated)
+
+    def complete_before(self, task: MapTask, end: int, results: bytes) -> None:
+        """Complete an open task's items before position ``end``. The task keeps the others."""
+        done = MapTask(task.index, size_bytes=0, first=task.first, last=end)
+        task.first = end
+        self._open[task.place] = task
+        self.complete_with(done, results, self.batches[task.index].item_s * (end - done.first))
 
     def complete_with(
         self,

@@ -39,6 +39,7 @@ from map_reduce.messages.loops import (
     AttendLoop,
     AwaitLoopAnswers,
     BatchEnded,
+    BatchProgressed,
     BatchShortened,
     BatchWithdrawn,
     DropData,
@@ -98,8 +99,8 @@ CLEARED_BYTES_MAX = 64 << 20
 EVENTS_BYTES_MAX = 1 << 20
 """A reply ends with the event that exceeds this size."""
 
-INLINE_LINES_BYTES_MAX = 16 << 10
-"""Maximum size of the printed lines inside an event. More lines wait for the script in a file."""
+INLINE_PART_BYTES_MAX = 16 << 10
+"""Maximum size of the printed lines or early results inside an event. More are kept in a file."""
 
 STORE_HOLD_S = 1.0
 """How long a script's request waits until answers are stored."""
@@ -448,6 +449,9 @@ class Lender:
         if isinstance(work, LaneWork) and work.has_answers and link is not None:
             task.look_up = partial(self._get_lookups(loop, work.calls).look_up, link)
         task.gave_back = lambda rest: self._add_event(loop, BatchShortened(id_, rest))
+        task.progressed = lambda event: self._send_part(
+            loop, event.part, partial(BatchProgressed, event.attempt, event.first)
+        )
         with self._lock:
             loop.attempts[id_] = link
         self._pool.submit(task)
@@ -505,18 +509,25 @@ class Lender:
 
     def _send_lines(self, loop: LentLoop, lines: Sequence[WrittenLine]) -> None:
         """Queue printed lines as an event, which the script gets before the attempt's outcome."""
-        data = msgspec.msgpack.encode(lines)
-        if len(data) <= INLINE_LINES_BYTES_MAX:
-            self._add_event(loop, LinesPrinted(OutputPart(len(lines), data, None)))
+        part = OutputPart(len(lines), msgspec.msgpack.encode(lines), None)
+        self._send_part(loop, part, LinesPrinted)
+
+    def _send_part(
+        self, loop: LentLoop, part: OutputPart, create_event: Callable[[OutputPart], LoopEvent]
+    ) -> None:
+        """Queue an event with an inline part. A large part is moved to a file first."""
+        data = part.inline
+        if len(data) <= INLINE_PART_BYTES_MAX:
+            self._add_event(loop, create_event(part))
             return
         path = self._name_file()
         try:
             path.write_bytes(data)
         except OSError as error:  # the calls must not count without their lines
-            loop.refusal = No(f"the node could not keep printed lines: {error}")
+            loop.refusal = No(f"the node could not keep printed lines or results: {error}")
         self._keep(loop, path.stem, path)
-        part = OutputPart(len(lines), b"", BlockRef(path.stem, len(data), b""))
-        self._add_event(loop, LinesPrinted(part), [path.stem])
+        part = OutputPart(part.records, b"", BlockRef(path.stem, len(data), b""))
+        self._add_event(loop, create_event(part), [path.stem])
 
     def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, event: LaneAnswers) -> None:
         answers = [*event.answers]

@@ -49,6 +49,7 @@ class LoopSettings(NamedTuple):
         label: names the stored answers for people.
         untaken_bytes_max: as in :class:`LoopLedger`.
         is_inline: whether the loop's reader makes the calls. A lane then gets a single item.
+        sends_early_results: whether a slow item's batch sends the results of its earlier items.
     """
 
     job_id: str
@@ -60,6 +61,7 @@ class LoopSettings(NamedTuple):
     label: str = ""
     untaken_bytes_max: float = math.inf
     is_inline: bool = False
+    sends_early_results: bool = False
 
 
 class LoopScheduler:
@@ -67,6 +69,7 @@ class LoopScheduler:
 
     Attributes:
         nodes: those that can run the loop's tasks, with the slots that it can use there.
+        pending_nodes: those that were contacted, but have not reported their capacity yet.
         round_trip_s: about how long a node takes to answer.
     """
 
@@ -74,6 +77,7 @@ class LoopScheduler:
         self.ledger = LoopLedger(settings.untaken_bytes_max)
         self.metrics = LoopMetrics(now_s(), settings.length)
         self.nodes: dict[Member, NodeState] = {}
+        self.pending_nodes: set[Member] = set()
         self.attempts: dict[AttemptId, Attempt] = {}
         self.round_trip_s = 0.0
         self._settings = settings
@@ -143,6 +147,7 @@ class LoopScheduler:
             is_cached: whether it was reported before this loop started, so the node may be gone.
         """
         rules, self._capacities[member] = self._settings.rules, capacity
+        self.pending_nodes.discard(member)
         slots = min(capacity.slots, rules.workers_per_node or capacity.slots)
         if rules.gpus_per_worker:
             slots = min(slots, capacity.gpus // rules.gpus_per_worker)
@@ -187,6 +192,7 @@ class LoopScheduler:
     def lose(self, member: Member, reason: str) -> None:
         """Stop using a node, and let its tasks wait for others."""
         self._capacities.pop(member, None)
+        self.pending_nodes.discard(member)
         self._refusal = member, reason
         self._orders = [order for order in self._orders if order[0] != member]
         if (node := self.nodes.pop(member, None)) is not None:
@@ -225,6 +231,8 @@ class LoopScheduler:
     def _choose_nodes(self, task: MapTask) -> list[NodeState]:
         """Return the nodes on which a task should run, even if they are full."""
         nodes, now_s = self.able(), self._now_s()
+        if avoided := self.ledger.batches[task.index].avoided:
+            nodes = [node for node in nodes if node.member not in avoided] or nodes
         if task.avoid:
             nodes = [node for node in nodes if node.member not in task.unfit] or nodes
             nodes = [node for node in nodes if node.member not in task.avoid] or nodes

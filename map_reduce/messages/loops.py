@@ -99,6 +99,15 @@ class BatchShortened(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rest: Rest
 
 
+class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The results of the items before a slow one, starting at position ``first`` of the batch.
+    The attempt's outcome repeats them. If they are not inline, their block names data."""
+
+    attempt: AttemptId
+    first: Count
+    part: OutputPart
+
+
 class BatchWithdrawn(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """The attempt was stopped while it waited for a slot."""
 
@@ -119,7 +128,8 @@ class LinesPrinted(msgspec.Struct, frozen=True, tag=True, array_like=True):
     part: OutputPart
 
 
-LoopEvent = BatchEnded | BatchShortened | BatchWithdrawn | LaneAnswers | LaneStatus | LinesPrinted
+BatchEvent = BatchEnded | BatchShortened | BatchProgressed | BatchWithdrawn
+LoopEvent = BatchEvent | LaneAnswers | LaneStatus | LinesPrinted
 
 
 class LinkCleared(Response, frozen=True):

@@ -220,6 +220,9 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     ``cache``: set if its output is taken from the cache, or stored there. ``calls``: set if its
     function has a concurrency, a rate or retries. ``stores_soon``: its records are slow, and a loop
     that can end at any time takes their results, so the cache gets each one without delay.
+    ``sends_early_results``: the records are an executor's calls, and the script accepts
+    ``BatchProgressed``. ``has_fallback_node``: if the attempt fails because of its node, the loop
+    has another node to try.
     """
 
     split: Split
@@ -235,6 +238,8 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     stores_soon: bool = False
     has_idle_slots: bool = False  # as in WholeWork
     checks_files: bool = False  # as in WholeWork
+    sends_early_results: bool = False
+    has_fallback_node: bool = False
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -16,10 +16,12 @@ class RunningTask:
         number: differs between the map tasks of a job, and between its reduce tasks.
         input: the number of the input that it maps, in a stage or in a job with a seed.
         shared_files: the files of the blocks that its split shares with others, by their names.
+        has_fallback_node: whether its loop has another node to try if this one cannot run it.
     """
 
     number = 0
     input = 0
+    has_fallback_node = False
     shared_files: Mapping[str, Path] = MappingProxyType({})
 
     def keep_alive(self) -> None:

@@ -22,6 +22,7 @@ from map_reduce.messages.cache import EntryName
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
+from map_reduce.messages.loops import BatchProgressed
 from map_reduce.messages.tally import Failures
 from map_reduce.messages.work import Outcome, Rest, StartAttempt
 
@@ -136,6 +137,14 @@ class GaveBack(_Frame, frozen=True):
     rest: Rest
 
 
+class Progressed(_Frame, frozen=True):
+    """The running attempt is in a slow call, and sends the results of its earlier calls."""
+
+    number: int  # the number in Run
+    event: BatchProgressed
+    written: int  # see Report
+
+
 class EntryMade(_Frame, frozen=True):
     """The running attempt has finished a file for the cache (``interface.entry_path``)."""
 
@@ -218,7 +227,7 @@ class Ended(_Frame, frozen=True):
 
 ToWorker = Run | Recall | Preempt | SlotsIdle | SetAllowance | FeedItems | LookupReply | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
-_AboutAttempt = Report | GaveBack | EntryMade | Answered | LookUp | Recalled | Ended
+_AboutAttempt = Report | GaveBack | Progressed | EntryMade | Answered | LookUp | Recalled | Ended
 FromWorker = _AboutValues | _AboutAttempt | Ready | Imported
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 

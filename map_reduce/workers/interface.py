@@ -15,6 +15,7 @@ import msgspec
 
 from map_reduce.messages import names
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.loops import BatchProgressed
 from map_reduce.messages.tally import Failures
 from map_reduce.messages.work import (
     AttemptId,
@@ -111,6 +112,7 @@ class Assignment(msgspec.Struct, eq=False):
     leaves records to others, ``wrote`` with what user code prints, and ``made_entry`` with the name
     and the file of each entry for the cache. ``calls`` is set if its stage has limits for calls.
     ``supervised`` is entered for as long as entries can come, also if the attempt is stopped.
+    ``progressed`` gets the results that a batch of calls sends before it ends.
     ``look_up`` gets each of its requests for stored answers, and replies through ``calls``.
     """
 
@@ -123,6 +125,7 @@ class Assignment(msgspec.Struct, eq=False):
     calls: "CallLink | None" = None
     look_up: Callable[[bytes], None] = lambda request: None
     supervised: Callable[[], AbstractContextManager[None]] = nullcontext
+    progressed: Callable[[BatchProgressed], None] = lambda event: None
     has_idle_slots: Callable[[], bool] = lambda: False  # by its master's word since the order
     number: int = -1  # unique in the pool, which sets it
     stopped: bool = False

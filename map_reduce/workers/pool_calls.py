@@ -14,8 +14,9 @@ import pickle
 from collections.abc import Callable, Iterator
 
 from map_reduce.errors import FunctionError
+from map_reduce.execution.failures import classify_library_error
 from map_reduce.execution.functions import load_functions
-from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall
+from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall, with_node_name
 from map_reduce.pickling import buffers
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.environment import Secrets, receive_secrets
@@ -45,7 +46,10 @@ class PoolCalls(PreparedCalls):
         try:  # before the initializer, since imports could undo its work
             bundle = _load_bundle(next(iter(running_task().shared_files)))
         except FunctionError as error:  # the other functions of the pool can still run
-            return pickle.dumps(error), str(error)
+            # Failing the attempt moves it to another node. The last node reports the error.
+            if running_task().has_fallback_node and classify_library_error(error).is_local:
+                raise ImportError(str(error)) from None
+            return pickle.dumps(error), with_node_name(str(error))
         return super().__call__((bundle, call))
 
 

@@ -4,16 +4,25 @@ import pytest
 from loop_story import A, B, C, LoopStory, failed_at
 
 from map_reduce.loops.batches import PART_BYTES
+from map_reduce.loops.ledger import LoopBatch
 from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LOSSES_MAX
-from map_reduce.messages.loops import BatchEnded, BatchShortened, BatchWithdrawn, LoopCapacity
+from map_reduce.messages.loops import (
+    BatchEnded,
+    BatchProgressed,
+    BatchShortened,
+    BatchWithdrawn,
+    LoopCapacity,
+)
 from map_reduce.messages.orders import StopAttempt
+from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import COUNTERS_MAX, Tally
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX, NO_NODE_S_MAX
 from map_reduce.messages.work import (
     Counts,
     Failed,
     Failure,
+    Functions,
     KeptOutput,
     MapOutput,
     OutputPart,
@@ -101,6 +110,59 @@ def test_a_batch_that_is_withdrawn_too_late_counts_once():
     assert stopped(story.act()) == [(1, True)]
     assert end(story, 0) + end(story, 1) == []
     assert story.answered == [0, 1]
+
+
+def progress(story, item, first, count):
+    member, order = latest(story, item)
+    return story.hear(member, BatchProgressed(order.attempt, first, OutputPart(count, b"", None)))
+
+
+def test_early_results_count_once_when_their_attempt_ends():
+    story = LoopStory({A: 1})
+    story.add(6)
+    assert progress(story, 0, 0, 2) + progress(story, 0, 2, 1) == []
+    assert story.answered == [0, 1, 2]
+    end(story, 0)
+    assert story.answered == [*range(6)]
+    assert story.ledger.outcomes[-1].repeated == 3
+
+
+@pytest.mark.parametrize(("first", "count"), [(1, 2), (0, 6)])
+def test_early_results_are_ignored_after_a_gap_or_for_a_whole_task(first, count):
+    story = LoopStory({A: 1})
+    story.add(6)
+    progress(story, 0, first, count)
+    assert story.answered == []
+
+
+def test_items_with_early_results_do_not_run_again_if_their_node_is_lost():
+    story = LoopStory({A: 1, B: 1})
+    story.add(6)
+    progress(story, 0, 0, 4)
+    assert started(story.lose(A)) == [(B, range(4, 6))]
+
+
+def add_avoiding(story, member):
+    split = InlineItems(b"", 1, 0, False)
+    story.scheduler.add(LoopBatch(split, Functions(b"", None, b""), avoided=frozenset([member])))
+    return story.act()
+
+
+def test_batch_waits_for_a_pending_node_instead_of_using_an_avoided_one():
+    story = LoopStory({A: 1})
+    story.scheduler.pending_nodes.add(B)
+    assert add_avoiding(story, A) == []
+    story.scheduler.note_capacity(B, LoopCapacity(1))
+    assert started(story.act()) == [(B, range(1))]
+    assert started(story.lose(B)) == [(A, range(1))]
+
+
+def test_local_failure_is_final_if_only_avoided_nodes_are_untried():
+    story = LoopStory({A: 1, B: 1})
+    add_avoiding(story, A)
+    for _ in range(2):
+        end(story, 0, failed_at(0, is_local=True))
+    assert story.ledger.failure is not None
 
 
 def test_slow_items_that_are_given_back_are_cut_by_their_pace():

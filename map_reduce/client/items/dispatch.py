@@ -4,7 +4,8 @@
 
 A future is *running* from the moment its batch is sent. Only a few batches are in flight, so all
 other calls can still be cancelled. A batch takes only the calls that are already queued, so no call
-is delayed to fill a batch.
+is delayed to fill a batch. If a call in a batch is slow, its worker sends the results of the
+earlier calls and returns the later calls to the scheduler (``loops/batches.py``).
 
 If a call kills its worker or times out, the run skips it and its future gets the reason. If the
 workers cannot load a function, the run fails once all earlier calls have finished. The calls of
@@ -14,6 +15,8 @@ executor.
 
 A run can also end unnoticed while it is idle, if its job is cancelled or its cluster is restarted.
 The batches that were added after its last contact with a node then go to a new run.
+
+A ``Pool`` differs in one respect: cancelling its job fails all its calls, including later ones.
 """
 
 from __future__ import annotations
@@ -281,11 +284,15 @@ class CallDispatcher(BaseDispatcher):
         self.session.check_usable()
         calls = [call for one in batch.ranges for call in one.calls]
         with self._run_lock:
+            # A batch that was taken just before an abort must not start a new job.
+            if self._abort_error is not None:
+                raise self._abort_error
             run = self._run or LoopRun(
                 self.session,
                 self._job,
                 workers_max=self._workers_max,
                 prints_here=self._prints_here,
+                sends_early_results=True,
             )
             self._run = run
             first = run.items_added
@@ -348,6 +355,9 @@ class CallDispatcher(BaseDispatcher):
                 self._send(_SentCalls(rest, batch.needs, batch.pacer))
 
     def _abort_run(self, run: LoopRun, error: Exception) -> None:
+        if self.serves_pool and isinstance(error, JobCancelledError) and not self._abort_error:
+            self._broken = error
+            self.abort(error)
         batches = self._close_run(run)
         is_gone = isinstance(error, JobCancelledError | JobLostError) and not self._abort_error
         for batch in batches:

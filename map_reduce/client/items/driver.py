@@ -274,6 +274,7 @@ class LoopDriver:
                 link = kind(session, self._identity.job_id, member, number, self._data, self)
                 link.open()
                 self._links[member] = link
+                self._scheduler.pending_nodes.add(member)
                 # A known capacity saves a round trip.
                 if (capacity := session.loop_capacities.get(member)) is not None:
                     self._scheduler.note_capacity(member, capacity, is_cached=True)

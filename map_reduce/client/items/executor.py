@@ -293,7 +293,7 @@ def pickle_definitions(
 ) -> CodeBytes:
     """``function`` is checked for packages; the others are arguments, which may never be called."""
     try:
-        return pickle_code(session, create_job(definitions), function)[0]
+        code, avoided = pickle_code(session, create_job(definitions), function)
     except FunctionError:
         for value in filter(callable, definitions.values()):
             check_picklable(partial(value), getattr(value, "__name__", "the function"))
@@ -302,6 +302,8 @@ def pickle_definitions(
                 partial(pool.preparation.initializer), "the initializer with its initargs"
             )
         raise
+    code.avoided = avoided
+    return code
 
 
 def kind_of(function: Any) -> str:

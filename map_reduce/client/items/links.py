@@ -26,6 +26,7 @@ from map_reduce.messages.loops import (
     AttendLoop,
     AwaitLoopAnswers,
     BatchEnded,
+    BatchProgressed,
     DropData,
     EndLoop,
     GetLoopData,
@@ -243,6 +244,9 @@ class NodeLink:
         for place, event in enumerate(events):
             if isinstance(event, BatchEnded):
                 events[place] = BatchEnded(event.attempt, self._with_results(event.outcome))
+            elif isinstance(event, BatchProgressed):
+                part = OutputPart(event.part.records, self._fetch(event.part), None)
+                events[place] = replace(event, part=part)
             elif isinstance(event, LaneAnswers):
                 answers = map(self._with_result, event.answers)
                 events[place] = replace(event, answers=tuple(answers))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from map_reduce.messages import names
@@ -21,9 +21,11 @@ class SharedBytes:
 
     Attributes:
         give: from ``Uploads.offer``, if the nodes of a cluster are to pass the bytes on.
+        avoided: the nodes that lack a package that is needed to load the bytes.
     """
 
     give: Callable[[Member], str | None] | None = None
+    avoided: Collection[Member] = ()
 
     def __init__(self, data: bytes) -> None:
         self.data = data

@@ -33,7 +33,7 @@ class BaseDispatcher:
     serves_pool = False
     """A ``Pool`` ends its calls by itself, at Ctrl-C and when the script exits."""
     _threads: Sequence[threading.Thread] = ()
-    _broken: futures.BrokenExecutor | None = None
+    _broken: Exception | None = None
 
     @property
     def owns_this_thread(self) -> bool:
@@ -52,7 +52,7 @@ class Recipient(Protocol):
     Attributes:
         takes_long_batches: False if each call should be answered, or can be cancelled, by itself.
         waits_for_all: whether no outcome is of use before the last one. Only then do even a few
-            calls share a batch, in which one that hangs holds back the outcomes of the others.
+            calls share a batch, in which a slow call briefly delays the others.
     """
 
     takes_long_batches: bool

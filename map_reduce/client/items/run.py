@@ -81,6 +81,7 @@ class LoopRun:
             the items before them are started.
         prints_here: whether printed lines count as the script's own output. They get no labels,
             and come from a cluster too.
+        sends_early_results: as in :class:`LoopSettings`. Only for an executor's calls.
 
     Attributes:
         latest: the latest update from the loop's scheduler.
@@ -100,6 +101,7 @@ class LoopRun:
         workers_max: int | None = None,
         untaken_bytes_max: float = math.inf,
         prints_here: bool = False,
+        sends_early_results: bool = False,
     ) -> None:
         session.check_usable()
         check_placement(session, job.options)
@@ -133,6 +135,7 @@ class LoopRun:
             label=job.name,
             untaken_bytes_max=untaken_bytes_max,
             is_inline=self.is_inline,
+            sends_early_results=sends_early_results,
         )
         self._scheduler = _create_scheduler(settings, limits, has_answers)
         if session.is_embedded and self._scheduler.has_cache:
@@ -242,6 +245,7 @@ class LoopRun:
         """Hand each chunk to the scheduler as a batch, with the data that it has to keep alive."""
         functions, side_inputs = needs.refer(self.id)
         common = (needs.code, *needs.shared)
+        avoided = frozenset(member for shared in common for member in shared.avoided)
         batches = []
         for shared in common:
             if shared.give is None and not self._session.is_embedded:
@@ -255,7 +259,9 @@ class LoopRun:
                 self._data[own.name] = own
                 split = chunk.in_block(own.refer(self.id))
                 data = (*common, own)
-            batches.append(LoopBatch(split, functions, side_inputs, item_s, data, digest, tokens))
+            batches.append(
+                LoopBatch(split, functions, side_inputs, item_s, data, digest, tokens, avoided)
+            )
             self.items_added += chunk.count
             self._bytes_added += len(chunk.data)
         self._batches_added += len(batches)
@@ -312,6 +318,7 @@ class LoopRun:
         values: list[Any] = []
         for _, part in read_result_lists(io.BytesIO(outcomes.results), self.id, unpickle_next):
             values += part
+        del values[: outcomes.repeated]
         return values
 
     def fail(self, failure: Failure) -> Exception:

@@ -15,10 +15,12 @@ from typing import Any
 from map_reduce import reducers
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.loops.early_results import EarlyResults
 from map_reduce.execution.loops.function import LoopFunction, place_of_item
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.messages.work import MapWork, StartAttempt
 from map_reduce.util.size_meter import SizeMeter
 
 PICKLED_BYTES_MAX = 8 << 20
@@ -28,13 +30,18 @@ UNPICKLED_BYTES_MAX = 32 << 20
 """The same for the estimated memory of the results that are not pickled yet."""
 
 
-def select_for_batch(loop: LoopFunction, tracker: ProgressTracker) -> LoadedFunctions:
+def select_for_batch(
+    loop: LoopFunction, order: StartAttempt, tracker: ProgressTracker
+) -> LoadedFunctions:
     """Return the functions of an attempt at a batch."""
     if tracker.note is not None:
         tracker.note = partial(_note_with_label, tracker.note, loop.label)
     function = loop.function if loop.seeder is None else partial(_call_seeded, loop, tracker)
     limit = _ResultLimit(tracker)
     mapper = _ItemMap(function, loop.label, limit)
+    if isinstance(order.work, MapWork) and order.work.sends_early_results:
+        tracker.early_results = EarlyResults(order.attempt)
+        mapper.finished = tracker.early_results.results
     writer = partial(_LimitedWriter, limit)
     return LoadedFunctions(mapper, reducers.first, None, step=loop.label, open_writer=writer)
 
@@ -76,17 +83,24 @@ class _LimitedWriter(ItemWriter):
 
 
 class _ItemMap(PerTask):
-    """A map function whose only pair has the result of an item as its value."""
+    """A map function whose only pair has the result of an item as its value.
+
+    Attributes:
+        finished: if set, collects the results until an item fails or the attempt starts over.
+    """
 
     def __init__(
         self, function: Callable[[Any], Any], label: StepLabel, limit: _ResultLimit
     ) -> None:
+        self.finished: list[Any] | None = None
         self._function = function
         self._label = label
         self._limit = limit
         self._countdown = 1  # to the next result that is measured
 
     def begin(self) -> TaskFunction:
+        if self.finished:
+            self.finished = None
         return TaskFunction(lambda _, item: self._map((), [item]), no_final_pairs, self._map)
 
     def _map(self, keys: Iterable[Any], items: Iterable[Any]) -> Iterator[tuple[None, Any]]:
@@ -96,7 +110,10 @@ class _ItemMap(PerTask):
             try:
                 result = function(item)
             except BaseException as error:
+                self.finished = None
                 raise StepFailure(self._label, item, error) from error
+            if self.finished is not None:
+                self.finished.append(result)
             # Measuring each result would slow quick calls down. At zero, measure() takes a sample
             # and returns the distance to the next one.
             countdown = countdown - 1 or self._limit.measure(result)

@@ -33,6 +33,7 @@ from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.pickler import dump_bytes
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
+from map_reduce.util.advice import own_origin
 from map_reduce.util.running_task import running_task
 
 PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))
@@ -191,4 +192,9 @@ def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = 
     else:
         data = pickle_exception(error) or pickle.dumps(UserCodeError(format_error(error)))
         data = link_error(error, data)
-    return data, text
+    return data, with_node_name(text)
+
+
+def with_node_name(text: str) -> str:
+    """Prefix a traceback with its cluster node, which can lack a file that the script sees."""
+    return text if own_origin() == "embedded" else f"on node {pickling.PROCESS.node}, {text}"

@@ -91,6 +91,7 @@ from map_reduce.workers.frames import (
     LookUp,
     LookupReply,
     Preempt,
+    Progressed,
     Ready,
     Recall,
     Recalled,
@@ -276,7 +277,7 @@ class WorkerProcess:
                 describe_exception(error, run.order.shown_attempt, self._node, mb_max),
                 None,
             )
-        self._running = None
+        self._running = tracker.early_results = None
         self._trackers.pop(run.number, None)
         if trace is not None:
             trace.close()
@@ -386,6 +387,7 @@ class WorkerProcess:
                 if (rest := rest or self._request_more_reducers(tracker, now_s)) is not None:
                     self._connection.send(GaveBack(run.number, rest))
                 tracker.window.end_piece_if_due(now_s)
+                self._send_early_results(run, tracker, now_s)
             if events:
                 if not _READER.receive(self._connection.socket):
                     return
@@ -397,6 +399,14 @@ class WorkerProcess:
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
                 report_s = now_s
                 self._connection.send(_build_report(run, tracker, self._output.position()))
+
+    def _send_early_results(self, run: Run, tracker: ProgressTracker, now_s: float) -> None:
+        if (results := tracker.early_results) is None:
+            return
+        # Results that are too large for the memory or for a frame are sent when the attempt ends.
+        with contextlib.suppress(MemoryError, ProtocolError):
+            if (event := results.take_if_stuck(now_s)) is not None:
+                self._connection.send(Progressed(run.number, event, self._output.position()))
 
     def _request_more_reducers(self, tracker: ProgressTracker, now_s: float) -> Rest | None:
         """Ask for the reduce to start over with more tasks, unless the job prints to standard

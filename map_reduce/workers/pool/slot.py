@@ -46,6 +46,7 @@ from map_reduce.workers.frames import (
     LookUp,
     LookupReply,
     Preempt,
+    Progressed,
     Recall,
     Recalled,
     Report,
@@ -362,6 +363,9 @@ class Slot:
                 if message.number == task.number:
                     task.rest = message.rest
                     self._gave_back(task, message.rest)
+            elif isinstance(message, Progressed) and message.number == task.number:
+                self._read_output(task, message.written)
+                task.progressed(message.event)
             elif isinstance(message, EntryMade):
                 self._take_entry(task, folder, message.name)
             elif isinstance(message, Answered) and isinstance(task.calls, LaneLink):

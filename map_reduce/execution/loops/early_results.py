@@ -1,0 +1,46 @@
+"""Keeps the results of a batch's finished calls, so that a stuck call cannot withhold them.
+
+The worker's watcher thread sends these results while the main thread is still in the call. They
+are also part of the attempt's output, so nothing is lost if the message is late or is never sent.
+"""
+
+from __future__ import annotations
+
+import pickle
+from typing import Any
+
+from map_reduce.execution.work_stealing import STUCK_S
+from map_reduce.messages.loops import BatchProgressed
+from map_reduce.messages.work import AttemptId, OutputPart
+from map_reduce.pickling import PROCESS
+
+
+class EarlyResults:
+    """The results of an attempt's first items.
+
+    Attributes:
+        results: the main thread appends each result, and must leave no gap. They are already
+            serialized (``submitted_calls.py``), so the watcher runs no user code.
+    """
+
+    def __init__(self, attempt: AttemptId) -> None:
+        self.results: list[Any] = []
+        self._attempt = attempt
+        self._sent = 0
+        self._seen = 0  # the number of results at the watcher's last check
+        self._seen_s = 0.0  # when that number last changed
+
+    def take_if_stuck(self, now_s: float) -> BatchProgressed | None:
+        """Return the unsent results if no call has finished for a while. For the watcher thread."""
+        count = len(self.results)
+        if count != self._seen:
+            self._seen = count
+            self._seen_s = now_s
+        if count == self._sent or now_s - self._seen_s < STUCK_S:
+            return None
+        start = self._sent
+        self._sent = count
+        # A caller that has its result expects to see the call's writes to memmaps.
+        PROCESS.write_memmaps()
+        part = OutputPart(count - start, pickle.dumps(([], self.results[start:count])), None)
+        return BatchProgressed(self._attempt, self._attempt.first + start, part)
