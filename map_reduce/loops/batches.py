@@ -33,12 +33,19 @@ from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.loops import (
     BatchEvent,
-    BatchProgressed,
     BatchShortened,
     BatchWithdrawn,
     LoopEvent,
 )
-from map_reduce.messages.work import HEAVY_S, AttemptId, Failed, MapOutput, MapWork, Rest
+from map_reduce.messages.work import (
+    HEAVY_S,
+    AttemptId,
+    BatchProgressed,
+    Failed,
+    MapOutput,
+    MapWork,
+    Rest,
+)
 
 BATCHES_PER_SLOT = 4
 """Maximum number of running and queued attempts for each slot of a node."""

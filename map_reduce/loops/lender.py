@@ -39,7 +39,6 @@ from map_reduce.messages.loops import (
     AttendLoop,
     AwaitLoopAnswers,
     BatchEnded,
-    BatchProgressed,
     BatchShortened,
     BatchWithdrawn,
     DropData,
@@ -66,6 +65,7 @@ from map_reduce.messages.splits import BlockItems, BlockRef, InlineItems
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 from map_reduce.messages.work import (
     AttemptId,
+    BatchProgressed,
     LaneWork,
     MapOutput,
     MapWork,

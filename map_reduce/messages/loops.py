@@ -15,7 +15,14 @@ from map_reduce.messages.history import PastJob
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.timeline import JobTasks
-from map_reduce.messages.work import AttemptId, Outcome, OutputPart, Rest, StartAttempt
+from map_reduce.messages.work import (
+    AttemptId,
+    BatchProgressed,
+    Outcome,
+    OutputPart,
+    Rest,
+    StartAttempt,
+)
 
 DataName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z-]{1,64}\Z")]
 """Names functions, items, an array or results within their loop. Attempts refer to such data as
@@ -97,15 +104,6 @@ class BatchShortened(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     attempt: AttemptId
     rest: Rest
-
-
-class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The results of the items before a slow one, starting at position ``first`` of the batch.
-    The attempt's outcome repeats them. If they are not inline, their block names data."""
-
-    attempt: AttemptId
-    first: Count
-    part: OutputPart
 
 
 class BatchWithdrawn(msgspec.Struct, frozen=True, tag=True, array_like=True):

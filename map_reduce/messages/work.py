@@ -394,6 +394,15 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
     is_for_idle_slots: bool = False
 
 
+class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """A loop's results before a slow item, starting at position ``first`` of the batch.
+    The attempt's outcome repeats them. If they are not inline, their block names data."""
+
+    attempt: AttemptId
+    first: Count
+    part: OutputPart
+
+
 class BatchSearch(msgspec.Struct, frozen=True, array_like=True):
     """Tells an attempt that a batch has ended its previous process (``workers/crashes.py``).
 

@@ -22,9 +22,8 @@ from map_reduce.messages.cache import EntryName
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
-from map_reduce.messages.loops import BatchProgressed
 from map_reduce.messages.tally import Failures
-from map_reduce.messages.work import Outcome, Rest, StartAttempt
+from map_reduce.messages.work import BatchProgressed, Outcome, Rest, StartAttempt
 
 T = TypeVar("T")
 

@@ -15,10 +15,10 @@ import msgspec
 
 from map_reduce.messages import names
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.messages.loops import BatchProgressed
 from map_reduce.messages.tally import Failures
 from map_reduce.messages.work import (
     AttemptId,
+    BatchProgressed,
     CheckWork,
     CountWork,
     LaneWork,

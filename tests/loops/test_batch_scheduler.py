@@ -9,7 +9,6 @@ from map_reduce.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.loops.scheduler import LOSSES_MAX
 from map_reduce.messages.loops import (
     BatchEnded,
-    BatchProgressed,
     BatchShortened,
     BatchWithdrawn,
     LoopCapacity,
@@ -19,6 +18,7 @@ from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import COUNTERS_MAX, Tally
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX, NO_NODE_S_MAX
 from map_reduce.messages.work import (
+    BatchProgressed,
     Counts,
     Failed,
     Failure,

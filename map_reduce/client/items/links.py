@@ -26,7 +26,6 @@ from map_reduce.messages.loops import (
     AttendLoop,
     AwaitLoopAnswers,
     BatchEnded,
-    BatchProgressed,
     DropData,
     EndLoop,
     GetLoopData,
@@ -46,7 +45,14 @@ from map_reduce.messages.loops import (
 )
 from map_reduce.messages.splits import BlockItems
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
-from map_reduce.messages.work import MapOutput, MapWork, OutputPart, StartAttempt, WrittenLine
+from map_reduce.messages.work import (
+    BatchProgressed,
+    MapOutput,
+    MapWork,
+    OutputPart,
+    StartAttempt,
+    WrittenLine,
+)
 from map_reduce.session.attendance import Attendance
 from map_reduce.session.cluster import Session
 

@@ -10,8 +10,7 @@ import pickle
 from typing import Any
 
 from map_reduce.execution.work_stealing import STUCK_S
-from map_reduce.messages.loops import BatchProgressed
-from map_reduce.messages.work import AttemptId, OutputPart
+from map_reduce.messages.work import AttemptId, BatchProgressed, OutputPart
 from map_reduce.pickling import PROCESS
 
 
