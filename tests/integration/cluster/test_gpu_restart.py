@@ -74,10 +74,12 @@ def test_runs_wait_for_restarting_gpu_node_across_takeovers(tmp_path, monkeypatc
             runs = [
                 threads.submit(pipeline.result),
                 threads.submit(job.result),
-                threads.submit(list, windowed),
                 pool.submit(abs, -2),
             ]
             eventually(lambda: count_warnings() >= len(runs) or any(run.done() for run in runs))
+
+            # The cached loop submits its next job only now that the node has left the ring.
+            runs.append(threads.submit(list, windowed))
 
             # New runs fail meanwhile.
             with pytest.raises(NoNodeError, match="no node has that many GPUs"):
@@ -94,4 +96,4 @@ def test_runs_wait_for_restarting_gpu_node_across_takeovers(tmp_path, monkeypatc
             monkeypatch.setenv("MR_GPUS", "0")
             ring.restart(gpu_node)
             results = [run.result(WAIT_S) for run in runs]
-            assert results == [ITEMS, {0: sum(ITEMS)}, list(many[1:]), 2]
+            assert results == [ITEMS, {0: sum(ITEMS)}, 2, list(many[1:])]
