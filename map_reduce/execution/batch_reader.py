@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -30,11 +30,7 @@ from map_reduce.messages.splits import (
 )
 from map_reduce.readers.columns.cells import WantedCells
 from map_reduce.system.files import DELETABLE
-from map_reduce.util.job_local import JobLocal
 from map_reduce.util.native import compiled
-
-ITEM_OBSERVERS: JobLocal[list[Callable[[list[Any]], None]]] = JobLocal(list)
-"""Functions that receive each list of unpickled items before user code does."""
 
 
 def read_batches(
@@ -76,8 +72,6 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 
         if type(items) is RowsWithBadRecords:
             raise items.error()
-    if not plain:
-        _notify_observers(items)
     if split.picked:
         for index, (key, value, path, number) in enumerate(items):
             yield Batch(range(index, index + 1), [key], [value], len(data), path, number)
@@ -87,12 +81,6 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
     else:
         numbers = range(split.first_index, split.first_index + len(items))
         yield Batch(numbers, numbers, items, len(data))
-
-
-def _notify_observers(items: Any) -> None:
-    if type(items) is list:
-        for observe in ITEM_OBSERVERS.get():
-            observe(items)
 
 
 def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
@@ -109,7 +97,6 @@ def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
         while file.tell() < end:
             what = "the results of the job that is the input"
             keys, values = load(file, what, InputUnreadableError)
-            _notify_observers(values)
             positions = range(position, position + len(values))
             if split.first_index is None:
                 yield Batch(positions, keys, values, file.tell())

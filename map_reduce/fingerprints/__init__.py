@@ -9,7 +9,6 @@ result.
 ``values.py``    any object, by what pickle would send of it
 ``walk.py``      the user's functions and classes, and all that they refer to
 ``items.py``     the many items of one run, quickly
-``snapshot.py``  items with the state that their classes had before any call
 ``passed_on.py`` items in the form that they had in the workers of earlier releases
 ``names.py``     the names of functions whose code a version stands for
 ``tokens.py``    the names by which runs recognise each other's classes and markers

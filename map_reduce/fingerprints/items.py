@@ -125,14 +125,10 @@ class ItemDigester:
     def _make_walk(self) -> Walk:
         return (Walk if self.with_code else ContentWalk)(is_input=True)
 
-    def _note_definitions(self, definitions: list[Any]) -> None:
-        """Called with an item's classes, functions and modules before their state is read."""
-
     def _digest_completely(self, values: list[Any]) -> bytes:
         walk = self._make_walk()
         walk.digest_first_part(ITEMS_PART, values)
         summary, definitions = walk.summarize(), [*walk.definitions]
-        self._note_definitions(definitions)
         known = walk.list_known()
         with walk.watch_lookups() as reached:
             parts = complete_parts(walk) if self.with_code else walk.finish()

@@ -17,7 +17,7 @@ import threading
 import types
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from map_reduce.fingerprints.plain import digest_bytes, digest_literal, digest_plain, digest_short
 from map_reduce.job import KEYWORD_OPTIONS, Cache, Options
@@ -66,8 +66,6 @@ _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
 _DEFINITIONS = (type, types.FunctionType, types.ModuleType)
 
 _TYPE_PARAMETERS = ("TypeVar", "ParamSpec", "TypeVarTuple")
-
-T = TypeVar("T")
 
 
 class _WatchedDict(dict[int, Any]):
@@ -186,10 +184,6 @@ class ValueDigester:
             return str(value.__module__), value.__qualname__
         return (value.__name__,)
 
-    def read_state(self, owner: Any, name: str, read: Callable[[], T]) -> T:
-        """Return some state of ``owner`` that user code can change (see ``snapshot.py``)."""
-        return read()
-
     def identify(self, value: Any, place: FirstSeen | None) -> str:
         """Return what tells a possible marker from others with the same contents."""
         return ""
@@ -259,8 +253,7 @@ class ValueDigester:
             installed = reduce_marker(value)
             return installed if installed[0] is getattr else (self.identify(value, place),)
         if markers.is_marker_class(kind):
-            state = self.read_state(value, "state", lambda: objects.attributes_and_slots(value))
-            return kind, self.identify(value, place), *state
+            return kind, self.identify(value, place), *objects.attributes_and_slots(value)
         if issubclass(kind, enum.Enum):
             attributes = vars(value) if is_user_class(kind) else {}
             public = {name: item for name, item in attributes.items() if name != "_inverted_"}

@@ -270,7 +270,7 @@ class Walk(ValueDigester):
         if "_abc_impl" in vars(kind):  # the classes that were registered with it
             yield {reference() for reference in abc._get_dump(kind)[0]}  # type: ignore[attr-defined]
         yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
-        for name, value in self.read_state(kind, "attributes", lambda: [*vars(kind).items()]):
+        for name, value in [*vars(kind).items()]:
             if name not in _DERIVED_ATTRIBUTES and not name.startswith("__struct_"):
                 yield from (name, value)
         if managing_packages(kind):  # these can put it into a schema, as pydantic does
@@ -287,9 +287,9 @@ class Walk(ValueDigester):
             yield dispatched
             return
         code, namespace = function.__code__, function.__globals__
-        cells = self.read_state(function, "cells", lambda: read_cells(function))
+        cells = read_cells(function)
         yield from (code, function.__name__, function.__defaults__, function.__kwdefaults__, cells)
-        yield self.read_state(function, "attributes", lambda: without_docstring(vars(function)))
+        yield without_docstring(vars(function))
         owner = owning_module(namespace)
         if owner is not None:
             self._note_module(owner.__name__)
@@ -311,7 +311,7 @@ class Walk(ValueDigester):
         self.codes.append((code, namespace))
         self._docstrings += [text for text in code.co_consts[:1] if type(text) is str]
         for path in facts.paths:
-            if self._has_global(namespace, path[0]):
+            if path[0] in namespace:
                 yield self._follow(namespace, path, code)
             elif path[0] in ANY_GLOBAL:
                 self._add_whole(namespace)
@@ -337,17 +337,11 @@ class Walk(ValueDigester):
                     if is_user_module(sys.modules.get(name)):
                         self.add_import(name)
 
-    def _has_global(self, namespace: dict[str, Any], name: str) -> bool:
-        return self.read_state(namespace, f"has {name}", lambda: name in namespace)
-
-    def _read_global(self, namespace: dict[str, Any], name: str) -> Any:
-        return self.read_state(namespace, f"global {name}", lambda: read_global(namespace, name))
-
     def _follow(
         self, namespace: dict[str, Any], path: tuple[str, ...], code: types.CodeType
     ) -> Any:
         """Return what stands for a dotted name. Of a user's module, only that attribute counts."""
-        value = self._read_global(namespace, path[0])
+        value = read_global(namespace, path[0])
         self._note_use(value, code)
         if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
             if is_user_module(value):
@@ -371,7 +365,7 @@ class Walk(ValueDigester):
 
     def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
         """Return the definition that a global variable has, or else the name of its own part."""
-        value = self._read_global(namespace, name)
+        value = read_global(namespace, name)
         if issubclass(type(value), type | types.FunctionType | types.ModuleType):
             return (value,)
         key = id(namespace), name

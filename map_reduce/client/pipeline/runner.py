@@ -214,9 +214,6 @@ class PipelineRunner:
         # the first error of an item has to reach the debugger.
         keeps_items = options.cache or self.session.uses_engine or self.session.inline
         program.saves_early = isinstance(plan.stages[-1].output, WriteFiles) and not keeps_items
-        program.has_cached_calls = bool(options.cache) and any(
-            stage.call is not None and stage.call.policy.version is None for stage in plan.stages
-        )
         if options.backups is None:  # a second attempt would call functions twice
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)

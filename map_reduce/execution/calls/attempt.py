@@ -35,7 +35,6 @@ from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction, NotCalled
 from map_reduce.execution.calls.in_script import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
-from map_reduce.execution.calls.item_state import ITEM_STATE
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
@@ -163,17 +162,12 @@ class AttemptCalls:
                 journals = stack.enter_context(closing(JournalIndex(self._local.journals)))
             thread = stack.enter_context(ThreadPoolExecutor(1, "read-ahead"))
             channel = stack.enter_context(closing(AnswerChannel(self._tracker)))
-            digester = None
-            if self._calls.limits.cache_key and not self._managed.has_version:
-                ITEM_STATE.get().begin_attempt([self._managed.function])
-                digester = ITEM_STATE.get().get_digester(self._order.attempt.stage)
             earlier = EarlierCalls(
                 self._managed,
                 journals,
                 channel.find if self._local.has_answers else None,
                 self._calls.tokens,
                 has_cache=bool(self._calls.limits.cache_key),
-                digester=digester,
             )
             dispatcher = self._create_dispatcher()
             loop = (

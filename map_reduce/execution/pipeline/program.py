@@ -67,9 +67,6 @@ class PipelineProgram(StagedFunctions):
     saves_early = False
     """Whether reduce tasks may write the files of the last stage (``early_save.py``)."""
 
-    has_cached_calls = False
-    """Whether the cache stores the answers of a step without a version (``item_state.py``)."""
-
     def __init__(self, pipeline: plan.PipelinePlan) -> None:
         self.plan = pipeline
         self._stage: _StageProgram | None = None  # the last one that this process has worked for
@@ -88,10 +85,6 @@ class PipelineProgram(StagedFunctions):
         return StepMeter(self._step_map, stage, feed)
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
-        if self.has_cached_calls:
-            from map_reduce.execution.calls.item_state import ITEM_STATE  # late: few jobs need it
-
-            ITEM_STATE.get().begin_attempt(list_parts(self.plan))
         if self._stage is None or self._stage.key != (task.stage, task.side_ends):
             self._stage = _StageProgram(task, self)
         functions = self._stage.for_task(task)
