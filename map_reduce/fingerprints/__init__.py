@@ -4,19 +4,20 @@ A digest is equal in all processes, and changes with all that can change an outp
 client can see it. What has no such digest gets a random one: mapping again is better than a stale
 result.
 
-================ ===================================================================
-``plain.py``     built-in data, at the speed of pickle
-``values.py``    any object, by what pickle would send of it
-``walk.py``      the user's functions and classes, and all that they refer to
-``items.py``     the many items of one run, quickly
-``passed_on.py`` items in the form that they had in the workers of earlier releases
-``names.py``     the names of functions whose code a version stands for
-``tokens.py``    the names by which runs recognise each other's classes and markers
-``sources.py``   the syntax trees of the user's modules
-``packages.py``  the versions of installed packages
-``process.py``   settings, environment variables, and changes of installed packages
-``declared.py``  the files that ``Cache`` names
-================ ===================================================================
+================== ===================================================================
+``plain.py``       built-in data, at the speed of pickle
+``values.py``      any object, by what pickle would send of it
+``walk.py``        the user's functions and classes, and all that they refer to
+``items.py``       the many items of one run, quickly
+``stage_items.py`` the items of a call stage, regardless of its earlier calls
+``passed_on.py``   items in the form that they had in the workers of earlier releases
+``names.py``       the names of functions whose code a version stands for
+``tokens.py``      the names by which runs recognise each other's classes and markers
+``sources.py``     the syntax trees of the user's modules
+``packages.py``    the versions of installed packages
+``process.py``     settings, environment variables, and changes of installed packages
+``declared.py``    the files that ``Cache`` names
+================== ===================================================================
 """
 
 from map_reduce.fingerprints.fingerprint import (

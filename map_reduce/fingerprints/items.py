@@ -53,7 +53,7 @@ def digest_builtin_item(values: Sequence[Any]) -> bytes | None:
     return contents and _NO_OTHER_PARTS.digest(digest_short(b"part:" + contents))
 
 
-class _Remembered(NamedTuple):
+class Remembered(NamedTuple):
     """The other parts of items that refer to the same definitions.
 
     Attributes:
@@ -84,7 +84,7 @@ class ItemDigester:
         self.has_generated_classes = False
         self.with_code = with_code
         self._with_all_tokens = with_all_tokens
-        self._remembered: dict[Hashable, _Remembered] = {}
+        self._remembered: dict[Hashable, Remembered] = {}
         self._objects_count = 0
         self._has_unnamed_markers = False
         self._lookups: Walk | None = None
@@ -98,11 +98,11 @@ class ItemDigester:
             walk = self._make_walk()
             walk.borrow_lookups(self._lookups)
             parts = walk.digest_first_part(ITEMS_PART, values)
-            remembered = self._remembered.get(walk.summarize())
-            others = remembered and remembered.variants.get(walk.list_known(remembered.reached))
-            if others and parts.keys() == {ITEMS_PART}:
-                self.tokens.update(walk.list_tokens())
-                return others.digest(parts[ITEMS_PART])
+            for remembered in self._recall(walk.summarize()):
+                others = remembered and remembered.variants.get(walk.list_known(remembered.reached))
+                if others and parts.keys() == {ITEMS_PART}:
+                    self.tokens.update(walk.list_tokens())
+                    return others.digest(parts[ITEMS_PART])
         return self._digest_completely(values)
 
     def digest_unregistered(self, values: Sequence[Any], known: Container[str]) -> bytes | None:
@@ -124,6 +124,12 @@ class ItemDigester:
 
     def _make_walk(self) -> Walk:
         return (Walk if self.with_code else ContentWalk)(is_input=True)
+
+    def _recall(self, summary: Hashable) -> list[Remembered | None]:
+        return [self._remembered.get(summary)]
+
+    def _forget(self) -> None:
+        self._remembered, self._objects_count = {}, 0
 
     def _digest_completely(self, values: list[Any]) -> bytes:
         walk = self._make_walk()
@@ -150,10 +156,10 @@ class ItemDigester:
             )
         return others.digest(parts[ITEMS_PART])
 
-    def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> _Remembered:
+    def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> Remembered:
         if self._objects_count > REMEMBERED_OBJECTS_MAX:
-            self._remembered, self._objects_count = {}, 0
-        remembered = self._remembered.setdefault(summary, _Remembered({}, {}))
+            self._forget()
+        remembered = self._remembered.setdefault(summary, Remembered({}, {}))
         self._objects_count += 1 + len(reached.keys() - remembered.reached.keys())
         remembered.reached.update(reached)
         return remembered

@@ -264,15 +264,20 @@ class Walk(ValueDigester):
         self.has_generated_classes = True
         self._note_module(module)
 
+    def _read_global(self, namespace: dict[str, Any], name: str) -> Any:
+        return read_global(namespace, name)
+
+    def _read_attributes(self, kind: type) -> dict[str, Any]:
+        return read_attributes(kind)
+
     def _describe_class(self, kind: type) -> Iterator[Any]:
         self._bases.append(kind)
         yield from (type(kind), kind.__bases__, kind.__name__)
         if "_abc_impl" in vars(kind):  # the classes that were registered with it
             yield {reference() for reference in abc._get_dump(kind)[0]}  # type: ignore[attr-defined]
         yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
-        for name, value in [*vars(kind).items()]:
-            if name not in _DERIVED_ATTRIBUTES and not name.startswith("__struct_"):
-                yield from (name, value)
+        for attribute in self._read_attributes(kind).items():
+            yield from attribute
         if managing_packages(kind):  # these can put it into a schema, as pydantic does
             yield kind.__doc__
         if any(base.__module__ == "msgspec" for base in kind.__mro__):
@@ -341,7 +346,7 @@ class Walk(ValueDigester):
         self, namespace: dict[str, Any], path: tuple[str, ...], code: types.CodeType
     ) -> Any:
         """Return what stands for a dotted name. Of a user's module, only that attribute counts."""
-        value = read_global(namespace, path[0])
+        value = self._read_global(namespace, path[0])
         self._note_use(value, code)
         if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
             if is_user_module(value):
@@ -365,7 +370,7 @@ class Walk(ValueDigester):
 
     def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
         """Return the definition that a global variable has, or else the name of its own part."""
-        value = read_global(namespace, name)
+        value = self._read_global(namespace, name)
         if issubclass(type(value), type | types.FunctionType | types.ModuleType):
             return (value,)
         key = id(namespace), name
@@ -465,6 +470,15 @@ def _is_compiled(kind: type) -> bool:
         or getattr(vars(kind).get("__new__"), "__self__", None) is kind
         or "_cython_3" in str(kind.__module__)  # the types that all modules of Cython share
     )
+
+
+def read_attributes(kind: type) -> dict[str, Any]:
+    """Return the attributes of a class that count in its digest."""
+    return {
+        name: value
+        for name, value in vars(kind).copy().items()
+        if name not in _DERIVED_ATTRIBUTES and not name.startswith("__struct_")
+    }
 
 
 def read_cells(function: types.FunctionType) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -50,11 +50,12 @@ from map_reduce.execution.faults import interrupts_script
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.record_steps import SEPARATION_ADVICE
+from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
-from map_reduce.util.job_local import is_in_script
+from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings, warn
 
 JOURNAL_S = 2.0
@@ -92,6 +93,9 @@ class _StageState(threading.local):
 
 
 _state = _StageState()
+
+_digesters: JobLocal[dict[int, StageDigester]] = JobLocal(lambda: defaultdict(StageDigester))
+"""The digester of each stage. Unlike ``_state``, it is kept while another stage's attempt runs."""
 
 
 class AttemptCalls:
@@ -160,6 +164,10 @@ class AttemptCalls:
             journals = None
             if self._local.journals:
                 journals = stack.enter_context(closing(JournalIndex(self._local.journals)))
+            digester = None
+            if self._calls.limits.cache_key and not self._managed.has_version:
+                digester = _digesters.get()[self._order.attempt.stage]
+                stack.enter_context(digester.attempt())
             thread = stack.enter_context(ThreadPoolExecutor(1, "read-ahead"))
             channel = stack.enter_context(closing(AnswerChannel(self._tracker)))
             earlier = EarlierCalls(
@@ -168,6 +176,7 @@ class AttemptCalls:
                 channel.find if self._local.has_answers else None,
                 self._calls.tokens,
                 has_cache=bool(self._calls.limits.cache_key),
+                digester=digester,
             )
             dispatcher = self._create_dispatcher()
             loop = (

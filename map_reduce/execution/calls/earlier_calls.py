@@ -49,6 +49,7 @@ class EarlierCalls:
         find: finds the answers of earlier runs; None if the cache has none.
         tokens: those of the job, which include those of its items.
         has_cache: whether the job has one, so that its records need digests.
+        digester: the stage's digester, if the code of the items' classes counts.
     """
 
     def __init__(
@@ -59,17 +60,20 @@ class EarlierCalls:
         tokens: ObjectTokens,
         *,
         has_cache: bool,
+        digester: ItemDigester | None = None,
     ) -> None:
         self._has_version = managed.has_version
         self._job_seed = None if managed.seeder is None else managed.seeder.seed
         self._journals = journals
         self._has_cache = has_cache
-        self._digester = ItemDigester(with_code=not managed.has_version)
+        self._digester = digester or ItemDigester(with_code=not managed.has_version)
         self._lookup: AnswerLookup | None = None
         if find is not None:
             # Its own digester keeps the tokens of this process from competing with the job's.
-            digester = ItemDigester(with_code=not managed.has_version)
-            self._lookup = AnswerLookup(find, digester, tokens, pickle.loads, self._digester)
+            own = ItemDigester(with_code=not managed.has_version)
+            # Releases up to 0.7.0 stored answers under the state that each attempt started with.
+            fallback = ItemDigester(with_code=True) if digester else None
+            self._lookup = AnswerLookup(find, own, tokens, pickle.loads, self._digester, fallback)
         self._origin: Origin | None = None
         self._occurrences: dict[bytes, int] = {}  # of equal records from that origin
 

@@ -51,6 +51,7 @@ class AnswerLookup:
         tokens: those of the function in this run.
         unpickle: loads a result.
         asker: has made the digests of the questions, if ``digester`` has not.
+        fallback: makes a second digest for an item that has no answer under its own.
     """
 
     def __init__(
@@ -60,10 +61,12 @@ class AnswerLookup:
         tokens: ObjectTokens,
         unpickle: Callable[[bytes], Any],
         asker: ItemDigester | None = None,
+        fallback: ItemDigester | None = None,
     ) -> None:
         self._find = find
         self._digester = digester
         self._asker = asker or digester
+        self._fallback = fallback
         self._passed_on = PassedOnDigester()
         self._generated = [GeneratedClassDigester(has_imported=way) for way in (False, True)]
         self._tokens = tokens
@@ -109,7 +112,9 @@ class AnswerLookup:
         yield from map(self._digester.digest, list_other_forms(question.values))
         if not (self._digester.with_code and question.values):
             return
-        digesters: list[ItemDigester] = [self._passed_on] if PROCESS.from_items else []
+        digesters = [self._fallback] if self._fallback else []
+        if PROCESS.from_items:
+            digesters.append(self._passed_on)
         if self._asker.has_generated_classes:
             digesters += self._generated
         for digester in digesters:
