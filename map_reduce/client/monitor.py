@@ -77,7 +77,8 @@ class JobMonitor:
         self._failures_told: set[str] = set()
         self._awaits_gpus = False
         self._inputs = list(inputs)
-        self._poller = JobPoller(session, submitted.job_id, submitted.master)
+        self._run = submitted.run
+        self._poller = submitted.run or JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
         self._evictions = submitted.evictions
         # The session tracks the job, because the user can drop its handle while it runs.
@@ -193,6 +194,8 @@ class JobMonitor:
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with self._session.hearing(self._job_id) as waiter:
             while True:
+                if self._run is not None:
+                    self._run.attend()
                 now_s = time.monotonic()
                 hold_s_max = min(round_s_max, self._session.hold_s_max(now_s - start_s))
                 hold_s = waiter.listen(min(hold_s_max, deadline_s - now_s))

@@ -81,6 +81,7 @@ from map_reduce.messages import (
     StagePlan,
     StoredStage,
     SubmitJob,
+    derive_key,
     get_split_block,
     names,
 )
@@ -99,6 +100,7 @@ if TYPE_CHECKING:
     from map_reduce.client.cache.evictions import EvictionWatch
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.needed_modules import NeededModule
+    from map_reduce.client.reruns import CachedRun, Submit
     from map_reduce.execution.pipeline.plan import PipelinePlan
 
 log = logging.getLogger(__name__)
@@ -117,13 +119,15 @@ class SubmittedJob(NamedTuple):
     """A submitted job, and the node that has taken it, if any; that node is asked first.
 
     ``inferred_types`` are those of its inputs, as ``explain`` shows them. ``evictions`` watches the
-    cache, if the job stores work there.
+    cache, if the job stores work there. ``run`` follows a cached job on a cluster, which can still
+    be queued in this script.
     """
 
     job_id: str
     master: Member | None
     inferred_types: tuple[str, ...] = ()
     evictions: EvictionWatch | None = None
+    run: CachedRun | None = None
 
 
 class PipelineStages(NamedTuple):
@@ -137,6 +141,8 @@ class PipelineStages(NamedTuple):
         is_hidden, source_names, streams, has_loop, begins_small, had_gpus: as in
             :class:`StagePlan`.
         is_awaited: whether the script does nothing else until the end, so that its files stay.
+        identify_code: if it has a cache, returns a digest of its cached code, or "" if it must not
+            wait for an equal job. It is called before ``plan_cache``.
     """
 
     stages: tuple[Stage, ...]
@@ -150,6 +156,7 @@ class PipelineStages(NamedTuple):
     begins_small: bool = False
     is_awaited: bool = False
     had_gpus: bool = False
+    identify_code: Callable[[SplitInput], str] | None = None
 
 
 def submit(
@@ -240,18 +247,30 @@ def submit(
                 from map_reduce.client import termination  # late: few jobs make calls
 
                 termination.keep_answers_at_sigterm(session)
-            cache = None
-            if stages.plan_cache is not None:
-                puts = submission.put_input, submission.put_dataset_block
-                cache = stages.plan_cache(split_input, submission.job_id, *puts)
-            return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
+
+            def submit_stages(has_waited: bool) -> SubmittedJob:
+                cache = None
+                if stages.plan_cache is not None:
+                    puts = submission.put_input, submission.put_dataset_block
+                    cache = stages.plan_cache(split_input, submission.job_id, *puts)
+                return submission.submit(functions, split_input, 1, plan=plan, cache=cache)
+
+            code = "" if stages.identify_code is None else stages.identify_code(split_input)
+            return submission.submit_or_queue(code, split_input, submit_stages)
 
         if lookup is not None:
-            use = cached_jobs.look_up_job(lookup, job, sources, split_input)
-            lookup.note_run(use, submission.job_id)
-            # The ranges of a sort would need a sample, for which records are mapped again.
-            partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
-            return submission.submit(functions, split_input, partitions, cache=use.plan())
+            found = cached_jobs.look_up_job(lookup, job, sources, split_input)
+            feed = found.feeds[0].feed
+
+            def submit_cached(has_waited: bool) -> SubmittedJob:
+                use = lookup.look_up([feed]) if has_waited else found
+                lookup.note_run(use, submission.job_id)
+                # The ranges of a sort would need a sample, for which records are mapped again.
+                partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
+                return submission.submit(functions, split_input, partitions, cache=use.plan())
+
+            code = feed.fingerprint.digest.hex()
+            return submission.submit_or_queue(code, split_input, submit_cached)
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
         # For a sample, this process would call the converters, or map some records twice.
@@ -340,6 +359,8 @@ class _Submission:
             self.pickled = self._lent.token
         self._secrets = find_held_secrets(self.pickled, session.is_private)
         self._imports = b""
+        self._user = session.certificate_name or user_name()
+        self._work_key = ""
         self._certificate = self._create_certificate(session.last_members or session.members())
         self.job_id = self._certificate.name
         self._block_numbers = itertools.count()
@@ -403,6 +424,32 @@ class _Submission:
             for split in sample
         )
 
+    def submit_or_queue(self, code: str, split_input: SplitInput, submit: Submit) -> SubmittedJob:
+        """Call ``submit`` now, or after an equal job has ended (``reruns.py``).
+
+        Args:
+            code: a digest of the job's cached code, or "" to submit it now in any case.
+        """
+        digests = [content.digest for content in split_input.contents if content is not None]
+        is_known = digests and len(digests) == len(split_input.splits)
+        if self._session.is_embedded or not (code and is_known):
+            return submit(False)
+        from map_reduce.client.cache.evictions import EvictionWatch  # late: few jobs need these
+        from map_reduce.client.reruns import CachedRun
+
+        def submit_or_undo(has_waited: bool) -> SubmittedJob:
+            with self.undone_on_failure():
+                return submit(has_waited)
+
+        self._work_key = derive_key(self._user, code, repr(self._job.options.seed), *digests)
+        run = CachedRun(self._session, self.job_id, self._job.name, self._work_key)
+        submitted = run.start(submit_or_undo)
+        if submitted is None:
+            submitted = SubmittedJob(
+                self.job_id, None, evictions=EvictionWatch(self._session.cache)
+            )
+        return submitted._replace(run=run)
+
     def submit(
         self,
         functions: Functions,
@@ -433,12 +480,13 @@ class _Submission:
             bounds=bounds,
             plan=plan,
             cache=cache,
-            owner=self._session.certificate_name or user_name(),
+            owner=self._user,
             title=make_title(self._job.name, splits, plan.source_names if plan else ()),
             warnings=warnings_so_far(),
             dataset=self.dataset_splits,
             input_ends=() if plan or self._job.options.seed is None else split_input.ends,
             uploaded_bytes=self.pending.uploaded_bytes,
+            work_key=self._work_key,
         )
         evictions = None
         if cache is not None:

@@ -63,7 +63,10 @@ class StillBuilding(Response, frozen=True):
 
 
 class AttendParts(ClientRequest, frozen=True):
-    """Hold this request for ``hold_s``, and keep the script's parts meanwhile. -> Done"""
+    """Hold this request for ``hold_s``, and keep the script's parts meanwhile. -> Done
+
+    With a name that starts with ``CLAIM_PREFIX``, the node lists that name in its status instead.
+    """
 
     script_id: str
     hold_s: Seconds = 0.0

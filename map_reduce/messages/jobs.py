@@ -116,6 +116,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     dataset: tuple[Split, ...] | None = None  # of the dataset that the job owns; for clients
     input_ends: tuple[Count, ...] = ()  # of a job with a seed: the index after each input's splits
     uploaded_bytes: int = 0  # as in ``Figures``
+    work_key: str = ""  # equal for cached jobs that do the same work (``client/reruns.py``)
 
 
 class SubmitJob(ClientRequest, frozen=True):

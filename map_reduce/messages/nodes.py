@@ -9,6 +9,9 @@ from map_reduce.messages.records import Config
 from map_reduce.messages.splits import LineCount
 from map_reduce.messages.work import CountWork, Failure, Functions, Sampled, SampleWork
 
+CLAIM_PREFIX = "claim/"
+"""Starts the name under which a script claims a cached job (``client/reruns.py``)."""
+
 
 class GetCluster(ClientRequest, frozen=True):
     """Ask for the settings that must agree on every node, before joining. -> Cluster"""
@@ -105,6 +108,7 @@ class JobLine(msgspec.Struct, frozen=True, array_like=True):
     title: str = ""
     unwritten_on: Config = ()  # the first members of its records that may not be written yet
     final_phase: str = ""  # from a watcher that knows how the job has ended
+    work_key: str = ""  # as in ``JobSpec``
 
 
 class MissingNode(msgspec.Struct, frozen=True, array_like=True):
@@ -156,6 +160,7 @@ class NodeStatus(Response, frozen=True):
     log: tuple[tuple[float, str], ...] = ()  # its last warnings, after their seconds since 1970
     code_digest: str = ""  # see ``_version.py``; a node inside a script has none
     job_bytes: tuple[tuple[str, int], ...] = ()  # if requested: the size of each job's blocks
+    claims: tuple[str, ...] = ()  # the names of the held requests that have ``CLAIM_PREFIX``
 
 
 class AcceptNodes(NodeRequest, frozen=True):

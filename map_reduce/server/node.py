@@ -41,6 +41,7 @@ from map_reduce.jobs.executor.links import ShuffleLinks
 from map_reduce.jobs.executor.shuffle_service import shuffle_handlers
 from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import (
+    CLAIM_PREFIX,
     AcceptNodes,
     AttendParts,
     BuildBlocks,
@@ -413,6 +414,7 @@ class Node:
             cpu=Usage(round(load.processors_busy, 2), load.processors),
             memory=Usage(load.memory_used_bytes, load.memory_bytes),
             disk=Usage(disk.total_bytes - disk.free_bytes, disk.total_bytes),
+            claims=() if self._holds is None else self._holds.list_names(CLAIM_PREFIX),
         )
 
     def _list_jobs(self) -> tuple[JobLine, ...]:

@@ -107,6 +107,20 @@ class OpenLoop(Protocol):
         """After that, wait until the nodes know of its end."""
 
 
+class OpenRun(Protocol):
+    """A cached job of this script on a cluster (``client/reruns.py``)."""
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether it is waiting for an equal job, and has not been submitted."""
+
+    def detach(self) -> None:
+        """Record that the script no longer waits for it."""
+
+    def close(self) -> None:
+        """Leave it to the cluster."""
+
+
 class Session:
     """A client's connection to a cluster, through which it reaches nodes, blocks and records. Safe
     to use from many threads.
@@ -172,6 +186,8 @@ class Session:
         """The names, by id, of this script's jobs that were neither seen to end nor released."""
         self.loops: set[OpenLoop] = set()
         """The loops of this script whose ends the nodes do not know yet."""
+        self.cached_runs: dict[str, OpenRun] = {}
+        """The cached jobs, by id, that were neither seen to end nor released."""
         self.loop_capacities: dict[Member, LoopCapacity] = {}
         """What the nodes have last said of their slots."""
         self._lock = threading.Lock()
@@ -464,7 +480,7 @@ class Session:
         stored_bytes: dict[Member, float] = {}
         ill: dict[Member, NodeStatus] = {}
         dead: dict[Member, ClusterError] = {}
-        for member, node in zip(members, map_at_once(self._ask_status, members), strict=True):
+        for member, node in zip(members, map_at_once(self.ask_status, members), strict=True):
             if isinstance(node, ClusterError):
                 log.info("node %s did not report its slots: %s", member, node)
                 if isinstance(node, NotListening | NotTrusted):
@@ -483,7 +499,8 @@ class Session:
         self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
         self.ill_nodes, self.dead_nodes = ill, dead
 
-    def _ask_status(self, member: Member) -> NodeStatus | ClusterError:
+    def ask_status(self, member: Member) -> NodeStatus | ClusterError:
+        """Return a node's status, or the reason why it does not answer."""
         try:
             return self.peers.request(member.address, GetNode(), NodeStatus)
         except ClusterError as error:
@@ -602,8 +619,13 @@ class Session:
         """Close the session. A second call does nothing, and neither does a call in a fork of the
         process that opened it."""
         if os.getpid() == self._owner_pid:
-            self._closed = True
-            self._closers.close()
+            try:
+                # A queued run needs an open session to submit its job.
+                for run in [*self.cached_runs.values()]:
+                    run.close()
+            finally:
+                self._closed = True
+                self._closers.close()
 
     def __enter__(self) -> Session:
         return self

@@ -102,6 +102,21 @@ class PipelineCache:
             else:
                 yield replace(stage, calls=replace(stage.calls, cache_key=self._calls[number].key))
 
+    def identify_code(self, split_input: SplitInput) -> str:
+        """Finish the fingerprints, and return a digest of the code up to the first managed calls.
+
+        A run that shares those calls does the same work, whatever its limits and later steps are.
+        The digest is "" for a run that only counts calls or looks answers up.
+        """
+        self._choose_names(_by_source(split_input))
+        parts: list[str | bytes] = []
+        for number, (stage, code) in enumerate(zip(self._plan.stages, self._codes, strict=True), 1):
+            if stage.call is not None:
+                is_free = stage.call.policy.is_dry or stage.call.policy.calls_max == 0
+                return "" if is_free else derive_key(*parts, self._calls[number].key)
+            parts += (feed.fingerprint.digest for feed in code.feeds)
+        return derive_key(*parts)
+
     def prepare(
         self,
         split_input: SplitInput,
@@ -111,7 +126,6 @@ class PipelineCache:
     ) -> CachePlan:
         """Return the plan for a job, and store the blocks that it reuses. Raises ClusterError."""
         sources = _by_source(split_input)
-        self._choose_names(sources)
         tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # by edition
         with_output: set[str] = set()

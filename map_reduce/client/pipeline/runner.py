@@ -244,7 +244,9 @@ class PipelineRunner:
                         self.session, plan, inputs, source_names, options, job.name, call_columns
                     )
                     keyed = tuple(cache.add_call_keys(stages.stages))
-                    stages = stages._replace(stages=keyed, plan_cache=cache.prepare)
+                    stages = stages._replace(
+                        stages=keyed, plan_cache=cache.prepare, identify_code=cache.identify_code
+                    )
                 else:
                     _warn_of_unused_versions(plan)
                 submitted = submit(self.session, job, inputs, *self.session.capacity(), stages)

@@ -56,6 +56,7 @@ def submit_in_stages(
         CallLimits(policy.concurrency, policy.rate_per_s, calls_max=policy.calls_max),
         None,
     )
+    code = ""
     if job.options.caching is not None:
         from map_reduce.client.cache import calls as cached_calls
         from map_reduce.client.cache.jobs import open_lookup
@@ -64,6 +65,7 @@ def submit_in_stages(
         calls = cached_calls.describe_calls(CALL_STAGE, job.map, lookup)
         limits = replace(limits, cache_key=calls.key)
         plan_cache = partial(_plan_cache, lookup, calls)
+        code = "" if policy.calls_max == 0 else calls.key
     samples = (CALL_STAGE,) if job.sort else ()
     stages = (
         Stage(
@@ -77,7 +79,14 @@ def submit_in_stages(
     )
     # This reduce is only for replays. As a partial, it is no ready-made one that would wrap map.
     staged = Job(program, partial(functions.reduce), None, job.name, job.options)
-    hidden = PipelineStages(stages, numbered=True, work=job, plan_cache=plan_cache, is_hidden=True)
+    hidden = PipelineStages(
+        stages,
+        numbered=True,
+        work=job,
+        plan_cache=plan_cache,
+        is_hidden=True,
+        identify_code=lambda split_input: code,
+    )
     try:
         return submit(session, staged, sources, slots, loads, hidden)
     except FunctionError:

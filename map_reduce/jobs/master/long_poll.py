@@ -8,7 +8,7 @@ descriptor, and a heartbeat each second. Therefore:
 - At most ``holds_max`` requests are held at a time, besides all other connections of the node. Any
   further request is answered at once, and the client asks again after a pause.
 - No request is held for longer than ``HOLD_S_MAX``, except those by which a script attends its
-  loop or its uploads: a script that is stopped cannot repeat them.
+  loop, its uploads or a cached job: a script that is stopped cannot repeat them.
 - A closing node answers all of them, and holds no more.
 
     listen for changes ──▶ is there news already? ── yes ─▶ answer
@@ -103,6 +103,11 @@ class LongPolls:
         """Whether a request waits for a change of this name."""
         with self._lock:
             return any(poll.name == name for poll in self._open)
+
+    def list_names(self, prefix: str) -> tuple[str, ...]:
+        """Return the names of the held requests that start with this prefix."""
+        with self._lock:
+            return tuple(poll.name for poll in self._open if poll.name.startswith(prefix))
 
     def _hold(
         self, name: str, hold_s: float, has_news: Callable[[], bool], hold_s_max: float = HOLD_S_MAX

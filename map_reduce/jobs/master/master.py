@@ -340,6 +340,7 @@ class JobMaster:
         with self._lock:
             self.state.name, self.state.journal = spec.name, journal
             self.state.owner, self.state.title = spec.owner, spec.title
+            self.state.work_key = spec.work_key
             self.state.stages = stages = StageSequence(spec, is_on_engine=context.has_engine)
             self.state.submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s

@@ -48,7 +48,7 @@ class MasterState:
         self._spec_ref = spec
         self._is_takeover = is_takeover
         self.lock = threading.Lock()
-        self.name = self.owner = self.title = ""
+        self.name = self.owner = self.title = self.work_key = ""
         self.submitted_at_s = 0.0  # 0.0: unknown
         self.journal: Journal | None = None
         self.stages: StageSequence | None = None  # set before the scheduler
@@ -124,6 +124,7 @@ class MasterState:
                 owner=self.owner,
                 title=self.title,
                 unwritten_on=() if journal is None else journal.unwritten_on,
+                work_key=self.work_key,
             )
 
     def _tally(self) -> Tally:

@@ -115,6 +115,7 @@ class _WatchedJob(msgspec.Struct):
     name: str = ""
     owner: str = ""
     title: str = ""
+    work_key: str = ""
     result_ttl_s: float = 0.0  # 0: the node's setting
     birth: Birth | None = None  # known once the specification is read
     busy: bool = False  # a thread is working on it
@@ -277,6 +278,7 @@ class Watcher:
                     owner=job.owner,
                     title=job.title,
                     final_phase=job.final_phase,
+                    work_key=job.work_key,
                 )
                 for job_id, job in list(self._jobs.items())[-LINES_MAX:]
                 if not self._is_mine(job_id)
@@ -406,7 +408,7 @@ class Watcher:
             birth = Birth.decode(spec.birth, job_id)
             with self._lock:
                 job.name, job.result_ttl_s = spec.name, spec.rules.result_ttl_s
-                job.owner, job.title = spec.owner, spec.title
+                job.owner, job.title, job.work_key = spec.owner, spec.title, spec.work_key
                 if spec.plan is not None and (stages := spec.plan.labelled_stages()):
                     # A client that attaches must learn that it is a pipeline.
                     job.progress = Progress(stages=tuple(StageProgress(s.name) for s in stages))

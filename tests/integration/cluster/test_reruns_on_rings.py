@@ -1,0 +1,263 @@
+"""Cached runs on real nodes that start while an equal job is running without its script."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+from waiting import WAIT_S, eventually
+
+from map_reduce.client import submission
+from map_reduce.errors import JobCancelledError, JobTimeoutError
+from map_reduce.testing.cluster import ChaosCluster
+
+# Each test has its own folder, which is part of the function's fingerprint.
+pytestmark = pytest.mark.filterwarnings("ignore:.*starts over")
+
+ITEMS = 12
+CONCURRENCY = 2
+WAITING = "waiting for job"
+
+PROGRAM = """
+import os, signal, sys, time
+from map_reduce import Options
+
+def ask(text):
+    with open(FOLDER + "/calls", "a") as bill:
+        bill.write("x")
+    while not os.path.exists(FOLDER + "/gate"):
+        time.sleep(0.02)
+    return text.upper()
+
+def start(server, kind="calls", prefix="text", cache=True, **limits):
+    texts, options = [f"{prefix} {n}" for n in range(12)], Options(cache=cache)
+    limits = {"concurrency": 2, **limits}
+    if kind == "calls":
+        return server.read(texts, options=options).map(ask, **limits).start()
+    if kind == "steps":
+        return server.read(texts, options=options).map(ask).start()
+    if kind == "after shuffle":
+        counts = server.read(texts, options=options).count_by()
+        return counts.map(lambda pair: ask(pair[0])).start()
+    function = lambda _, text: [(ask(text), 1)]
+    if kind == "startup with limits":
+        options = Options(cache=cache, **limits)
+    return server.startup(texts, function, lambda _, ones: sum(ones), options=options)
+
+if __name__ == "__main__":
+    from map_reduce import ServerInterface
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    address, kind, concurrency = sys.argv[1:]
+    print(len(start(ServerInterface(address), kind, concurrency=int(concurrency)).result()))
+"""
+
+
+class Lab:
+    """Runs ``PROGRAM`` in scripts or in this process. Its calls block until the gate opens."""
+
+    def __init__(self, cluster, folder, cleanup):
+        self.cluster = cluster
+        self.folder = folder
+        self.server = cleanup.enter_context(cluster.server())
+        self._cleanup = cleanup
+        source = f"FOLDER = {str(folder)!r}\n{PROGRAM}"
+        (folder / "program.py").write_text(source)
+        (folder / "calls").touch()
+        self._names = {"__name__": "cell"}
+        exec(source, self._names)
+        cleanup.callback(self.open_gate)
+
+    @property
+    def calls(self):
+        return (self.folder / "calls").stat().st_size
+
+    def open_gate(self):
+        (self.folder / "gate").touch()
+
+    def start(self, kind="calls", server=None, **arguments):
+        return self._names["start"](server or self.server, kind, **arguments)
+
+    def start_and_interrupt(self, kind="calls", **arguments):
+        """Act as a notebook cell that is stopped while its job makes calls."""
+        job = self.start(kind, **arguments)
+        eventually(lambda: self.calls)
+        interrupt_wait(job)
+        return job
+
+    def run_script(self, kind="calls", concurrency=CONCURRENCY):
+        address = str(self.cluster.running[0].address)
+        command = [sys.executable, "program.py", address, kind, str(concurrency)]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        script = subprocess.Popen(command, cwd=self.folder, text=True, **pipes)
+        self._cleanup.enter_context(script)
+        self._cleanup.callback(script.kill)
+        return script
+
+    def run_and_kill_script(self, kind="calls"):
+        script = self.run_script(kind)
+        eventually(lambda: self.calls)
+        script.kill()
+        script.wait()
+
+
+def interrupt_wait(job):
+    with (
+        mock.patch.object(job._monitor, "status", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        job.result()
+
+
+def read_awaited_id(script):
+    """Return the job id in the command that a waiting script prints."""
+    line = next(line for line in script.stderr if WAITING in line)
+    return line.partition("map-reduce cancel ")[2].split()[0]
+
+
+def finish(script):
+    output, errors = script.communicate(timeout=WAIT_S)
+    assert output == f"{ITEMS}\n", errors
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ChaosCluster(1, slots=4) as ring:
+        yield ring
+
+
+@pytest.fixture
+def lab(cluster, tmp_path):
+    with ExitStack() as cleanup:
+        yield Lab(cluster, tmp_path, cleanup)
+
+
+@pytest.mark.long
+def test_restart_of_killed_script_with_other_limits_repeats_no_call(lab):
+    lab.run_and_kill_script()
+    second = lab.run_script(concurrency=5)
+    read_awaited_id(second)
+    lab.open_gate()
+    finish(second)
+    assert lab.calls == ITEMS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "kind", ["calls", "steps", "after shuffle", "startup", "startup with limits"]
+)
+def test_rerun_of_interrupted_cell_repeats_no_call(lab, kind, capsys):
+    first = lab.start_and_interrupt(kind)
+    second = lab.start(kind, concurrency=3, rate="1000/s", retry=2)
+    with pytest.raises(JobTimeoutError):
+        second.result(timeout_s=0.1)
+    assert second.state == "waiting"
+    lab.open_gate()
+    assert second.result(WAIT_S) == first.result(WAIT_S)
+    assert lab.calls == ITEMS
+    assert capsys.readouterr().err.count(WAITING) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("difference", ["input", "user", "uncached"])
+def test_different_run_is_not_queued(lab, difference, monkeypatch):
+    cache = difference != "uncached"
+    lab.start_and_interrupt(cache=cache)
+    if difference == "user":
+        monkeypatch.setattr(submission, "user_name", lambda: "colleague")
+    lab.start(prefix="other" if difference == "input" else "text", cache=cache)
+    eventually(lambda: lab.calls == 2 * CONCURRENCY)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_same_server", [True, False])
+def test_equal_jobs_with_their_scripts_run_concurrently(lab, is_same_server):
+    lab.start()
+    with lab.cluster.server() as other:
+        lab.start(server=lab.server if is_same_server else other)
+        eventually(lambda: lab.calls == 2 * CONCURRENCY)
+
+
+@pytest.mark.slow
+def test_two_waiting_scripts_share_the_rest_of_a_cancelled_job(lab):
+    lab.run_and_kill_script()
+    second = lab.run_script()
+    first_id = read_awaited_id(second)
+    third = lab.run_script()
+    assert read_awaited_id(third) == first_id
+    lab.server.attach(first_id).cancel()
+    assert read_awaited_id(third) != first_id
+    lab.open_gate()
+    finish(second)
+    finish(third)
+    assert lab.calls <= ITEMS + CONCURRENCY
+
+
+@pytest.mark.slow
+def test_rerun_continues_after_the_earlier_job_fails(lab):
+    first = lab.start_and_interrupt(calls_max=CONCURRENCY)
+    second = lab.start()
+    lab.open_gate()
+    assert len(second.result(WAIT_S)) == ITEMS
+    assert first.state == "failed"
+    assert lab.calls == ITEMS
+
+
+@pytest.mark.slow
+def test_script_interrupted_while_queued_submits_no_job(lab):
+    lab.run_and_kill_script()
+    second = lab.run_script()
+    first_id = read_awaited_id(second)
+    second.send_signal(signal.SIGINT)
+    assert "KeyboardInterrupt" in second.communicate(timeout=WAIT_S)[1]
+    running = [job.id for job in lab.server.jobs() if job.phase in ("waiting", "map")]
+    assert [job_id[: len(first_id)] for job_id in running] == [first_id]
+
+
+@pytest.mark.slow
+def test_queued_run_can_be_cancelled_or_resumed_after_an_interrupt(lab):
+    lab.start_and_interrupt()
+    cancelled, interrupted = lab.start(), lab.start()
+    cancelled.cancel()
+    with pytest.raises(JobCancelledError):
+        cancelled.result(WAIT_S)
+    interrupt_wait(interrupted)
+    third = lab.start()
+    lab.open_gate()
+    assert third.result(WAIT_S) == interrupted.result(WAIT_S)
+    assert lab.calls == ITEMS
+
+
+@pytest.mark.slow
+def test_queued_run_outlives_its_closed_server(lab, capsys):
+    lab.start_and_interrupt()
+    with lab.cluster.server() as other:
+        job_id = lab.start(server=other).id
+    assert "starts now" in capsys.readouterr().err
+    lab.open_gate()
+    assert len(lab.server.attach(job_id).result(WAIT_S)) == ITEMS
+
+
+@pytest.mark.slow
+def test_queued_run_is_dropped_if_its_timeout_closes_the_server(lab):
+    lab.start_and_interrupt()
+    with pytest.raises(JobTimeoutError), lab.cluster.server() as other:
+        (second := lab.start(server=other)).result(timeout_s=0.1)
+    assert second.id not in [job.id for job in lab.server.jobs()]
+
+
+@pytest.mark.slow
+def test_rerun_keeps_waiting_when_the_master_dies(tmp_path):
+    with ChaosCluster(3, slots=2) as cluster, ExitStack() as cleanup:
+        lab = Lab(cluster, tmp_path, cleanup)
+        first = lab.start_and_interrupt()
+        second = lab.start()
+        cluster.kill(cluster.master_of(first.id))
+        eventually(lambda: first._monitor.status().epoch > 1)
+        assert second.state == "waiting"
+        lab.open_gate()
+        assert second.result(WAIT_S) == first.result(WAIT_S)
+        assert lab.calls <= ITEMS + CONCURRENCY
