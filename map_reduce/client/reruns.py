@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, Protocol, TypeVar
 
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.formatting import short_id
@@ -47,13 +47,7 @@ from map_reduce.transport import Posted
 from map_reduce.transport.threads import map_at_once
 from map_reduce.util.user_warnings import context_for_warnings
 
-if TYPE_CHECKING:
-    from map_reduce.client.submission import SubmittedJob
-
 log = logging.getLogger(__name__)
-
-Submit = Callable[[bool], "SubmittedJob"]
-"""Submits the job. The argument is whether another job can have added to the cache meanwhile."""
 
 POLL_S = 0.5
 
@@ -66,6 +60,19 @@ CLAIMS_MAX = 32
 
 NO_TICKET = 0
 """The ticket in the claim of a job that has been submitted."""
+
+
+class AcceptedJob(Protocol):
+    """A job that the cluster has accepted."""
+
+    @property
+    def job_id(self) -> str: ...
+
+    @property
+    def master(self) -> Member | None: ...
+
+
+J = TypeVar("J", bound=AcceptedJob)
 
 
 def choose_predecessors(
@@ -112,8 +119,12 @@ class CachedRun(JobPoller):
     def is_queued(self) -> bool:
         return self._state == "queued"
 
-    def start(self, submit: Submit) -> SubmittedJob | None:
-        """Submit the job, or queue it and return None."""
+    def start(self, submit: Callable[[bool], J]) -> J | None:
+        """Submit the job, or queue it and return None.
+
+        Args:
+            submit: its argument is whether another job can have added to the cache meanwhile.
+        """
         has_waited = False
         # An unreachable cluster is reported by the submission.
         with suppress(ClusterError):
@@ -199,7 +210,7 @@ class CachedRun(JobPoller):
             self._has_left_queue.wait()
             super().release()
 
-    def _queue(self, predecessors: Mapping[str, bool], submit: Submit) -> None:
+    def _queue(self, predecessors: Mapping[str, bool], submit: Callable[[bool], J]) -> None:
         self._state = "queued"
         self._session.cached_runs[self._job_id] = self
         self._renew_claim()
@@ -208,7 +219,7 @@ class CachedRun(JobPoller):
         run = context_for_warnings().run
         threading.Thread(target=run, args=arguments, name="map-reduce-rerun", daemon=True).start()
 
-    def _wait_and_submit(self, submit: Submit) -> None:
+    def _wait_and_submit(self, submit: Callable[[bool], J]) -> None:
         try:
             while self.is_queued:
                 is_due = self._is_closing.wait(POLL_S) or (self._is_attended and self._poll())
@@ -236,10 +247,11 @@ class CachedRun(JobPoller):
         self._error = None
         return self._is_attended and not self._awaited
 
-    def _submit(self, submit: Submit, has_waited: bool) -> SubmittedJob:
+    def _submit(self, submit: Callable[[bool], J], has_waited: bool) -> J:
         submitted = submit(has_waited)
         # The job gets a new id if the nodes for its record have died.
-        if submitted.job_id != self._job_id and self._session.cached_runs.pop(self._job_id, None):
+        if submitted.job_id != self._job_id:
+            self._session.cached_runs.pop(self._job_id, None)
             self._session.cached_runs[submitted.job_id] = self
             self._claimed = None
         self.point_to(submitted.job_id, submitted.master)

@@ -100,7 +100,7 @@ if TYPE_CHECKING:
     from map_reduce.client.cache.evictions import EvictionWatch
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.needed_modules import NeededModule
-    from map_reduce.client.reruns import CachedRun, Submit
+    from map_reduce.client.reruns import CachedRun
     from map_reduce.execution.pipeline.plan import PipelinePlan
 
 log = logging.getLogger(__name__)
@@ -424,7 +424,9 @@ class _Submission:
             for split in sample
         )
 
-    def submit_or_queue(self, code: str, split_input: SplitInput, submit: Submit) -> SubmittedJob:
+    def submit_or_queue(
+        self, code: str, split_input: SplitInput, submit: Callable[[bool], SubmittedJob]
+    ) -> SubmittedJob:
         """Call ``submit`` now, or after an equal job has ended (``reruns.py``).
 
         Args:

@@ -31,9 +31,9 @@ def other(value: Any) -> Any:
 
 
 LEFT_OUT = {
-    status_json: {"watched", "log"},
+    status_json: {"watched", "log", "claims"},
     status_text: {"block_bytes", "predecessor", "successors", "python"}
-    | {"gpus", "nodes_known", "log"},
+    | {"gpus", "nodes_known", "log", "claims"},
 }
 
 
