@@ -26,6 +26,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NoReturn
 
 from map_reduce.system import machine
 from map_reduce.system.files import (
@@ -111,6 +112,10 @@ class ScratchFolder:
         self.path.mkdir(mode=0o700)
         self._uid = self.path.stat().st_uid  # a network file system can map it to another user
         self._acquire_locks()
+
+    def __reduce__(self) -> NoReturn:
+        # This also keeps a closed server in a module's global from being copied to the workers.
+        raise TypeError("cannot pickle the temporary folder of a node")
 
     def _acquire_locks(self) -> None:
         self._locks.enter_context(lock_folder(self.path))
