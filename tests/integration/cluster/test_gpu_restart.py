@@ -11,7 +11,7 @@ from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 GPU = Options(gpus_per_worker=1)
 ITEMS = list(range(8))
