@@ -202,7 +202,8 @@ class ForkServerLoop:
         """Before a fork, import the parts of this library that workers can share."""
         known = len(sys.modules)
         self._forks += 1
-        if self._forks == SMALL_SCRIPT_FORKS + 1:
+        # These imports are quick compared with those of packages, so deferring them saves little.
+        if self._forks == (1 if self._has_packages else SMALL_SCRIPT_FORKS + 1):
             import_optional_parts()
         if self._forks > SMALL_SCRIPT_FORKS and with_pipelines:
             import_pipeline_parts()

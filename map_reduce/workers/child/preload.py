@@ -48,19 +48,26 @@ def end_threads() -> None:
 
 
 def import_optional_parts() -> None:
-    """Import the parts of this library that only some jobs use. A fork server's first workers
-    import those that they need by themselves; all later workers share them."""
+    """Import the parts of this library that only some jobs use. Workers that were forked earlier
+    import the parts that they need by themselves; all later workers share them."""
     import map_reduce.execution.loops.batch
     import map_reduce.execution.map.collectors.part
     import map_reduce.execution.map.column_groups
+    import map_reduce.execution.map.good_records
+    import map_reduce.execution.map.rereading
+    import map_reduce.execution.map.skipping
     import map_reduce.execution.map.sort_sample
     import map_reduce.execution.map.wrappers
     import map_reduce.execution.text_batches
+    import map_reduce.pickling.log_settings
+    import map_reduce.pickling.option_values
     import map_reduce.pickling.pickler
     import map_reduce.pickling.restoring
     import map_reduce.pickling.results
+    import map_reduce.pickling.script_files
     import map_reduce.readers.columns.text
-    import map_reduce.readers.frames  # noqa: F401
+    import map_reduce.readers.frames
+    import map_reduce.workers.pool_calls  # noqa: F401
     from map_reduce.pickling.cloudpickle_internals import load_cloudpickle
 
     load_cloudpickle()
