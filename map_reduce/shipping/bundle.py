@@ -63,6 +63,7 @@ from map_reduce.util.user_warnings import warn
 if TYPE_CHECKING:
     from map_reduce.pickling import state
     from map_reduce.shipping import module_state
+    from map_reduce.shipping.large_values import SeparateBuffers
 
 
 _MAIN_ATTRIBUTES = ("__name__", "__doc__", "__package__", "__file__")
@@ -118,6 +119,7 @@ def pickle_with_bundle(
     chained: bool = False,
     used: UsedModules | None = None,
     has_seed: bool = False,
+    separate: SeparateBuffers | None = None,
 ) -> bytes:
     """Return a pickle of ``value`` that first loads what it needs; ``pickle.loads`` opens it.
 
@@ -126,13 +128,15 @@ def pickle_with_bundle(
         chained: whether to send the classes that earlier jobs have sent, as they are now.
         used: the modules that ``value`` uses are added to it.
         has_seed: whether the job has one, so that workers need not watch its random generators.
+        separate: receives the buffers. The returned pickle then needs them to be loaded.
 
     Raises:
         FunctionError: it would take more than ``bytes_max``.
         Exception: as :func:`map_reduce.pickling.dumps`.
     """
     monkeypatches.warn_of_mocked_open()
-    builder = BundleBuilder(bytes_max, chained=chained)
+    create_builder = functools.partial(BundleBuilder, bytes_max, chained=chained, separate=separate)
+    builder = create_builder()
     shared: frozenset[str] | None
     try:
         pickled = _build_pickle(value, builder, private, has_seed)
@@ -143,7 +147,11 @@ def pickle_with_bundle(
         shared = None
     if shared != frozenset():
         pickled = b""  # it can be large
-        builder = BundleBuilder(bytes_max, shared, chained)
+        builder = create_builder(shared)
+        pickled = _build_pickle(value, builder, private, has_seed)
+    if builder.has_aliased_globals():
+        builder = create_builder(shared)
+        builder.separates_globals = False
         pickled = _build_pickle(value, builder, private, has_seed)
     if used is not None:
         builder.add_modules_to(used)
@@ -215,12 +223,20 @@ class BundleBuilder:
             these modules do; None for all. From others, functions get copies of what they use, such
             as a data frame, which saves the import. An engine of SQLAlchemy, for example, cannot be
             copied.
-        chained: as in :func:`pickle_with_bundle`.
+        chained, separate: as in :func:`pickle_with_bundle`.
     """
 
     def __init__(
-        self, bytes_max: int, shared: frozenset[str] | None = frozenset(), chained: bool = False
+        self,
+        bytes_max: int,
+        shared: frozenset[str] | None = frozenset(),
+        chained: bool = False,
+        separate: SeparateBuffers | None = None,
     ) -> None:
+        self._separate = separate
+        self.separates_globals = separate is not None
+        self._sent_globals: dict[int, Any] = {}  # the result of separate_global, by id
+        self._large_globals: list[tuple[Any, bytes]] = []  # with their pickles
         self._chained = chained
         self.shared = shared
         self.shared_after_all: frozenset[str] = frozenset()
@@ -287,12 +303,52 @@ class BundleBuilder:
         sent = [*self._nested_buffers, *self._buffers]
         if sent and len(pickled) + sum(buffer.nbytes for buffer in sent) > self._bytes_max:
             raise _too_large(self._bytes_max)
-        return buffers.pack(pickled, sent, first=len(self._nested_buffers))
+        if self._separate is None:
+            return buffers.pack(pickled, sent, first=len(self._nested_buffers))
+        self._separate.buffers = sent
+        self._separate.first = len(self._nested_buffers)
+        self._separate.pickles = [data for _, data in self._large_globals]
+        return pickled
+
+    def separate_global(self, value: Any, main: Mapping[str, Any]) -> Any:
+        """Return the object to pickle for a global of the script: a reference to a buffer if the
+        value is large plain data, and otherwise the value itself."""
+        from map_reduce.shipping.large_values import pickle_large_global  # late: only for pools
+
+        if id(value) not in self._sent_globals:
+            self._sent_globals[id(value)] = value
+            with _FunctionsFile(self._taken_bytes, self._bytes_max) as file:
+                data = pickle_large_global(value, file)
+            if data is not None:
+                self._large_globals.append((value, data))
+                names = [name for name, other in [*main.items()] if other is value]
+                [number] = self.add_buffers([memoryview(data)])
+                self._sent_globals[id(value)] = DeferredCall(buffers.load_global, (names, number))
+        return self._sent_globals[id(value)]
+
+    def has_aliased_globals(self) -> bool:
+        """Whether a separated global shares an object with the functions, with the state of a
+        module, or with another separated global. Call :meth:`build` first."""
+        if not self._large_globals:
+            return False
+        from map_reduce.shipping.large_values import iter_objects
+
+        pickled = set(self._memo.copy())
+        snapshot = self._snapshot
+        previous = None
+        for value, _ in sorted(self._large_globals, key=lambda pair: len(pair[1])):
+            # The largest global comes last, so the ids of its objects are never stored.
+            pickled.update(map(id, iter_objects(previous)))
+            for part in iter_objects(value):
+                if id(part) in pickled or (snapshot and snapshot.reference_to(part) is not None):
+                    return True
+            previous = value
+        return False
 
     def pickle_functions(self, value: Any) -> bytes:
         """Pickle the functions of the job, and note what they need."""
         with _FunctionsFile(0, self._bytes_max) as file:
-            pickler = self.pickler(file)
+            pickler = _TrackingPickler(file, self, "", separates_globals=self.separates_globals)
             pickler.dump(value)
             self._memo, self._taken_bytes = pickler.memo, file.tell()
             self._buffers = pickler.buffers
@@ -304,7 +360,7 @@ class BundleBuilder:
         These objects are put into the memo of pickle beforehand, at both ends.
         """
         with _FunctionsFile(0, self._bytes_max) as file:
-            pickler = self.pickler(file)
+            pickler = _TrackingPickler(file, self, "", separates_globals=self.separates_globals)
             pickler.memo = {id(item): (at, item) for at, (item, _) in enumerate(self.sharing)}
             pickler.dump(value)
             pickled, self._buffers = file.getvalue(), pickler.buffers
@@ -762,9 +818,15 @@ class _TrackingPickler(ArrayPickler):
     """A pickler that reports the objects that are sent by name to a :class:`BundleBuilder`."""
 
     def __init__(
-        self, file: Any, builder: BundleBuilder, defining: str, in_band: bool = False
+        self,
+        file: Any,
+        builder: BundleBuilder,
+        defining: str,
+        in_band: bool = False,
+        separates_globals: bool = False,
     ) -> None:
         super().__init__(file, in_band)
+        self._separates_globals = separates_globals
         self._builder = builder
         self._defining = defining
         self._process_reducers = process_object_reducers()
@@ -866,4 +928,6 @@ class _TrackingPickler(ArrayPickler):
                 module, its_name = location
                 self._builder.add_global(module, its_name)
                 values[name] = DeferredCall(rebuild.get_global, (module.__name__, its_name))
+            elif self._separates_globals and owner is sys.modules["__main__"]:
+                values[name] = self._builder.separate_global(value, get_sent_globals(namespace))
         return values

@@ -7,7 +7,7 @@ import functools
 import sys
 import types
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError, MapReduceWarning
@@ -17,6 +17,9 @@ from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.shipping.bundle import list_own_modules, pickle_with_bundle
 from map_reduce.shipping.items import pickle_by_value
 from map_reduce.shipping.modules import UsedModules
+
+if TYPE_CHECKING:
+    from map_reduce.shipping.large_values import SeparateBuffers
 from map_reduce.util.bytecode import is_same_function
 
 FUNCTIONS_BYTES_MAX = 4 << 30
@@ -30,6 +33,7 @@ def pickle_functions(
     chained: bool = False,
     used: UsedModules | None = None,
     converters: Mapping[int, Any] | None = None,
+    separate: SeparateBuffers | None = None,
 ) -> bytes:
     """Return the job's pickled :class:`JobFunctions`, with all that they need of the user's
     modules.
@@ -40,6 +44,7 @@ def pickle_functions(
         chained: the input is in the cluster already, as the results of a job or as a dataset.
         used: the modules that the job uses are added to it.
         converters: the functions in ``types=`` of its inputs.
+        separate: receives the buffers, which are then not part of the result.
 
     Raises:
         FunctionError: a function does not pickle; the message names the object and the path to it.
@@ -54,6 +59,7 @@ def pickle_functions(
             chained=chained,
             used=used,
             has_seed=job.options.seed is not None,
+            separate=separate,
         ),
     )
 

@@ -27,10 +27,14 @@ BUNDLES_MAX = 32
 
 _LENGTH_BYTES = 4
 
+BufferFiles = tuple[()] | tuple[str, dict[int, str]]
+"""The names of the shared files with a bundle's buffers, if it has any: the file in which the small
+buffers are packed, and the file of each large buffer by its number."""
 
-def append_note(bundle: bytes, later: list[str], secrets: Secrets) -> bytes:
+
+def append_note(bundle: bytes, later: list[str], secrets: Secrets, files: BufferFiles) -> bytes:
     """Add what a worker must know before it loads a bundle. Unpickling never gets that far."""
-    note = pickle.dumps((later, secrets))
+    note = pickle.dumps((later, secrets, *files))
     return b"".join((bundle, note, len(note).to_bytes(_LENGTH_BYTES, "little")))
 
 
@@ -57,18 +61,16 @@ class _AddedBundle:
     """The loaded bundle of the shared file with this name. Raises FunctionError."""
 
     def __init__(self, name: str) -> None:
-        path = running_task().shared_files[name]
-        data = buffers.map_file(path)
+        data = buffers.map_file(running_task().shared_files[name])
         start = -_LENGTH_BYTES - int.from_bytes(data[-_LENGTH_BYTES:], "little")
-        self._names, secrets = pickle.loads(data[start:])
+        self._names, secrets, *files = pickle.loads(data[start:])
         self._later: dict[str, object] = {}
         receive_secrets(secrets)
         PROCESS.adds_bundles = True
-        packed = buffers.map_packed(path)
-        pickled, own_buffers = (data, []) if packed is None else buffers.unpack(packed)
+        own_buffers = _map_buffers(*files) if files else []
         with self.using_later_globals(), PROCESS.mark_loading():
             self.run_call: Callable[..., CallOutcome] = load_functions(
-                pickled, PROCESS.memory_mb_max, own_buffers
+                data, PROCESS.memory_mb_max, own_buffers
             ).map
         self._names = [*self._later]
 
@@ -85,6 +87,14 @@ class _AddedBundle:
         former = {name: main.pop(name) for name in self._names if name in main}
         main.update(values)
         return former
+
+
+def _map_buffers(small: str, large: dict[int, str]) -> list[memoryview]:
+    """Map the files anew for each bundle, so that no bundle sees the writes of another."""
+    paths = running_task().shared_files
+    packed = buffers.map_packed(paths[small])
+    assert packed is not None
+    return buffers.unpack(packed, {number: paths[name] for number, name in large.items()})[1]
 
 
 _load_bundle = functools.lru_cache(BUNDLES_MAX)(_AddedBundle)

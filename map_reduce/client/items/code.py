@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from map_reduce.client.items.needs import CodeBytes
 from map_reduce.client.task_terms import describe_imports, find_held_secrets
@@ -14,15 +15,23 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import gather_functions, pickle_functions
 from map_reduce.shipping.modules import UsedModules
 
+if TYPE_CHECKING:
+    from map_reduce.shipping.large_values import SeparateBuffers
+
 
 def pickle_code(
-    session: Session, job: Job, function: object, item_packages: Iterable[str] = ()
+    session: Session,
+    job: Job,
+    function: object,
+    item_packages: Iterable[str] = (),
+    separate: SeparateBuffers | None = None,
 ) -> tuple[CodeBytes, set[Member]]:
     """Return the job's functions as workers get them, and the nodes to avoid for their packages.
 
     Args:
         function: the one that every item needs.
         item_packages: those that workers need for the items themselves.
+        separate: receives the buffers, which are then not part of the code.
 
     Raises:
         FunctionError: the functions cannot be pickled.
@@ -36,7 +45,7 @@ def pickle_code(
         return code, set()
     used = UsedModules()
     avoided = set[Member]()
-    data = pickle_functions(job, private=session.is_private, used=used)
+    data = pickle_functions(job, private=session.is_private, used=used, separate=separate)
     if used.installed and not session.is_embedded:
         from map_reduce.client import needed_modules, package_check
 
@@ -50,6 +59,9 @@ def pickle_code(
         # Nodes with other versions of packages are avoided only if some node remains.
         if not (avoided | others).issuperset(session.last_members):
             avoided |= others
-    secrets = find_held_secrets(data, session.is_private)
+    pickles = [data] if separate is None else [data, *separate.pickles]
+    secrets = {
+        secret: None for part in pickles for secret in find_held_secrets(part, session.is_private)
+    }
     imports = describe_imports(session, data, used, job, item_packages)
-    return CodeBytes(data, imports, secrets), avoided
+    return CodeBytes(data, imports, tuple(secrets)), avoided

@@ -37,6 +37,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.large_values import SeparateBuffers
 from map_reduce.system import signals
 
 P = ParamSpec("P")
@@ -290,10 +291,11 @@ def pickle_definitions(
     pool: PoolArguments,
     definitions: Definitions,
     function: object,
+    separate: SeparateBuffers | None = None,
 ) -> CodeBytes:
     """``function`` is checked for packages; the others are arguments, which may never be called."""
     try:
-        code, avoided = pickle_code(session, create_job(definitions), function)
+        code, avoided = pickle_code(session, create_job(definitions), function, separate=separate)
     except FunctionError:
         for value in filter(callable, definitions.values()):
             check_picklable(partial(value), getattr(value, "__name__", "the function"))

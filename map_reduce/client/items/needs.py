@@ -40,10 +40,12 @@ class CodeBytes(SharedBytes):
 
     Attributes:
         lent: keeps the functions alive, if ``data`` is only a token for them.
+        buffer_files: the buffers that a pool sends separately from ``data``.
         classes: keeps the classes alive that results can name (``pickling/call_results.py``).
     """
 
     lent: object = None
+    buffer_files: tuple[SharedBytes, ...] = ()
 
     def __init__(self, data: bytes, imports: bytes, secrets: tuple[tuple[str, bytes], ...]) -> None:
         super().__init__(data)
@@ -53,10 +55,15 @@ class CodeBytes(SharedBytes):
 
 
 class ItemNeeds(NamedTuple):
-    """The functions that map a batch, and the bytes that they read."""
+    """The functions that map a batch, and the bytes that they read.
+
+    Attributes:
+        bundle_files: the number of leading ``shared`` files that hold a pool's code bundle.
+    """
 
     code: CodeBytes
     shared: tuple[SharedBytes, ...] = ()
+    bundle_files: int = 0
 
     def refer(self, job_id: str) -> tuple[Functions, tuple[SideInput, ...]]:
         """Return them as an attempt names them."""

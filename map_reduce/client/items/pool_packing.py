@@ -7,6 +7,10 @@ worker adds it to those that it has (``workers/pool_calls.py``).
 A function that the script had when the pool was made gets the globals of that moment, as after a
 fork. The standard pool cannot call lambdas or later functions. These get the script's present
 globals, because a lambda in a loop must see the loop's variable.
+
+Each bundle is pickled with the current contents of its globals, because it can be the first that a
+worker loads. Its buffers (``shipping/large_values.py``) are further shared files. These are
+identified by their bytes, so a large global is sent again only if it has changed.
 """
 
 from __future__ import annotations
@@ -20,16 +24,28 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.items.executor import create_loop_job, pickle_definitions
-from map_reduce.client.items.needs import ItemNeeds, SharedBytes
-from map_reduce.client.items.packing import CallBundle, CallPacker, CallPickler, Definitions
+from map_reduce.client.items.needs import CodeBytes, ItemNeeds, SharedBytes
+from map_reduce.client.items.packing import (
+    SHARED_BYTES_MIN,
+    CallBundle,
+    CallPacker,
+    CallPickler,
+    Definitions,
+)
 from map_reduce.client.items.pool_arguments import PoolArguments
 from map_reduce.execution.loops.submitted_calls import run_call
 from map_reduce.job import Job, Options
+from map_reduce.pickling import buffers
 from map_reduce.pickling.introspection import replacing_namespaces
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.bundle import list_own_modules
+from map_reduce.shipping.large_values import SeparateBuffers
 from map_reduce.shipping.used_names import MISSING
-from map_reduce.workers.pool_calls import PoolCalls, append_note
+from map_reduce.workers.pool_calls import BufferFiles, PoolCalls, append_note
+
+LARGE_FILES_MAX = 4
+"""Maximum number of a bundle's buffers that get their own file. Each file takes a descriptor in the
+worker, which keeps many bundles."""
 
 
 class PoolPacker(CallPacker):
@@ -37,7 +53,8 @@ class PoolPacker(CallPacker):
 
     def __init__(self, session: Session, options: Options, pool: PoolArguments) -> None:
         wrap = partial(_create_added_job, options)
-        super().__init__(partial(pickle_definitions, session, wrap, PoolArguments()))
+        self._pickle_bundle = partial(pickle_definitions, session, wrap, PoolArguments())
+        super().__init__(self._pickle_bundle)
         self._call_pickler = _PoolPickler
         assert pool.preparation is not None
         modules = list_own_modules()
@@ -57,7 +74,8 @@ class PoolPacker(CallPacker):
         own = super()._find_needs(definitions, function, shared)
         if is_first and own.code.imports:  # so that a node imports them once for all its workers
             self._code.imports = own.code.imports
-        return ItemNeeds(self._code, (own.code, *own.shared))
+        files = dict.fromkeys((own.code, *own.code.buffer_files))
+        return ItemNeeds(self._code, tuple(files | shared), len(files))
 
     def _create_bundle(self, needed: Definitions, function: object) -> CallBundle:
         present = _WatchedNamespace(self._main)
@@ -72,15 +90,31 @@ class PoolPacker(CallPacker):
             or later.get(getattr(value, "__qualname__", "")) is value
             for token, value in needed.items()
         )
+        separate = SeparateBuffers()
         with replacing_namespaces(
             self._earlier | {id(self._main): present if is_later else earlier}
         ):
-            bundle = super()._create_bundle(needed, function)
+            code = self._pickle_bundle(needed, function, separate)
+        files = self._share_buffers(code, separate)
+        code.data = append_note(code.data, [*later] if is_later else [], code.secrets, files)
+        bundle = CallBundle(needed, code)
         bundle.globals = [(self._main, name, present.get(name)) for name in present.wanted]
-        bundle.code.data = append_note(
-            bundle.code.data, [*later] if is_later else [], bundle.code.secrets
-        )
         return bundle
+
+    def _share_buffers(self, code: CodeBytes, separate: SeparateBuffers) -> BufferFiles:
+        """Store the buffers in ``code.buffer_files``, and reuse the files of earlier bundles."""
+        if not separate.buffers:
+            return ()
+        remaining = [*separate.buffers]
+        numbers = sorted(range(len(remaining)), key=lambda number: -remaining[number].nbytes)
+        large = {}
+        for number in numbers[:LARGE_FILES_MAX]:
+            if remaining[number].nbytes >= SHARED_BYTES_MIN:
+                large[number] = self._share(remaining[number])
+                remaining[number] = memoryview(b"")
+        small = self._share(buffers.pack(b"", remaining, separate.first))
+        code.buffer_files = small, *large.values()
+        return small.name, {number: file.name for number, file in large.items()}
 
 
 class _PoolPickler(CallPickler):

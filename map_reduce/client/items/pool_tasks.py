@@ -192,7 +192,9 @@ class PoolTasks:
             recipient.refusal = error
             recipient.take(number, [error])
             return 0
-        return count_call_bytes(call) + sum(len(part.data) for part in needs.shared[1:])
+        return count_call_bytes(call) + sum(
+            len(part.data) for part in needs.shared[needs.bundle_files :]
+        )
 
     def _pickle(self, pack: Callable[..., T], *arguments: Any) -> T:
         """Return ``pack(*arguments)``, and warn if it has copied an array from shared memory."""
