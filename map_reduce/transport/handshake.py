@@ -9,20 +9,20 @@ With certificates, the proof is the TLS handshake that comes before:
 
     caller                              control daemon             bulk daemon
       ◀═ TLS 1.3, both certificates ═════▶
-      ── "map-reduce/8 control" ─────────▶
-      ◀─ "map-reduce/8 bulk 4711 7f3a…" ──
+      ── "map-reduce/9 control" ─────────▶
+      ◀─ "map-reduce/9 bulk 4711 7f3a…" ──
       ◀═ TLS 1.3, both certificates ════════════════════════════════▶
-      ── "map-reduce/8 7f3a…" ──────────────────────────────────────▶
-      ◀─ "map-reduce/8" ─────────────────────────────────────────────
+      ── "map-reduce/9 7f3a…" ──────────────────────────────────────▶
+      ◀─ "map-reduce/9" ─────────────────────────────────────────────
 
 A token needs a challenge in both directions. Each end draws a nonce, and proves that it has the
 token by an HMAC-SHA256 over the greeting, both nonces, the daemon's address and port as
 each end sees them, and the name of the speaker:
 
-      ── "map-reduce/8 control NONCE" ───▶
-      ◀─ "map-reduce/8 NONCE PROOF" ──────   and from now on the caller trusts the daemon
+      ── "map-reduce/9 control NONCE" ───▶
+      ◀─ "map-reduce/9 NONCE PROOF" ──────   and from now on the caller trusts the daemon
       ── PROOF ──────────────────────────▶   and the daemon the caller
-      ◀─ "map-reduce/8 bulk 4711 7f3a…" ──
+      ◀─ "map-reduce/9 bulk 4711 7f3a…" ──
 
 The nonces prevent a proof from being used twice, and the speaker's name prevents it from being
 sent back. The address protects against a process that took over a node's old port: it cannot

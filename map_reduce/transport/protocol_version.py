@@ -9,7 +9,7 @@ import re
 
 from map_reduce._version import VERSION
 
-PROTOCOL_NUMBER = 8
+PROTOCOL_NUMBER = 9
 """It changes with the format. Nodes and clients work together only if it is equal."""
 
 PROTOCOL = f"map-reduce/{PROTOCOL_NUMBER}"
