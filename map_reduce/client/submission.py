@@ -358,7 +358,7 @@ class _Submission:
             self._lent = session.inline.lend(gather_functions(job, converters), job.options.caching)
             self.pickled = self._lent.token
         self._secrets = find_held_secrets(self.pickled, session.is_private)
-        self._imports = b""
+        self._imports = self._modules = b""
         self._user = session.certificate_name or user_name()
         self._work_key = ""
         self._certificate = self._create_certificate(session.last_members or session.members())
@@ -382,7 +382,9 @@ class _Submission:
 
     def check_packages(self, work: Job | PipelinePlan) -> frozenset[Member]:
         """Note the job's packages, compare them with the nodes', and return the nodes to avoid."""
-        self._imports = describe_imports(self._session, self.pickled, self._used, work)
+        self._imports, self._modules = describe_imports(
+            self._session, self.pickled, self._used, work
+        )
         if self._session.is_embedded:
             return self._avoided
         from map_reduce.client.needed_modules import list_for_work
@@ -633,8 +635,8 @@ class _Submission:
         pickled = self.pickled
         digest = self._certificate.about
         if len(pickled) <= SPEC_INLINE_BYTES_MAX:
-            return Functions(pickled, None, digest, self._imports, self._secrets)
+            return Functions(pickled, None, digest, self._imports, self._secrets, self._modules)
         self._has_stored = True
         ref = BlockRef(names.functions(self.job_id), len(pickled), digest)
         self.pending.store_functions(ref, pickled)
-        return Functions(b"", ref, digest, self._imports, self._secrets)
+        return Functions(b"", ref, digest, self._imports, self._secrets, self._modules)

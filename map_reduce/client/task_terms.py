@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,8 @@ from map_reduce.pickling.buffers import without_buffers
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.installed_imports import (
     digest_of_imports,
-    list_packages_of_job,
+    find_packages_of_job,
+    list_modules_for_workers,
     select_preloadable,
 )
 from map_reduce.shipping.modules import UsedModules
@@ -40,19 +42,21 @@ def describe_imports(
     used: UsedModules,
     work: Job | PipelinePlan,
     item_packages: Iterable[str] = (),
-) -> bytes:
-    """Return ``Functions.imports`` for the pickled functions of this work."""
+) -> tuple[bytes, bytes]:
+    """Return ``Functions.imports`` and ``Functions.modules`` for this work's functions."""
     if not session.is_private or session.inline is not None:
-        return b"" if session.is_embedded else digest_of_imports()
-    packages = {*list_packages_of_job(without_buffers(pickled), used.installed, used.own)}
-    packages.update(select_preloadable(item_packages))
+        return (b"" if session.is_embedded else digest_of_imports()), b""
+    named = find_packages_of_job(without_buffers(pickled), used.installed, used.own)
+    named.update(item_packages)
+    packages = set(select_preloadable(named))
     if session.reads_tables:
         packages.add("pyarrow")
     if not isinstance(work, Job) or work.save_as:
         from map_reduce.client.needed_modules import list_table_packages  # late: for a quick start
 
         packages |= list_table_packages(work)
-    return " ".join(sorted(packages)).encode()
+    modules = " ".join(list_modules_for_workers(named | packages)).encode()
+    return " ".join(sorted(packages)).encode(), modules and zlib.compress(modules, 1)
 
 
 def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:

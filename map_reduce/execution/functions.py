@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from map_reduce import reducers
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
+from map_reduce.execution import script_imports
 from map_reduce.execution.error_text import memory_advice
 from map_reduce.execution.failures import release_frames
 from map_reduce.execution.map.counting import CountingMap
@@ -109,7 +110,8 @@ def load_functions(
             or they do not fit in memory.
     """
     try:
-        loaded = load(pickled, "the functions of the job", buffers=own_buffers)
+        with script_imports.loading_functions():
+            loaded = load(pickled, "the functions of the job", buffers=own_buffers)
     except FunctionError as error:
         if find_endless_import(str(error)):  # the search below would start the job once more
             raise
@@ -176,6 +178,7 @@ def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedF
         OSError: the file cannot be read.
     """
     receive_secrets(order.functions.secrets)
+    script_imports.add_pending(order.functions.modules)
     if known_secrets():  # a failure needs this module, and can leave no file or memory to import it
         import_module("map_reduce.util.secret_values")
     if pickled is None:

@@ -47,6 +47,9 @@ class Functions(msgspec.Struct, frozen=True, array_like=True):
     secrets: tuple[tuple[str, bytes], ...] = ()
     """The script's secret variables whose values are in the pickle. Nodes and workers need them to
     keep them out of the cache and the history."""
+    modules: bytes = b""
+    """The compressed names of the installed modules that each worker imports before its first
+    call (``execution/script_imports.py``). Only for a node in the script's process."""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True):

@@ -103,6 +103,7 @@ def _prepare_process(bundle: CodeBundle) -> None:
     PROCESS.variables = {} if bundle.is_private else bundle.variables
     if (stamp := bundle.settings.get("folder")) is not None:  # earlier releases send none
         _enter_folder(stamp)
+    PROCESS.warning_filters = bundle.settings.get("warnings", ())
     PROCESS.generator_notes = bundle.settings.get("generators", ())
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)

@@ -384,7 +384,8 @@ def _get_warnings() -> tuple[tuple[Any, ...], ...]:
     )
 
 
-def _set_warnings(filters: tuple[tuple[Any, ...], ...]) -> None:
+def set_warnings(filters: tuple[tuple[Any, ...], ...]) -> None:
+    """Replace the warning filters, omitting those whose category has not been imported."""
     warnings.resetwarnings()
     for action, message, where, name, module, line in reversed(filters):
         if where != "builtins" and where not in sys.modules:
@@ -413,6 +414,6 @@ _SETTINGS: Mapping[str, Setting] = {
     "numpy": ("numpy", _get_numpy, None, _set_numpy),
     "pandas": ("pandas", _get_pandas, {}, _set_pandas),
     "matplotlib": ("matplotlib", _get_matplotlib, {}, _set_matplotlib),
-    "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, _set_warnings),
+    "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, set_warnings),
 }
 """Each setting's module, and how to read it, its usual value, and how to set it."""

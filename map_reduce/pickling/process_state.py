@@ -55,6 +55,8 @@ class ProcessState:
         """The address of the node that has started this process, if one has."""
         self.tell_node: Callable[[Any], None] = lambda message: None
         """Sends a frame to the node, if this is a worker."""
+        self.restart_timeout: Callable[[float], None] = lambda delay_s: None
+        """Restarts the timeout of a worker's attempt, this many seconds from now."""
         self.send_log_record: Callable[[bytes, str], None] | None = None
         """Sends a packed log record and its line to the node, if this is a worker."""
         self.mark_loading: Callable[[], contextlib.AbstractContextManager[None]]
@@ -68,6 +70,10 @@ class ProcessState:
         """Describes a worker's limits for files, by the ``errno`` that each of them causes."""
         self.holds_values = False
         """Whether a ``per_worker`` function was called here."""
+        self.defers_imports = False
+        """Whether an initializer can run before the script's imports (``script_imports.py``)."""
+        self.warning_filters: tuple[tuple[Any, ...], ...] = ()
+        """The script's warning filters, unless they are the default ones."""
         self.adds_bundles = False
         """Whether a code bundle adds to the earlier ones, as in the workers of a ``Pool``."""
         self.earlier_modules: Sequence[str] = ()

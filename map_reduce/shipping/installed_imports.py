@@ -1,10 +1,12 @@
-"""Determines which installed packages a job uses, and which of them can be preloaded."""
+"""Determines which installed packages a job uses, which of them can be preloaded, and which of
+their modules each worker imports."""
 
 from __future__ import annotations
 
 import os
 import sys
 import types
+from collections import Counter
 from collections.abc import Callable, Iterable
 
 from map_reduce.messages.identifiers import digest_of
@@ -31,6 +33,12 @@ PRELOADABLE_MODULES = frozenset(
 known to be fork-safe. Submodules are listed by name, because others import unrelated packages, as
 ``torch.utils.tensorboard`` does. ``tests/workers/test_preloadable_modules.py`` tests each entry."""
 
+LARGE_PACKAGE_MODULES = 20
+"""A package is large if the script has imported at least this many of its modules."""
+
+_THREADED_PACKAGES = frozenset({"polars", "duckdb"})
+"""Their import starts threads, so a function must be able to configure them before it."""
+
 _ALWAYS_IMPORTED = sys.stdlib_module_names | DEPENDENCIES | {THIS_LIBRARY, "cffi", "_cffi_backend"}
 
 _IN_EVERY_JOB = sys.stdlib_module_names | MAIN_NAMES | {THIS_LIBRARY, "cloudpickle", "msgspec", ""}
@@ -54,8 +62,8 @@ def digest_of_imports() -> bytes:
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
 
 
-def list_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -> list[str]:
-    """Return the preloadable packages that pickled functions and their modules name.
+def find_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -> set[str]:
+    """Return the packages that pickled functions and their modules name.
 
     Args:
         installed, own: as in ``UsedModules``. The first also has the packages that only other
@@ -64,18 +72,48 @@ def list_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -
     roots = {root for root in installed if root.encode() in functions}
     for name in own & sys.modules.keys():
         roots |= _find_named_packages(sys.modules[name])
-    return select_preloadable(roots)
+    return roots
+
+
+def list_modules_for_workers(job_packages: set[str]) -> list[str]:
+    """Return the script's modules that a job can depend on without importing them: those of its
+    large installed packages, and of the script's plugins for these packages."""
+    roots = {name.partition(".")[0] for name in job_packages} - _ALWAYS_IMPORTED - MAIN_NAMES
+    if not roots:
+        return []
+    loaded = {name: name.partition(".")[0] for name in [*sys.modules]}
+    sizes = Counter(loaded.values())
+    large = {
+        root
+        for root in (roots | _find_packages_of_script()) - _ALWAYS_IMPORTED - _THREADED_PACKAGES
+        if sizes[root] >= LARGE_PACKAGE_MODULES and not is_user_module(sys.modules.get(root))
+    }
+    needed = large & roots
+    # A plugin imports the package that it extends, or ``codecs``. NumPy does not count, because
+    # most packages import it. Nor does a package that is larger than those of the job together.
+    hosts = (needed - {"numpy"}) | {"codecs"}
+    size_max = sum(sizes[root] for root in needed)
+    candidates = {root for root in large - needed - PRELOADABLE_MODULES if sizes[root] <= size_max}
+    for name, root in loaded.items():
+        if root in candidates and hosts & _find_named_packages(sys.modules.get(name)):
+            candidates.remove(root)
+            needed.add(root)
+    return [name for name, root in loaded.items() if root in needed]
 
 
 def list_packages_of_script() -> list[str]:
     """Return the preloadable packages whose modules, functions or classes the script names."""
+    return select_preloadable(_find_packages_of_script())
+
+
+def _find_packages_of_script() -> set[str]:
     main = sys.modules.get("__main__")
     if main is None or _is_installed_program(main):
-        return []  # a tool has started it, such as pytest
-    return select_preloadable(_find_named_packages(main))
+        return set()  # a tool has started it, such as pytest
+    return _find_named_packages(main)
 
 
-def _find_named_packages(module: types.ModuleType) -> set[str]:
+def _find_named_packages(module: types.ModuleType | None) -> set[str]:
     modules = set()
     for value in [*getattr(module, "__dict__", {}).values()]:
         if type(value) is types.ModuleType:

@@ -166,6 +166,12 @@ class LookUp(_Frame, frozen=True):
     request: bytes
 
 
+class RestartTimeout(_Frame, frozen=True):
+    """The timeout of the running attempt starts again after a delay, which is for imports."""
+
+    delay_s: float
+
+
 class SetUpBegan(_Frame, frozen=True):
     """A ``per_worker`` function was called. Until it ends, its time limit holds."""
 
@@ -227,7 +233,7 @@ class Ended(_Frame, frozen=True):
 ToWorker = Run | Recall | Preempt | SlotsIdle | SetAllowance | FeedItems | LookupReply | CleanUp
 _AboutValues = SetUpBegan | SetUpEnded | SetUpFailed | CleanUpFailed
 _AboutAttempt = Report | GaveBack | Progressed | EntryMade | Answered | LookUp | Recalled | Ended
-FromWorker = _AboutValues | _AboutAttempt | Ready | Imported
+FromWorker = _AboutValues | _AboutAttempt | Ready | Imported | RestartTimeout
 _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 

@@ -14,6 +14,7 @@ import pickle
 from collections.abc import Callable, Iterator
 
 from map_reduce.errors import FunctionError
+from map_reduce.execution import script_imports
 from map_reduce.execution.failures import classify_library_error
 from map_reduce.execution.functions import load_functions
 from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall, with_node_name
@@ -32,9 +33,11 @@ BufferFiles = tuple[()] | tuple[str, dict[int, str]]
 buffers are packed, and the file of each large buffer by its number."""
 
 
-def append_note(bundle: bytes, later: list[str], secrets: Secrets, files: BufferFiles) -> bytes:
+def append_note(
+    bundle: bytes, later: list[str], secrets: Secrets, modules: bytes, files: BufferFiles
+) -> bytes:
     """Add what a worker must know before it loads a bundle. Unpickling never gets that far."""
-    note = pickle.dumps((later, secrets, *files))
+    note = pickle.dumps((later, secrets, modules, *files))
     return b"".join((bundle, note, len(note).to_bytes(_LENGTH_BYTES, "little")))
 
 
@@ -63,9 +66,10 @@ class _AddedBundle:
     def __init__(self, name: str) -> None:
         data = buffers.map_file(running_task().shared_files[name])
         start = -_LENGTH_BYTES - int.from_bytes(data[-_LENGTH_BYTES:], "little")
-        self._names, secrets, *files = pickle.loads(data[start:])
+        self._names, secrets, modules, *files = pickle.loads(data[start:])
         self._later: dict[str, object] = {}
         receive_secrets(secrets)
+        script_imports.add_pending(modules)
         PROCESS.adds_bundles = True
         own_buffers = _map_buffers(*files) if files else []
         with self.using_later_globals(), PROCESS.mark_loading():

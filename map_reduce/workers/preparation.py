@@ -8,7 +8,9 @@ import traceback
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from map_reduce.execution import script_imports
 from map_reduce.execution.error_text import explain_limit
+from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import THREAD_VARIABLES
 from map_reduce.util.user_warnings import warn
 from map_reduce.workers.child.leftovers import Leftovers
@@ -39,6 +41,11 @@ class PreparedCalls:
         self._error: Exception | None = None
         self._calls = 0
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Defer the script's imports in this worker, so that the initializer can patch first."""
+        vars(self).update(state)
+        PROCESS.defers_imports = True
+
     def __call__(self, call: Any) -> Any:
         if not self._calls:
             if self._preparation.threads is not None:
@@ -46,6 +53,7 @@ class PreparedCalls:
             if self._preparation.initializer is not None:
                 # Its time counts for no call, and the node keeps a process that it has set up.
                 self._error = PerWorker(self._initialize, TIMEOUT_S_MAX)()
+        script_imports.import_deferred()
         self._calls += 1
         if self._calls == self._preparation.calls_max:
             Leftovers.demanded = "it has made as many calls as max_tasks_per_child allows"

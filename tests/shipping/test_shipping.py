@@ -30,7 +30,7 @@ from map_reduce.pickling import arrival
 from map_reduce.pickling.pickler import ValuePickler, dump_bytes
 from map_reduce.shipping import functions as shipping
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.installed_imports import digest_of_imports, list_packages_of_job
+from map_reduce.shipping.installed_imports import digest_of_imports, find_packages_of_job
 from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.util.user_warnings import logged_warnings
 
@@ -284,15 +284,14 @@ def test_imports_are_the_same_with_the_same_packages_modules_and_variables(monke
     assert digest_of_imports() == before
 
 
-def test_preloadable_packages_of_the_functions_are_named(monkeypatch):
+def test_packages_of_the_functions_are_named(monkeypatch):
     helper = type(sys)("helper")
     helper.np = pytest.importorskip("numpy")
     monkeypatch.setitem(sys.modules, "helper", helper)
-    assert list_packages_of_job(b"numpy.array", {"numpy"}, set()) == ["numpy"]
-    assert list_packages_of_job(b"helper", {"numpy"}, {"helper"}) == ["numpy"]
-    assert list_packages_of_job(b"pytest.fail", {"pytest"}, set()) == []
-    assert list_packages_of_job(b"json", {"numpy"}, set()) == []
-    assert list_packages_of_job(b"PATH=/envs/numpy/bin", set(), set()) == []
+    assert find_packages_of_job(b"numpy.array", {"numpy"}, set()) == {"numpy"}
+    assert find_packages_of_job(b"helper", {"numpy"}, {"helper"}) == {"numpy"}
+    assert find_packages_of_job(b"json", {"numpy"}, set()) == set()
+    assert find_packages_of_job(b"PATH=/envs/numpy/bin", set(), set()) == set()
 
 
 class Connection(threading.local):

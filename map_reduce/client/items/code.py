@@ -63,5 +63,5 @@ def pickle_code(
     secrets = {
         secret: None for part in pickles for secret in find_held_secrets(part, session.is_private)
     }
-    imports = describe_imports(session, data, used, job, item_packages)
-    return CodeBytes(data, imports, tuple(secrets)), avoided
+    imports, modules = describe_imports(session, data, used, job, item_packages)
+    return CodeBytes(data, imports, tuple(secrets), modules), avoided

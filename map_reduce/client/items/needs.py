@@ -47,10 +47,17 @@ class CodeBytes(SharedBytes):
     lent: object = None
     buffer_files: tuple[SharedBytes, ...] = ()
 
-    def __init__(self, data: bytes, imports: bytes, secrets: tuple[tuple[str, bytes], ...]) -> None:
+    def __init__(
+        self,
+        data: bytes,
+        imports: bytes,
+        secrets: tuple[tuple[str, bytes], ...],
+        modules: bytes = b"",
+    ) -> None:
         super().__init__(data)
         self.imports = imports
         self.secrets = secrets
+        self.modules = modules
         self.classes = find_lasting_classes()
 
 
@@ -69,6 +76,6 @@ class ItemNeeds(NamedTuple):
         """Return them as an attempt names them."""
         code = self.code
         functions = Functions(
-            b"", code.refer(job_id), code.name.encode(), code.imports, code.secrets
+            b"", code.refer(job_id), code.name.encode(), code.imports, code.secrets, code.modules
         )
         return functions, tuple(SideInput(0, block.refer(job_id)) for block in self.shared)

@@ -96,7 +96,9 @@ class PoolPacker(CallPacker):
         ):
             code = self._pickle_bundle(needed, function, separate)
         files = self._share_buffers(code, separate)
-        code.data = append_note(code.data, [*later] if is_later else [], code.secrets, files)
+        code.data = append_note(
+            code.data, [*later] if is_later else [], code.secrets, code.modules, files
+        )
         bundle = CallBundle(needed, code)
         bundle.globals = [(self._main, name, present.get(name)) for name in present.wanted]
         return bundle

@@ -96,6 +96,7 @@ from map_reduce.workers.frames import (
     Recall,
     Recalled,
     Report,
+    RestartTimeout,
     Run,
     SetAllowance,
     SlotsIdle,
@@ -197,6 +198,7 @@ class WorkerProcess:
     def serve(self) -> NoReturn:
         """Run attempts. Does not return."""
         PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
+        PROCESS.restart_timeout = lambda delay_s: self._connection.send(RestartTimeout(delay_s))
         PROCESS.send_log_record = self._output.write_record
         PROCESS.mark_loading = self._output.mark_loading
         PROCESS.find_item_number = lambda: self._tracker.find_item_number()

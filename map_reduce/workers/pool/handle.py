@@ -22,6 +22,7 @@ from map_reduce.workers.frames import (
     Ready,
     Recall,
     Recalled,
+    RestartTimeout,
     SetUpBegan,
     SetUpEnded,
     ToWorker,
@@ -191,6 +192,8 @@ class WorkerHandle:
             elif isinstance(message, Imported):
                 if self.job is not None:
                     self._spawner.learn(self.job, message)
+            elif isinstance(message, RestartTimeout):
+                self.set_up_ended_s = processes.awake_s() + message.delay_s
             elif isinstance(message, SetUpBegan):
                 self.holds_values = True
                 deadline_s = processes.awake_s() + message.timeout_s + SET_UP_GRACE_S

@@ -608,10 +608,10 @@ def _first_deadline_s(task: Assignment, began_s: float) -> float:
 
 
 def _deadline_s(worker: WorkerHandle, task: Assignment, record_deadline_s: float) -> float:
-    """When the attempt is out of time. After a set-up, the record's time begins anew."""
+    """When the attempt is out of time. After a set-up or imports, the timeout starts again."""
     if worker.set_ups:
         return min(deadline_s for deadline_s, _ in worker.set_ups.values())
-    return max(record_deadline_s, worker.set_up_ended_s + task.order.rules.timeout_s)
+    return max(record_deadline_s, _first_deadline_s(task, worker.set_up_ended_s))
 
 
 def _with_last_lines(failed: Failed, task: Assignment) -> Failed:
