@@ -34,7 +34,7 @@ with tempfile.TemporaryDirectory() as site:
         Path(site),
         "pictures",
         40,
-        __init__="import time\ntime.sleep(4)\nFORMATS = []",
+        __init__="import os, time\ntime.sleep(3 * os.path.exists('slow'))\nFORMATS = []",
         experimental="import pictures\npictures.FORMATS.append('experimental')",
     )
     install(Path(site), "plugin", 20, __init__="import pictures\npictures.FORMATS.append('plugin')")
@@ -42,10 +42,11 @@ with tempfile.TemporaryDirectory() as site:
     experimental = importlib.import_module("pictures.experimental")
     plugin = importlib.import_module("plugin")
 
-    limit = Options(timeout_s=3)
+    Path("slow").touch()
     with ServerInterface("embedded", slots=1, quiet=True) as server:
-        print("loop", *server.map(list_formats, [0], options=limit))
-        print("calls", *server.map(list_formats, [0], concurrency=2, options=limit))
-        print("pipeline", *server.read([0], options=limit).map(list_formats))
+        print("loop", *server.map(list_formats, [0], options=Options(timeout_s=2)))
+        Path("slow").unlink()
+        print("calls", *server.map(list_formats, [0], concurrency=2))
+        print("pipeline", *server.read([0]).map(list_formats))
     with Pool(1) as pool:
         print("pool", *pool.map(list_formats, [0]))
