@@ -34,7 +34,7 @@ known to be fork-safe. Submodules are listed by name, because others import unre
 ``torch.utils.tensorboard`` does. ``tests/workers/test_preloadable_modules.py`` tests each entry."""
 
 LARGE_PACKAGE_MODULES = 20
-"""A package is large if the script has imported at least this many of its modules."""
+"""A package is large if it is preloadable, or if the script has imported at least this many of its modules."""
 
 _THREADED_PACKAGES = frozenset({"polars", "duckdb"})
 """Their import starts threads, so a function must be able to configure them before it."""
@@ -86,7 +86,8 @@ def list_modules_for_workers(job_packages: set[str]) -> list[str]:
     large = {
         root
         for root in (roots | _find_packages_of_script()) - _ALWAYS_IMPORTED - _THREADED_PACKAGES
-        if sizes[root] >= LARGE_PACKAGE_MODULES and not is_user_module(sys.modules.get(root))
+        if (sizes[root] >= LARGE_PACKAGE_MODULES or root in PRELOADABLE_MODULES)
+        and not is_user_module(sys.modules.get(root))
     }
     needed = large & roots
     # A plugin imports the package that it extends, or ``codecs``. NumPy does not count, because

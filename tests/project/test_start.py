@@ -37,7 +37,7 @@ OF_NO_USE = {
 }
 
 SCRIPT_MODULES_MAX = 304
-WORKER_MODULES_MAX = 174
+WORKER_MODULES_MAX = 175
 """Modules of this library. Each takes about 0.7 ms. Before you raise a limit, look with
 ``python -X importtime`` for a part that only some jobs use, and import it where they do."""
 
