@@ -3,6 +3,7 @@ their modules each worker imports."""
 
 from __future__ import annotations
 
+import linecache
 import os
 import sys
 import types
@@ -34,7 +35,7 @@ known to be fork-safe. Submodules are listed by name, because others import unre
 ``torch.utils.tensorboard`` does. ``tests/workers/test_preloadable_modules.py`` tests each entry."""
 
 LARGE_PACKAGE_MODULES = 20
-"""A package is large if it is preloadable, or if the script has imported at least this many of its modules."""
+"""A package is large if it is preloadable, or if this many of its modules are loaded."""
 
 _THREADED_PACKAGES = frozenset({"polars", "duckdb"})
 """Their import starts threads, so a function must be able to configure them before it."""
@@ -90,16 +91,23 @@ def list_modules_for_workers(job_packages: set[str]) -> list[str]:
         and not is_user_module(sys.modules.get(root))
     }
     needed = large & roots
-    # A plugin imports the package that it extends, or ``codecs``. NumPy does not count, because
-    # most packages import it. Nor does a package that is larger than those of the job together.
-    hosts = (needed - {"numpy"}) | {"codecs"}
+    # Most packages import NumPy without extending it.
+    hosts = needed - {"numpy"}
+    # A package that is larger than all of the job's together is too slow to import on suspicion.
     size_max = sum(sizes[root] for root in needed)
     candidates = {root for root in large - needed - PRELOADABLE_MODULES if sizes[root] <= size_max}
     for name, root in loaded.items():
-        if root in candidates and hosts & _find_named_packages(sys.modules.get(name)):
+        if root in candidates and _can_extend(sys.modules.get(name), hosts):
             candidates.remove(root)
             needed.add(root)
     return [name for name, root in loaded.items() if root in needed]
+
+
+def _can_extend(module: types.ModuleType | None, hosts: set[str]) -> bool:
+    """Whether a module imports one of these packages, or registers a codec."""
+    named = _find_named_packages(module)
+    lines = linecache.getlines(getattr(module, "__file__", None) or "") if "codecs" in named else []
+    return bool(hosts & named) or any("codecs.register(" in line for line in lines)
 
 
 def list_packages_of_script() -> list[str]:

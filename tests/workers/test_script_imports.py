@@ -64,8 +64,8 @@ def test_only_the_jobs_packages_and_their_plugins_are_selected(
 ) -> None:
     install("host", parts=30, extra="")
     install("plugin", "import host")
-    install("encoding", "import codecs")
-    install("unrelated")
+    install("encoding", "import codecs\ncodecs.register({}.get)")
+    install("unrelated", "import codecs")
     install("framework", "import host", parts=40)
     main = types.ModuleType("__main__")
     for name in ("host.extra", "plugin", "encoding", "unrelated", "framework"):
