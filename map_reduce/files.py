@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
@@ -111,7 +111,7 @@ class Files(Generic[_Key, _Record]):
             if not isinstance(path, str | os.PathLike):
                 raise InputTypeError(
                     f"a path must be a str or a Path, not {type(path).__name__}; for a list of "
-                    "paths, pass Files(*paths)"
+                    f"paths, pass {type(self).__name__}(*paths)"
                 )
         object.__setattr__(self, "paths", _RedactedPaths(os.fspath(path) for path in paths))
         object.__setattr__(self, "encoding", encoding)
@@ -275,7 +275,7 @@ class Csv(Files[int, _Record]):
             members=members,
             storage_options=storage_options,
         )
-        names = () if isinstance(header, bool | str) else tuple(header)
+        names = _as_names(header)
         if not isinstance(header, bool) and not (
             names and all(type(name) is str for name in names)
         ):
@@ -392,8 +392,13 @@ def _check_missing(missing: Any, *, has_types: bool) -> tuple[str, ...]:
     return tuple(sorted({text.strip() for text in missing}))
 
 
+def _as_names(value: object) -> tuple[str, ...]:
+    """Return a collection of column names as a tuple, or () for any other value."""
+    return tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else ()
+
+
 def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
-    names = () if columns is None or isinstance(columns, str) else tuple(columns)
+    names = _as_names(columns)
     if columns is not None and not (names and all(type(name) is str for name in names)):
         raise ConfigError(f"columns must be a list such as ['city', 'amount'], got {columns!r}")
     return names
@@ -519,7 +524,7 @@ class Excel(Files[int, dict[str, Any]]):
             sheet is None or (type(sheet) is int and sheet >= 0) or (type(sheet) is str and sheet)
         ):
             raise ConfigError(f"sheet must be a name or a position counted from 0, got {sheet!r}")
-        names = () if header is None or isinstance(header, bool | str) else tuple(header)
+        names = _as_names(header)
         if header is not None and not (
             names and all(type(name) is str for name in names) and len({*names}) == len(names)
         ):

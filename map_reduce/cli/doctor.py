@@ -102,11 +102,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     try:
         config = NodeConfig.from_environment()
     except ConfigError as error:
-        yield CheckResult(
-            str(error),
-            EXIT_USAGE,
-            "correct the variable; docs/operating/settings.md lists all settings",
-        )
+        yield CheckResult(str(error), EXIT_USAGE, "correct the variable, or unset it")
         return
     yield from _check_spelling(os.environ)
     memory_mb = memory_bytes() >> 20

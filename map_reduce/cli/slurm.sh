@@ -10,7 +10,7 @@
 # and with its status.
 #
 # The cache is kept in MR_CACHE_FOLDER, or else in ~/.cache/map-reduce. So if Slurm ends a run that has
-# Options(cache=True), the same sbatch goes on with it, on any number of hosts (docs/guides/slurm.md).
+# Options(cache=True), the same sbatch goes on with it, on any number of hosts.
 #
 # map-reduce and cryptography must be in the same folder on all hosts, as in an environment below your
 # home folder. Activate it before you submit the job. Settings that you export (MR_...) win over those here.

@@ -1,19 +1,18 @@
 """Code that was written for Spark, pandas or a pool gets a message that says what to write."""
 
-import functools
 import operator
-import random
 import warnings
 
 import pytest
 
-from map_reduce import Csv, Options, ServerInterface, reducers
+from map_reduce import Csv, Excel, Files, Options, ServerInterface, reducers
 from map_reduce.cli.output import check_bad_records_file
-from map_reduce.client.pipeline.foreign_names import ADVICE, SERVER_ADVICE
+from map_reduce.client.pipeline.foreign_names import SERVER_ADVICE
 from map_reduce.errors import (
     ConfigError,
     FunctionError,
     InputError,
+    InputTypeError,
     MapReduceWarning,
     OutputError,
     ReduceError,
@@ -69,45 +68,6 @@ def test_other_functions_of_two_values_fail_without_that_hint(read):
         with pytest.raises(ZeroDivisionError) as caught:
             run()
         assert "functools" not in str(caught.value)
-
-
-@pytest.mark.parametrize(
-    ("name", "result"),
-    [
-        ("keys", [2, 2]),
-        ("values", [3, 4]),
-        ("zipWithIndex", [((2, 3), 0), ((2, 4), 1)]),
-        ("aggregateByKey", [(2, 120)]),
-    ],
-)
-def test_the_advice_gives_the_answer_of_spark(read, name, result):
-    advice = ADVICE[name].rpartition(" or ")[2]
-    code = advice if "pipeline" in advice else f"pipeline.{advice}"
-    names = {"functools": functools, "function": operator.mul, "initial": 10}
-    assert list(eval(code, {**names, "pipeline": read(PAIRS)})) == result
-
-
-@pytest.mark.parametrize(
-    ("name", "result"),
-    [
-        ("subtract", [(2, 3), (2, 3)]),
-        ("intersection", [(2, 4)]),
-        ("cartesian", [(pair, (2, 4)) for pair in sorted(2 * PAIRS)]),
-        ("cogroup", [((2, [3, 4, 3, 4]), (2, [4]))]),
-        ("flatMapValues", [(2, "3"), (2, "3"), (2, "4"), (2, "4")]),
-        ("takeSample", sorted(2 * PAIRS)),
-    ],
-)
-def test_the_advice_works_for_repeated_items(read, name, result):
-    names = {"random": random, "reducers": reducers, "function": str, "other": read(PAIRS[1:])}
-    assert sorted(eval(f"items.{ADVICE[name]}", {**names, "items": read(2 * PAIRS)})) == result
-
-
-@pytest.mark.parametrize(("name", "result"), [("sum", 4), ("mean", 2), ("max", 3)])
-def test_the_advice_for_a_total_gives_a_number(read, name, result):
-    inputs = [{"amount": 1}, {"amount": 3}], [1, 3]
-    for advice, items in zip(ADVICE[name].split(" or "), inputs, strict=True):
-        assert eval(f"items.{advice}", {"reducers": reducers, "items": read(items)}) == result
 
 
 @pytest.mark.parametrize("name", ["map_async", "apply_async", "join"])
@@ -187,8 +147,8 @@ def test_the_title_of_a_pipeline_names_its_input_once(server, letters):
 @pytest.mark.parametrize(
     ("name", "text"),
     [
-        ("shuffle", "prepare-a-corpus.md shows how to shuffle"),
-        ("train_test_split", "prepare-a-corpus.md shows how to split"),
+        ("shuffle", r"write map\(lambda item: \(random"),
+        ("train_test_split", "write assign.*split the items into train and test"),
         ("add_column", "write assign"),
     ],
 )
@@ -215,3 +175,72 @@ def test_the_class_of_a_model_gets_a_hint_unless_it_works_as_a_function(read):
         read(PAIRS).map_batches(Model)
     for function in (Reversed, list, Model()):
         assert sorted(read(PAIRS).map_batches(function)) == PAIRS
+
+
+@pytest.fixture
+def sales(tmp_path):
+    path = tmp_path / "sales.csv"
+    path.write_text("city,amount\nRome,5\nOslo,7\n")
+    return path
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda lines, folder: lines.save(folder, "parquet"),
+        lambda lines, folder: lines.save(folder),
+        lambda lines, _: lines.to_pandas(),
+        lambda lines, _: lines.persist().limit(2).to_arrow(),
+    ],
+)
+def test_table_of_the_lines_of_a_bare_csv_path_warns_once(read, sales, tmp_path, action):
+    pytest.importorskip("pandas")
+    pytest.importorskip("pyarrow")
+    with pytest.warns(MapReduceWarning, match=r"as lines.* write read\(Csv\(") as caught:
+        action(read(sales), tmp_path / "out")
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_warning_for_a_bare_jsonl_path_names_json_lines(read, tmp_path):
+    path = tmp_path / "rows.jsonl"
+    path.write_text('{"a": 1}\n')
+    with pytest.warns(MapReduceWarning, match=r"write read\(JsonLines\("):
+        read(path).save(tmp_path / "out")
+
+
+@pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+def test_saving_rows_or_intended_lines_does_not_warn(read, sales, letters, tmp_path):
+    pipelines = [Csv(sales), Files(sales), letters, read(sales).map(len), read(sales).sort("city")]
+    for number, data in enumerate(pipelines):
+        read(data).save(tmp_path / str(number))
+    read(sales).save(tmp_path / "lines", "lines.gz")
+
+
+@pytest.mark.parametrize("second", ["amount", "asc"])
+def test_sort_with_a_string_as_reverse_warns_and_keeps_its_order(read, second):
+    with pytest.warns(MapReduceWarning, match=rf"sort\(\['city', '{second}'\]\).*reverse=False"):
+        rows = read([{"city": "Oslo"}, {"city": "Rome"}]).sort("city", second)
+    assert rows.collect() == [{"city": "Rome"}, {"city": "Oslo"}]
+
+
+@pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+@pytest.mark.parametrize("reverse", [True, 1, [True], "desc", "DESC"])
+def test_sort_with_a_descending_direction_does_not_warn(read, reverse):
+    assert read([(1,), (2,)]).sort(0, reverse).collect() == [(2,), (1,)]
+
+
+def test_assigning_a_string_shows_how_to_assign_a_constant(read):
+    with pytest.raises(KeyError, match="constant, write lambda row: 'web'"):
+        read([{"id": 1}]).assign(source="web").collect()
+
+
+@pytest.mark.parametrize("kind", [Csv, Excel, Files])
+def test_hint_for_a_list_of_paths_names_the_called_class(kind):
+    with pytest.raises(InputTypeError, match=rf"pass {kind.__name__}\(\*paths\)"):
+        kind(["a", "b"])
+
+
+@pytest.mark.parametrize(("kind", "header"), [(Csv, None), (Csv, 0), (Excel, 0)])
+def test_header_as_in_pandas_is_rejected_with_the_valid_forms(kind, header):
+    with pytest.raises(ConfigError, match=f"header must be .*a list of .*got {header}"):
+        kind("a", header=header)

@@ -89,7 +89,7 @@ def test_wrong_arguments(read):
     for arguments, message in [
         ({}, "needs a key for both sides"),
         ({"on": "a", "left_on": "a"}, "needs a key for both sides"),
-        ({"on": "a", "how": "iner"}, "did you mean 'inner'"),
+        ({"on": "a", "how": "left_anti"}, "one of inner, .*anti, got 'left_anti'$"),
         ({"left_on": "a", "right_on": ["a", "b"]}, "different numbers of columns"),
     ]:
         with pytest.raises(ConfigError, match=message):

@@ -332,6 +332,15 @@ def test_no_file_has_the_marks_of_a_merge_conflict():
     assert [path for path in TEXTS if marks.search(path.read_bytes())] == []
 
 
+def test_no_message_refers_to_a_file_of_the_repository():
+    """An installed package has none of these folders, so a message must say what to do."""
+    for path in PACKAGE.rglob("*.py"):
+        docstrings = {node.value for node in nodes_of(path) if isinstance(node, ast.Expr)}
+        for node in nodes_of(path):
+            if isinstance(node, ast.Constant) and node not in docstrings:
+                assert not re.search(r"\b(docs|examples|scripts|deploy)/", str(node.value)), path
+
+
 def test_nothing_is_left_to_be_done():
     marks = "|".join(["TO" + "DO", "FIX" + "ME", "X" * 3])
     found = []

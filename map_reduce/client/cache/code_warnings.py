@@ -57,8 +57,8 @@ def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCod
     if unknown := describe_unknown(parts):
         warn(
             f"{unknown}. So no later run can take this work from the cache, and its calls are made "
-            "again. Create such an object (a client, say) in a function with @per_worker "
-            "(docs/guides/run-a-model.md), or give the step a version="
+            "again. Create such an object (a client, say) in a function with @per_worker and call "
+            "that function inside your own, or give the step a version="
         )
     for step, own in changes.items():
         version = f"the version of {step}" if step else "Cache(version=…)"

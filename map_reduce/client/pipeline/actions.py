@@ -26,7 +26,11 @@ from map_reduce.client.pipeline.arguments import (
 )
 from map_reduce.client.pipeline.compiling import compile_plan, has_limit_or_persist
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.named_columns import as_rows, with_table_inputs
+from map_reduce.client.pipeline.named_columns import (
+    as_rows,
+    warn_if_table_is_read_as_lines,
+    with_table_inputs,
+)
 from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, Planned
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.tracebacks import with_short_tracebacks
@@ -89,7 +93,9 @@ class Actions(Generic[T_co]):
         def __getattr__(self, name: str) -> Any:
             from map_reduce.client.pipeline.foreign_names import advise_on_method
 
-            advice = advise_on_method(name)
+            # A lookup of an unset _step also ends up here, and must not recurse.
+            is_grouped = name != "_step" and isinstance(self._step, steps.GroupStep)
+            advice = advise_on_method(name, is_grouped=is_grouped)
             raise AttributeError(f"'Pipeline' object has no attribute {name!r}{advice}")
 
     def collect(self) -> list[T_co]:
@@ -464,6 +470,8 @@ class Actions(Generic[T_co]):
         if partition_by:
             output = plan.WritePartitions(format, partition_by, schema=typed, limits=limits)
         with one_run():
+            if not format.startswith(("lines", "text")):
+                warn_if_table_is_read_as_lines(self._step)
             planned = self._plan(name_call("save", format), output)
             planned = planned._replace(shared_stages=shared_stages, is_awaited=is_awaited)
             handle = self._start(planned, name, staging)
@@ -567,6 +575,7 @@ class Actions(Generic[T_co]):
         has_frames = isinstance(self._step.item_operation, plan.MapFrames)
         operations = [plan.KeepFrames()] if has_frames else []
         with one_run():
+            warn_if_table_is_read_as_lines(self._step)
             planned = self._plan(action, plan.StoreItems(), *operations)
             planned = planned._replace(is_for_table=not has_frames, is_for_script=True)
             handle = self._with_schema(self._start(planned))

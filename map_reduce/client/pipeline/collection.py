@@ -38,9 +38,10 @@ from map_reduce.client.pipeline.foreign_operators import WithOperatorHints
 from map_reduce.client.pipeline.frames import on_frames
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, as_rows, with_table_inputs
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.errors import ConfigError, FunctionError, did_you_mean, shown, with_article
+from map_reduce.errors import ConfigError, FunctionError, shown, with_article
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Options, check_combiner
+from map_reduce.util.user_warnings import warn
 
 T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
@@ -694,6 +695,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                 each key column, or for each element of the tuples that a key function returns.
         """
         by = check_key("sort", key)
+        _warn_if_not_a_direction(key, reverse)
         if isinstance(reverse, list | tuple):
             from map_reduce.client.pipeline import row_steps
 
@@ -804,8 +806,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         """
         kinds = get_args(plan.JoinKind)
         if how not in kinds:
-            hint = did_you_mean(str(how), kinds)
-            raise ConfigError(f"how must be one of {', '.join(kinds)}, got {shown(how)}{hint}")
+            raise ConfigError(f"how must be one of {', '.join(kinds)}, got {shown(how)}")
         keys = _join_keys(on, left_on, right_on)
         name = name_call("join", keys[0])
         if not isinstance(merge, bool):
@@ -855,6 +856,16 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             name, find_user_line(), tuple(inputs), *fields, variables=note_variables(fields)
         )
         return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
+
+
+def _warn_if_not_a_direction(key: object, reverse: object) -> None:
+    """Warn about a string as ``reverse``, unless it asks for the descending order that it gives."""
+    if isinstance(reverse, str) and reverse.lower() not in ("", "desc", "descending"):
+        warn(
+            f"sort takes {reverse!r} as reverse=True, so the order is descending. To sort by "
+            f"several columns, pass a list, as in sort([{shown(key)}, {reverse!r}]). For the "
+            "direction, pass reverse=False or reverse=True"
+        )
 
 
 def _join_keys(on: Any, left_on: Any, right_on: Any) -> tuple[plan.ItemKey, plan.ItemKey]:

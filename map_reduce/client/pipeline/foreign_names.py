@@ -11,16 +11,23 @@ _AGGREGATES = {
     "min": "min",
     "max": "max",
     "median": "median",
-    "std stdev": "stdev",
+    "std": "stdev",
     "nunique": "count_distinct",
     "quantile approxQuantile": "quantile(0.9)",
 }
 
+_NULL_KEYS = "  # a key of None matches nothing"
+"""Unlike in pandas and in the joins of RDDs."""
+
+_SHUFFLE = "map(lambda item: (random.random(), item)).sort(0).map(lambda pair: pair[1])"
+
 _NAMES = {
     "reduceByKey": "reduce_by_key(reducers.sum) or "
     "reduce_by_key(lambda key, values: functools.reduce(function, values))",
-    "foldByKey aggregateByKey combineByKey foldby": "reduce_by_key(reducers.mean) or "
+    "foldByKey aggregateByKey combineByKey": "reduce_by_key(reducers.mean) or "
     "reduce_by_key(lambda key, values: functools.reduce(function, values, initial))",
+    "foldby": "group_by(key)"
+    ".map(lambda pair: (pair[0], functools.reduce(function, pair[1], initial)))",
     "groupby groupBy": 'group_by("city") or aggregate("city", total=("amount", reducers.sum))',
     "groupByKey": "reduce_by_key(reducers.collect)",
     "agg": 'aggregate("city", total=("amount", reducers.sum))',
@@ -29,7 +36,9 @@ _NAMES = {
     "fold treeReduce reduction": "reduce(lambda a, b: a + b, initial=0)",
     "flatMap explode": "flat_map(function)",
     "flatten": "flat_map(lambda items: items)",
-    "mapPartitions map_partitions mapInPandas mapInArrow": "map_batches(function)",
+    "mapPartitions map_partitions": "map_batches(function)",
+    "mapInPandas": 'map_batches(function, format="pandas")',
+    "mapInArrow": 'map_batches(function, format="arrow")',
     "apply": "map(function)",
     "starmap": "map(lambda item: function(*item))",
     "mapValues": "map(lambda pair: (pair[0], function(pair[1])))",
@@ -41,47 +50,58 @@ _NAMES = {
     "keyBy": "map(lambda item: (function(item), item))",
     "pluck": 'map(lambda row: row["city"])',
     "foreach": "map(function).count()",
-    "where query": 'filter(lambda row: row["amount"] > 0)',
+    "where query": 'filter(lambda row: row["amount"] is not None and row["amount"] > 0)',
     "remove": "filter(lambda item: not function(item))",
-    "dropna": "filter(lambda row: None not in row.values())",
-    "fillna": 'assign(amount=lambda row: 0 if row["amount"] is None else row["amount"])',
+    "dropna": 'filter(lambda row: None not in row.values() and "" not in row.values())',
+    "fillna": 'assign(amount=lambda row: 0 if row["amount"] in (None, "") else row["amount"])',
     "withColumn withColumns with_columns add_column": (
-        'assign(double=lambda row: 2 * row["amount"])'
+        'assign(double=lambda row: None if row["amount"] is None else 2 * row["amount"])'
     ),
-    "astype cast_column": 'assign(amount=lambda row: float(row["amount"]))',
+    "astype cast_column": (
+        'assign(amount=lambda row: None if row["amount"] in (None, "") else float(row["amount"]))'
+    ),
     "withColumnRenamed withColumnsRenamed with_column_renamed with_columns_renamed rename_column "
     "rename_columns": 'rename(city="town")',
     "remove_columns drop_columns exclude": 'drop("city", "amount")',
     "selectExpr loc select_columns": 'select("city", "amount")',
-    "pivot pivot_table crosstab unstack": 'aggregate(["city", "year"], total=("amount", '
-    'reducers.sum)).to_pandas().pivot(index="city", columns="year", values="total")',
-    "describe summary": 'aggregate(rows=reducers.count, mean=("amount", reducers.mean), '
-    'least=("amount", reducers.min), most=("amount", reducers.max))',
+    "pivot pivot_table unstack": 'aggregate(["city", "year"], mean=("amount", '
+    'reducers.mean)).to_pandas().pivot(index="city", columns="year", values="mean")',
+    "describe summary": 'aggregate(count=("amount", reducers.count), '
+    'mean=("amount", reducers.mean), min=("amount", reducers.min), max=("amount", reducers.max))',
     "union unionAll unionByName append": "concat(other)",
-    "merge": 'join(other, on="city", merge=True)',
-    "leftOuterJoin": 'join(other, on=0, how="left")',
-    "rightOuterJoin": 'join(other, on=0, how="right")',
-    "fullOuterJoin": 'join(other, on=0, how="outer")',
-    "subtractByKey": 'join(other, on=0, how="anti")',
-    "subtract": 'join(other, on=lambda item: item, how="anti")',
-    "intersection": 'join(other, on=lambda item: item, how="semi").distinct()',
+    "merge": 'join(other, on="city", merge=True)' + _NULL_KEYS,
+    "leftOuterJoin": 'join(other, on=0, how="left")' + _NULL_KEYS,
+    "rightOuterJoin": 'join(other, on=0, how="right")' + _NULL_KEYS,
+    "fullOuterJoin": 'join(other, on=0, how="outer")' + _NULL_KEYS,
+    "subtractByKey": 'join(other, on=0, how="anti")' + _NULL_KEYS,
+    "subtract": 'join(other, on=lambda item: (item,), how="anti")',
+    "intersection": 'join(other, on=lambda item: (item,), how="semi").distinct()',
     "cartesian crossJoin product": "join(other, on=lambda item: 0)",
     "cogroup groupWith": "reduce_by_key(reducers.collect)"
-    '.join(other.reduce_by_key(reducers.collect), on=0, how="outer")',
+    '.join(other.reduce_by_key(reducers.collect), on=0, how="outer")' + _NULL_KEYS,
     "dropDuplicates drop_duplicates unique": 'distinct() or distinct("city")',
-    "orderBy sortBy sort_values": 'sort("amount", reverse=True)',
+    "orderBy sortBy": 'sort("amount") or sort("amount", reverse=True)',
+    "sort_values": 'sort(lambda row: (row["amount"] is None, row["amount"])) or '
+    'sort("amount", reverse=True)',
     "sortByKey": "sort(0)",
     "nlargest topk": 'top(5, key="amount")',
-    "nsmallest takeOrdered": 'sort("amount").take(5)',
+    "nsmallest takeOrdered": 'filter(lambda row: row["amount"] is not None).sort("amount").take(5)',
     "head iloc take_batch": "take(5) or show(5) or limit(5)",
     "columns dtypes printSchema info column_names features": "schema() or show(5)",
-    "shape size num_rows count_rows": "count()",
+    "shape num_rows count_rows": "count()",
     "isEmpty empty": "take(1) == []",
     "first": "take(1)[0]",
-    "takeSample": "map(lambda item: (random.random(), item)).sort(0)"
-    ".map(lambda pair: pair[1]).take(5)",
+    "takeSample": f"{_SHUFFLE}.take(5)",
+    "shuffle random_shuffle randomize_block_order": _SHUFFLE,
+    "train_test_split randomSplit random_split split split_proportionately": "assign(is_test="
+    'lambda row: zlib.crc32(str(row["id"]).encode()) % 100 < 20)'
+    "  # to split the items into train and test, filter by this column",
+    "shard": 'save("out", rows_per_file=1000)  # saves shards of up to 1,000 rows',
+    "dedup deduplicate": 'distinct("text")  # removes exact duplicates',
+    "minhash minhash_dedup": "flat_map(function).reduce_by_key(reducers.collect)  # if function "
+    "yields (MinHash band, id) pairs, the ids of each result are near duplicates",
     "random_sample": "sample(0.1)",
-    "repartition coalesce into_partitions": "rebalance()",
+    "repartition into_partitions": "rebalance()",
     "cache checkpoint materialize": "persist()",
     "unpersist": "release()",
     "compute tolist to_list to_pylist take_all": "collect()",
@@ -105,18 +125,8 @@ _NAMES = {
 ADVICE = {name: advice for names, advice in _NAMES.items() for name in names.split()}
 """For each foreign name, the calls that do the same here."""
 
-CORPUS_GUIDE = "docs/guides/prepare-a-corpus.md"
-
-_RECIPE_NAMES = {
-    "shuffle random_shuffle randomize_block_order": "shuffle by sorting on a seeded hash",
-    "train_test_split randomSplit random_split split split_proportionately": "split the items "
-    "into train and test",
-    "shard": "save shards of one size",
-    "dedup deduplicate minhash minhash_dedup": "remove exact and near duplicates",
-}
-
-RECIPES = {name: recipe for names, recipe in _RECIPE_NAMES.items() for name in names.split()}
-"""For each foreign name that takes several steps here, what the guide shows."""
+_PER_GROUP_NAMES = ("first", "head", "nlargest", "nsmallest", "unique", "value_counts", "describe")
+"""After ``groupby`` in pandas, these apply to each group, but their hints apply to all items."""
 
 _SERVER_NAMES = {
     "starmap": "list(server.map(lambda item: function(*item), items))",
@@ -128,7 +138,7 @@ _SERVER_NAMES = {
     "parallelize from_sequence from_items from_list from_pylist": "server.read(items)",
     "load_dataset read_json": 'server.read(JsonLines("data/*.jsonl.gz"))',
     "read_parquet": 'server.read(Parquet("data"))',
-    "read_csv": 'server.read(Csv("data.csv"))',
+    "read_csv": 'server.read(Csv("data.csv", types="infer"))',
     "textFile read_text": 'server.read("data.txt")',
 }
 
@@ -136,10 +146,10 @@ SERVER_ADVICE = {name: advice for names, advice in _SERVER_NAMES.items() for nam
 """The same for the methods of a pool, an executor or a Spark context."""
 
 
-def advise_on_method(name: str) -> str:
+def advise_on_method(name: str, *, is_grouped: bool) -> str:
     """Return the end of the message for a method that pipelines lack; "" if it is unknown."""
-    if name in RECIPES:
-        return f"; {CORPUS_GUIDE} shows how to {RECIPES[name]}"
+    if is_grouped and name in _PER_GROUP_NAMES:
+        return ""
     return f"; write {ADVICE[name]}" if name in ADVICE else ""
 
 
@@ -155,7 +165,7 @@ def refuse_model_class(function: object) -> None:
         raise FunctionError(
             f"map_batches needs a function, but {name} is a class. To make one instance in each "
             f"worker, write get_model = per_worker(lambda: {name}()) and "
-            f"map_batches(lambda batch: get_model()(batch)); see {CORPUS_GUIDE}"
+            "map_batches(lambda batch: get_model()(batch))"
         )
 
 

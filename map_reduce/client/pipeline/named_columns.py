@@ -11,6 +11,8 @@ from map_reduce import maps
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
+from map_reduce.files import Files
+from map_reduce.util.user_warnings import warn
 
 OpenSource = Callable[[Any], PipelineSource]
 
@@ -20,6 +22,26 @@ a table only if its ending or its format says so, and other text stays lines."""
 
 _DEPTH_MAX = 100
 """Steps are not followed further back than this, since a loop can add thousands."""
+
+_PASS_THROUGH = steps.SampleStep | steps.ConcatStep | steps.RebalanceStep | steps.LimitStep
+"""Steps that neither inspect nor change their items."""
+
+
+def warn_if_table_is_read_as_lines(last: steps.Step) -> None:
+    """Warn if the items are the raw lines of a table that was given as a bare path."""
+    ordered = steps.in_running_order(last)
+    kinds = _PASS_THROUGH | steps.ReadStep | steps.PersistStep
+    if not all(isinstance(step, kinds) for step in ordered):
+        return
+    for source in cast("list[PipelineSource]", steps.list_sources(ordered)):
+        table = None if isinstance(source.data, Files) else source.as_table([ANY_COLUMN])
+        # The format of a pipe is unknown, because it cannot be sampled.
+        if table is not None and table._found_format:
+            warn(
+                f"{source.name} is read as lines of text, so the result has one value per line. "
+                f"For rows with columns, write read({type(table).__name__}(…)). To keep the "
+                "lines without this warning, write read(Files(…))"
+            )
 
 
 def with_table_inputs(step: steps.Step, open_source: OpenSource) -> steps.Step:
@@ -51,10 +73,7 @@ def as_rows(step: steps.Step, key: Any, open_source: OpenSource, depth: int = 0)
         if not kept.of_rows and (rows := as_rows(lines, key, open_source, depth + 1)) is not lines:
             kept.of_rows = replace(step, inputs=(rows,), persisted=type(kept)())
         return kept.of_rows or step
-    is_sample = isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.SampleItems)
-    if not (
-        is_sample or isinstance(step, steps.ConcatStep | steps.RebalanceStep | steps.LimitStep)
-    ):
+    if not isinstance(step, _PASS_THROUGH):
         return step
     inputs = {each: as_rows(each, key, open_source, depth + 1) for each in {*step.inputs}}
     is_same = all(old is new for old, new in inputs.items())

@@ -88,7 +88,8 @@ def missing_column_error(name: str | int, names: list[str], step: str) -> KeyErr
     return KeyError(
         f"no column {name!r}{did_you_mean(str(name), names)}; the columns are "
         f"{shortened(', '.join(names))}. If only some rows have it, write "
-        f"map(lambda row: {{{name!r}: None, **row}}) before {step}"
+        f"map(lambda row: {{{name!r}: None, **row}}) before {step}. To assign a constant, write "
+        f"lambda row: {name!r}"
     )
 
 

@@ -55,5 +55,5 @@ function drawJob(job) {
 
 const drawEmpty = ({ is, searched }) => is && (searched ? h("p", {}, `None of the latest ${many(searched, "job")} matches.`) : [
   h("p", {}, "No job yet. This one counts words:"),
-  h("pre", {}, "map-reduce run README.md --map words --reduce sum --top 10"),
+  h("pre", {}, "map-reduce run '*.txt' --map words --reduce sum --top 10"),
 ]);
