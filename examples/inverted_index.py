@@ -11,9 +11,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce.client.server_interface import ServerInterface
+from map_reduce import ServerInterface
 from map_reduce.errors import MapReduceError
-from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
@@ -31,15 +30,18 @@ def reduce(word: str, lines: list[int]) -> list[int]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Index the words of a text by line.")
-    parser.add_argument("--file", action=StoreOnce, default=SAMPLE, help="a text file")
+    parser.add_argument("--file", action="append", help="a text file")
     parser.add_argument("--word", action="append", help="look up this word (may be repeated)")
     parser.add_argument("--letters", type=int, default=8, help="else print words this long or more")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
+    file, *other_files = set(options.file or [SAMPLE])
+    if other_files:
+        parser.error("--file takes one value, but got several")
 
     try:
         with ServerInterface(options.address) as server:
-            server.startup(options.file, map, reduce)
+            server.startup(file, map, reduce)
             index = server.await_results()
     except MapReduceError as error:
         raise SystemExit(f"inverted_index: {error}") from None

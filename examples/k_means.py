@@ -13,9 +13,8 @@ import argparse
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from map_reduce.client.server_interface import ServerInterface
+from map_reduce import ServerInterface
 from map_reduce.errors import MapReduceError
-from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.points")
 
@@ -57,16 +56,19 @@ def first_of(line_number: int, line: str) -> Iterator[tuple[Point, int]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Find the centres of clusters of points.")
-    parser.add_argument("--file", action=StoreOnce, default=SAMPLE, help="lines of whole numbers")
+    parser.add_argument("--file", action="append", help="lines of whole numbers")
     parser.add_argument("--clusters", type=int, default=3, help="how many (default 3)")
     parser.add_argument("--rounds", type=int, default=50, help="how many at most (default 50)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
+    file, *other_files = set(options.file or [SAMPLE])
+    if other_files:
+        parser.error("--file takes one value, but got several")
 
     try:
         with (
             ServerInterface(options.address) as server,
-            server.dataset(options.file) as points,
+            server.dataset(file) as points,
         ):
             places = server.startup(points, first_of, lambda _, lines: min(lines)).result()
             centres = sorted(places, key=lambda point: places[point])[: options.clusters]

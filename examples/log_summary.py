@@ -11,9 +11,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce.client.server_interface import ServerInterface
+from map_reduce import ServerInterface
 from map_reduce.errors import MapReduceError
-from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.log")
 LINE = re.compile(
@@ -53,16 +52,17 @@ def print_table(title: str, kind: str, sums: dict[Key, Sums], top: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Summarise a log in the common log format.")
-    parser.add_argument(
-        "--file", action=StoreOnce, default=SAMPLE, help="a log file, or a pattern for several"
-    )
+    parser.add_argument("--file", action="append", help="a log file, or a pattern for several")
     parser.add_argument("--top", type=int, default=5, help="paths and clients shown (default 5)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
+    file, *other_files = set(options.file or [SAMPLE])
+    if other_files:
+        parser.error("--file takes one value, but got several")
 
     try:
         with ServerInterface(options.address) as server:
-            server.startup(options.file, map, reduce, combine=reduce)
+            server.startup(file, map, reduce, combine=reduce)
             sums = server.await_results()
     except MapReduceError as error:
         raise SystemExit(f"log_summary: {error}") from None

@@ -14,9 +14,8 @@ import argparse
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce.client.server_interface import ServerInterface
+from map_reduce import ServerInterface
 from map_reduce.errors import MapReduceError
-from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.links")
 ONE = 1_000_000_000
@@ -52,17 +51,18 @@ def gather(page: str, found: list[int | Links]) -> State:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Rank pages by who links to them.")
-    parser.add_argument(
-        "--file", action=StoreOnce, default=SAMPLE, help="lines of a page and those it links to"
-    )
+    parser.add_argument("--file", action="append", help="lines of a page and those it links to")
     parser.add_argument("--steps", type=int, default=10, help="how many (default 10)")
     parser.add_argument("--top", type=int, default=5, help="how many pages to print (default 5)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
+    file, *other_files = set(options.file or [SAMPLE])
+    if other_files:
+        parser.error("--file takes one value, but got several")
 
     try:
         with ServerInterface(options.address) as server:
-            pages = server.startup(options.file, read, begin)
+            pages = server.startup(file, read, begin)
             for _ in range(options.steps):
                 before, pages = pages, server.startup(pages, share_out, gather)
                 before.release()  # takes place when the job that reads it has ended

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from map_reduce import ServerInterface, reducers
 from map_reduce.errors import MapReduceError
-from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 
@@ -27,17 +26,18 @@ def by_folded_line(line_number: int, line: str) -> list[tuple[tuple[str, str], N
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Sort the lines of a text.")
-    parser.add_argument(
-        "--file", action=StoreOnce, default=SAMPLE, help="a text file, or a pattern for several"
-    )
+    parser.add_argument("--file", action="append", help="a text file, or a pattern for several")
     parser.add_argument("--ignore-case", action="store_true", help="a and A are one letter")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
+    file, *other_files = set(options.file or [SAMPLE])
+    if other_files:
+        parser.error("--file takes one value, but got several")
     chosen = by_folded_line if options.ignore_case else by_line
 
     try:
         with ServerInterface(options.address) as server:
-            job = server.startup(options.file, chosen, reducers.count, sort=True)
+            job = server.startup(file, chosen, reducers.count, sort=True)
             counts = job.result()
     except MapReduceError as error:
         raise SystemExit(f"sort_lines: {error}") from None

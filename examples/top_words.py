@@ -13,7 +13,6 @@ from pathlib import Path
 
 from map_reduce import ServerInterface, reducers
 from map_reduce.errors import MapReduceError
-from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
@@ -30,17 +29,18 @@ def by_letter(word: str, count: int) -> Iterator[tuple[str, tuple[int, str]]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="The most frequent words for each letter.")
-    parser.add_argument(
-        "--file", action=StoreOnce, default=SAMPLE, help="a text file, or a pattern for several"
-    )
+    parser.add_argument("--file", action="append", help="a text file, or a pattern for several")
     parser.add_argument("--top", type=int, default=3, help="words for each letter (default 3)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
+    file, *other_files = set(options.file or [SAMPLE])
+    if other_files:
+        parser.error("--file takes one value, but got several")
 
     try:
         with ServerInterface(options.address) as server:
             # Ready-made reducers combine while mapping, without being told how.
-            counts = server.startup(options.file, words, reducers.sum).result()
+            counts = server.startup(file, words, reducers.sum).result()
             # The smallest pairs: the highest counts first, then by the alphabet.
             best = server.startup(counts, by_letter, reducers.bottom(options.top)).result()
     except MapReduceError as error:

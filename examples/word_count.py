@@ -12,9 +12,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from map_reduce.client.server_interface import ServerInterface
+from map_reduce import ServerInterface
 from map_reduce.errors import MapReduceError
-from map_reduce.util.arguments import StoreOnce
 
 SAMPLE = Path(__file__).with_name("sample.txt")
 WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
@@ -31,18 +30,19 @@ def reduce(word: str, counts: list[int]) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Count the words of a text.")
-    parser.add_argument(
-        "--file", action=StoreOnce, default=SAMPLE, help="a text file, or a pattern for several"
-    )
+    parser.add_argument("--file", action="append", help="a text file, or a pattern for several")
     parser.add_argument("--top", type=int, default=10, help="how many words to print (default 10)")
     parser.add_argument("--address", help="HOST:PORT of a cluster's node")
     options = parser.parse_args()
+    file, *other_files = set(options.file or [SAMPLE])
+    if other_files:
+        parser.error("--file takes one value, but got several")
 
     try:
         with ServerInterface(options.address) as server:
             # Sums of parts add up to the sum of all, so reduce can also combine: a worker sends
             # a word and its count once, instead of a 1 for every time it stands there.
-            server.startup(options.file, map, reduce, combine=reduce)
+            server.startup(file, map, reduce, combine=reduce)
             counts = server.await_results()
     except MapReduceError as error:
         raise SystemExit(f"word_count: {error}") from None

@@ -1,4 +1,8 @@
-"""An argparse action for flags whose value decides the answer of a command."""
+"""An argparse action for flags whose value decides the answer of a command.
+
+``StoreOnce`` is internal, but must stay importable from here: the examples of released versions
+import it, and users have copied them.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """The examples run as their heads say, and print what is kept in ``examples/expected``."""
 
+import argparse
+import ast
 import json
 import os
 import signal
@@ -8,6 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
+
+import map_reduce
+from map_reduce import errors
 
 pytestmark = pytest.mark.long
 
@@ -23,6 +28,8 @@ PIPELINES = (
     "prepare_corpus",
 )
 """They need no arguments, and run in the top folder of a clone."""
+
+WITH_FILE_FLAG = sorted({*NAMES} - {*PIPELINES, "count_primes", "simulate_queue"})
 
 
 def run(name, *arguments, cwd):
@@ -73,9 +80,47 @@ def test_clean_posts_saves_the_posts_with_text_in_their_order(clone):
     assert posts[2]["text"] == "The tomatoes need sun and water and a lot more sun"
 
 
-@pytest.mark.parametrize(
-    "name", [name for name in NAMES if name not in (*PIPELINES, "simulate_queue")]
-)
+def library_imports(path):
+    """Yield the full name of everything that a program imports from the library."""
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            names = [prefix + alias.name for alias in node.names]
+            yield from (name for name in names if name.startswith("map_reduce."))
+
+
+def test_examples_import_only_public_names():
+    public = {f"map_reduce.{name}" for name in dir(map_reduce)}
+    public |= {
+        f"map_reduce.errors.{name}"
+        for name, value in vars(errors).items()
+        if isinstance(value, type) and issubclass(value, Exception)
+    }
+    imported = {name for path in EXAMPLES.glob("*.py") for name in library_imports(path)}
+    assert "map_reduce.Pool" in imported
+    assert imported - public == set()
+
+
+def test_store_once_still_works_in_copies_of_released_examples(capsys):
+    from map_reduce.util.arguments import StoreOnce
+
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--file", action=StoreOnce, default="sample.txt")
+    assert parser.parse_args([]).file == "sample.txt"
+    assert parser.parse_args(["--file", "a.txt"]).file == "a.txt"
+    with pytest.raises(SystemExit):
+        parser.parse_args(["--file", "a.txt", "--file", "b.txt"])
+    assert "takes one value" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", WITH_FILE_FLAG)
+def test_example_rejects_a_second_file(name, tmp_path):
+    done = run(name, "--file", "a.txt", "--file", "b.txt", cwd=tmp_path)
+    assert done.returncode == 2
+    assert "--file takes one value" in done.stderr
+
+
+@pytest.mark.parametrize("name", WITH_FILE_FLAG)
 def test_a_file_that_does_not_exist_is_one_line(name, tmp_path):
     done = run(name, "--file", "no_such.txt", cwd=tmp_path)
     assert done.returncode == 1
