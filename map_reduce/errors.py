@@ -44,9 +44,9 @@ Internal code raises exactly one of these, and the client passes it on. An excep
 gets a class that inherits from both the library's type and the original type, so that
 ``except MapError`` and ``except ZeroDivisionError`` both catch it (see :func:`with_type_of`).
 
-The functions at the end build messages and exceptions. They must stay in this module, because they
-are public and because pickled exceptions refer to :func:`made`, :func:`give_attributes` and
-``_again``.
+The functions at the end are internal helpers that build messages and exceptions. They must stay in
+this module, because existing programs can import them and because pickled exceptions refer to
+:func:`made`, :func:`give_attributes` and ``_again``.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class AttachedDataset(JobHandle[Any, Any]):
         print(repr(self))
 
     def as_source(self) -> AnyInput:
-        """Return the input for a job. Raises JobError if it was released, or cannot be read."""
+        """Internal. Return a job's input. Raises JobError if it is released or unreadable."""
         if self._monitor.is_released:
             raise JobError(f"dataset {self.id} was released; store it again")
         if self._splits is None:

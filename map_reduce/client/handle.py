@@ -253,7 +253,7 @@ class JobHandle(JobControl, Generic[K, V]):
         return files
 
     def as_source(self) -> AnyInput:
-        """Return the results as an input for ``startup``, which calls this method for you.
+        """Internal. Return the results as an input for ``startup``.
 
         The results are read from the cluster, or from this process if they were already fetched.
         Raises the same exceptions as :meth:`result`, and JobError if the results were released

@@ -362,7 +362,7 @@ class JobControl(StoredInput):
         super().release()
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
-        """Write a block of :meth:`as_source` to ``path``, and return the path."""
+        """Internal. Write a block of :meth:`as_source` to ``path``, and return the path."""
         return fetch_result(ref, path, self._session)
 
     def _delete(self) -> None:

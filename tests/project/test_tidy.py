@@ -446,7 +446,8 @@ def settings_table(config: type) -> list[str]:
 def test_every_setting_stands_in_the_documentation(config):
     written = (ROOT / "docs/operating/settings.md").read_text(encoding="utf-8").splitlines()
     rows = settings_table(config)
-    assert [row for row in rows if row in written] == rows, "\n".join(["write:", *rows])
+    missing = [row for row in rows if row not in written]
+    assert not missing, "\n".join(["write:", *missing])
 
 
 def test_the_documentation_names_no_setting_that_is_not_there():

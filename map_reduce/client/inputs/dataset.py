@@ -40,20 +40,20 @@ class StoredInput:
         self._is_released = False
 
     def as_source(self) -> AnyInput:
-        """Return the input for a job; wait until it is there."""
+        """Internal. Return the input for a job; wait until it is there."""
         raise NotImplementedError
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
-        """Write a block of :meth:`as_source` to ``path``, and return that."""
+        """Internal. Write a block of :meth:`as_source` to ``path``, and return that."""
         raise NotImplementedError
 
     def hold(self) -> None:
-        """Pin the data: a job reads it from now on."""
+        """Internal. Pin the data: a job reads it from now on."""
         with self._pin_lock:
             self._pins += 1
 
     def let_go(self) -> None:
-        """Unpin the data: the job that read it has ended."""
+        """Internal. Unpin the data: the job that read it has ended."""
         with self._pin_lock:
             self._pins -= 1
             can_delete = self._is_released and not self._pins
@@ -110,13 +110,13 @@ class Dataset(StoredInput):
         return f"<Dataset {self.id}, {len(self._splits)} blocks, {self.size_bytes:,} bytes>"
 
     def as_source(self) -> AnyInput:
-        """Return the input for ``startup``. Raises JobError if the dataset was released."""
+        """Internal. Return a job's input. Raises JobError if the dataset was released."""
         if self._deleted:
             raise JobError(f"dataset {self.id} was released; store it again")
         return RingInput(self._splits, self._contents, self.fetch_block, self._converters)
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
-        """Write a block of :meth:`as_source` to ``path``, and return that."""
+        """Internal. Write a block of :meth:`as_source` to ``path``, and return that."""
         return self._job.fetch_block(ref, path)
 
     def _delete(self) -> None:

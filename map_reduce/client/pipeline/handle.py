@@ -230,7 +230,7 @@ class PipelineHandle(JobControl, Generic[T]):
         return files
 
     def as_source(self) -> AnyInput:
-        """Return the items as the input of a job. Raises the same exceptions as :meth:`result`."""
+        """Internal. Return the items as a job's input. Raises the same errors as :meth:`result`."""
         with self._waiting(None) as start_s:
             if self._results is not None:
                 return ItemInput(self._results, keyed=False, length=len(self._results))
