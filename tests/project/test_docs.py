@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from manual_pages import COMMAND, PYTHON, ROOT, like_a_clone, run, run_command, run_python_blocks
 
-from map_reduce import errors
+from map_reduce import ServerInterface, errors
 from map_reduce.cli.parser import build_parser
 from map_reduce.job import Options
 
@@ -187,6 +187,31 @@ def test_examples_of_the_pages_for_users_run(page, folder, request):
     for command in COMMAND.findall(text):
         if command.startswith("map-reduce run"):
             run_command(command, folder)
+
+
+def test_excel_recipe_saves_formula_like_strings_as_text(tmp_path):
+    openpyxl = pytest.importorskip("openpyxl")
+    pandas = pytest.importorskip("pandas")
+    pytest.importorskip("pyarrow")
+    blocks = PYTHON.findall((DOCS / "guides/tables.md").read_text(encoding="utf-8"))
+    (block,) = [block for block in blocks if "def save_workbook" in block]
+    definition = block.partition("\nnotes = ")[0]
+    names = {"pandas": pandas}
+    exec(definition, names)
+
+    path = tmp_path / "notes.xlsx"
+    with ServerInterface("inline", quiet=True) as server:
+        rows = server.read([{"=header": "=1+1", "error": "#N/A", "number": 2}])
+        names["save_workbook"](rows, path, "Notes")
+
+    # Check the cell types, because Excel() returns "=1+1" for an uncalculated formula too.
+    header, row = openpyxl.load_workbook(path)["Notes"].iter_rows()
+    assert [cell.data_type for cell in header] == ["s", "s", "s"]
+    assert [(cell.value, cell.data_type) for cell in row] == [
+        ("=1+1", "s"),
+        ("#N/A", "s"),
+        (2, "n"),
+    ]
 
 
 @each_page()
