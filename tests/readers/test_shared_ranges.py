@@ -119,7 +119,8 @@ def test_a_cut_group_costs_about_as_much_as_in_pyarrow(source, sizes, where, tmp
         request_timeout=60,
     )
     parquet.read_table("books/a/b/c.parquet", filesystem=files)
-    requests_max = 2 * len(sizes) + 3  # each folder above the file is checked once for a Delta log
+    # Each of the three folders above the file is checked for a Delta log, with two requests.
+    requests_max = 2 * len(sizes) + 3 * 2
     sizes.clear()
     monkeypatch.setattr(scratch, "_scratch_parent", lambda: str(tmp_path))
     with ServerInterface(*where, quiet=True) as server:
