@@ -249,7 +249,7 @@ class JobHandle(JobControl, Generic[K, V]):
             batches = self._batches_by_part(status)
             files = save.save(batches, destination, chosen, by, header)
         if status is not None:
-            self._finish_saving()
+            self._finish_saving(status)
         return files
 
     def as_source(self) -> AnyInput:

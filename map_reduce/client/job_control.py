@@ -505,13 +505,13 @@ class JobControl(StoredInput):
         self._mark_fetched()
         self._show_report()
 
-    def _finish_saving(self) -> None:
+    def _finish_saving(self, status: JobStatus) -> None:
         """Show the report, and leave the results in the cluster."""
         self._keep_bad_records()  # they can be read after the node of this process has ended
         self._mark_fetched()
-        self._show_report()
+        self._show_report("saved row", sum(part.records for part in self._reader.parts(status)))
 
-    def _show_report(self) -> None:
+    def _show_report(self, noun: str = "input row", rows: int | None = None) -> None:
         """Show the job's summary once, where the progress bar was, or else log its report."""
         if self._has_shown_report:
             return
@@ -519,6 +519,9 @@ class JobControl(StoredInput):
         status = self._monitor.status(tally=True)
         time_s = self._monitor.timer.duration_s(status.progress)
         bar = self._monitor.new_bar()
-        (self._summarize or bar.summarize)(status, time_s)
+        if self._summarize is None:
+            bar.summarize(status, time_s, noun, rows)
+        else:
+            self._summarize(status, time_s)
         if log.isEnabledFor(logging.INFO) and not bar.is_due(time_s):
             log.info("job %s: %s", self.id, self.report)

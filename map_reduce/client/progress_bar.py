@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -43,9 +44,11 @@ class ProgressBar:
         self._name = name
         out = sys.stderr  # None if it was closed
         self._display = get_notebook_display()
-        by_default = self._display is not None or (out is not None and out.isatty())
+        self._is_terminal = out is not None and out.isatty()
+        by_default = self._display is not None or self._is_terminal
         self.is_shown = out is not None and (by_default if shown is None else shown)
         self._bar: Any = None  # that of tqdm, or the output of a cell
+        self._line = ""  # as tqdm last formatted it
         self._drawn_s = 0.0
         self._calls = 0
 
@@ -83,7 +86,7 @@ class ProgressBar:
                 file=sys.stderr,
                 leave=False,
                 ncols=COLUMNS,
-                dynamic_ncols=sys.stderr.isatty(),
+                dynamic_ncols=self._is_terminal,
                 unit=name,
                 bar_format=LINE_FORMAT,
             )
@@ -91,24 +94,42 @@ class ProgressBar:
         bar.desc = text
         bar.n = fraction
         bar.unit = name
-        bar.refresh()
+        self._line = str(bar)
+        self._draw()
+
+    def _draw(self) -> None:
+        with self._bar.get_lock():
+            self._bar.disable = False
+            self._bar.display(self._line)
 
     def _tell_once(self, kind: str, error: str) -> None:
         if error and kind not in self._told:
             self._told.add(kind)
             print_line(f"{kind}: {printable(error)}")
 
-    def summarize(self, job: JobStatus | PastJob, time_s: float, noun: str = "row") -> None:
+    def summarize(
+        self, job: JobStatus | PastJob, time_s: float, noun: str, rows: int | None = None
+    ) -> None:
         """Print the summary of a run that has ended, if it had a bar or has made calls."""
         if self.is_due(time_s) or (self.is_shown and job.figures.calls_started):
             from map_reduce.client.summary import RunSummary
 
-            print_line(RunSummary.of(job, time_s).describe(noun, is_done=job.failure is None))
+            print_line(RunSummary.of(job, time_s, rows).describe(noun, is_done=job.failure is None))
 
     def make_room(self) -> None:
         """Erase the bar from the terminal until it is shown again, since the script may print."""
-        if self._bar is not None and self._display is None:
-            self._bar.clear()
+        if self._line:
+            with self._bar.get_lock():
+                self._bar.clear()
+                # Otherwise, tqdm would redraw the bar below each line that a worker prints.
+                self._bar.disable = True
+
+    def restore(self) -> None:
+        """Redraw an erased bar before a wait. This reuses the last line, as formatting is slow."""
+        # While another thread waits, the main thread can be printing.
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if self._line and self._is_terminal and self._bar.disable and is_main_thread:
+            self._draw()
 
     def __enter__(self) -> ProgressBar:
         return self
@@ -116,10 +137,12 @@ class ProgressBar:
     def __exit__(self, kind: object, *_: object) -> None:
         if self._bar is not None:
             if self._display is None:
+                self._bar.disable = False  # tqdm does not close a disabled bar
                 self._bar.close()
             else:
                 self._bar.update({"text/html": "", "text/plain": ""}, raw=True)
             self._bar = None
+            self._line = ""
             if kind is KeyboardInterrupt and self._calls:  # nobody waits for the final count
                 print_line(f"Interrupted after at least {format_count(self._calls, 'call')}")
 

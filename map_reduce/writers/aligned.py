@@ -21,18 +21,18 @@ class TableColumn:
     """The width and alignment of a column on a terminal."""
 
     def __init__(self, name: str) -> None:
-        self._width = text_width(name)
+        self.width = text_width(name)
         self._has_numbers = True
 
     def fit(self, texts: list[str], are_numbers: bool | None = None) -> None:
         """Make room for these cells. By default, their texts show whether they are numbers."""
-        self._width = max(self._width, min(PADDING_MAX, max(map(text_width, texts), default=0)))
+        self.width = max(self.width, min(PADDING_MAX, max(map(text_width, texts), default=0)))
         if self._has_numbers:
             looks = map(_NUMBER.fullmatch, texts)
             self._has_numbers = all(looks) if are_numbers is None else are_numbers
 
     def pad(self, text: str) -> str:
-        padding = " " * (self._width - text_width(text))
+        padding = " " * (self.width - text_width(text))
         return padding + text if self._has_numbers else text + padding
 
 

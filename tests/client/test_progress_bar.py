@@ -146,7 +146,7 @@ def test_failures_are_shown_while_a_call_runs(server, screen, tmp_path, way, slo
         counts, screen, tmp_path / "gate", lambda: way(server, ask, SKIP, **limits)
     )
     assert re.fullmatch(r"First failure: ValueError: not JSON \(item: [12]\)", failure)
-    assert re.fullmatch(rf"6 \w+ in [\d.]+ s: {'6 calls, ' if limits else ''}2 failed", summary)
+    assert re.fullmatch(rf"6 [\w ]+ in [\d.]+ s: {'6 calls, ' if limits else ''}2 failed", summary)
 
 
 @pytest.mark.long
@@ -202,7 +202,7 @@ def test_the_summary_counts_the_rows_of_batches(screen, tmp_path, monkeypatch):
             rows.with_column(
                 "n", lambda texts: [*map(int, texts)], "text", batch_size=8, default=0
             ).sort("n").collect()
-    assert re.findall(r"(\d) rows in .*: (.*)", screen.getvalue()) == [
+    assert re.findall(r"(\d) input rows in .*: (.*)", screen.getvalue()) == [
         ("4", "1 call"),
         ("4", "4 from the cache"),
         ("5", "1 call, 4 from the cache, 1 failed"),
@@ -217,7 +217,7 @@ def test_a_preview_has_no_summary_but_a_count_has_one(server, screen):
             pipeline.take(5)
         numbers.count()
     summary, _ = visible_lines(screen.getvalue())
-    assert summary.startswith("3 rows in ")
+    assert summary.startswith("3 input rows in ")
 
 
 @pytest.mark.long

@@ -15,7 +15,10 @@ TESTS = Path(__file__).parents[1]
 HAS = {"posix": sys.platform != "win32", "linux": sys.platform == "linux"}
 
 NEEDS = {
-    "posix": ("workers/test_worker_user.py",),
+    "posix": (
+        "client/test_screen.py",
+        "workers/test_worker_user.py",
+    ),
     "linux": (
         "workers/test_fork_server.py",
         "workers/test_oom_guard.py",

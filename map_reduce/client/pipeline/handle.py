@@ -223,10 +223,9 @@ class PipelineHandle(JobControl, Generic[T]):
                 self._find_schema,
                 options.limits,
             )
+        self._finish_saving(status)
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
-            self._finish()  # the files were in the destination, so the job has none left
-        else:
-            self._finish_saving()
+            self.release()  # the files were in the destination, so the job has none left
         return files
 
     def as_source(self) -> AnyInput:
@@ -279,6 +278,9 @@ class PipelineHandle(JobControl, Generic[T]):
         order = PartOrder(ordered=ordered)
         with nullcontext(bar) if bar else self._monitor.new_bar() as bar:
             while not self._monitor.is_released:
+                # In inline mode, the user's functions run during the wait, and can print.
+                if self._session.inline is None:
+                    bar.restore()
                 with self._waiting(timeout_s) as start_s:
                     status = self._monitor.wait_for_news(start_s, timeout_s, bar, position=position)
                 bar.make_room()
