@@ -102,6 +102,7 @@ def run_job(options: argparse.Namespace) -> int:
         profile=options.profile,
         seed=options.seed,
         cache=cache or False,
+        divide_by_time=False,  # the warning about idle workers has no remedy in the shell
         **(limits if query.is_plain_job else {}),
     )
     with (

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.handle import JobHandle
+from map_reduce.client.idle_slots import find_job_reason, watch_idle_slots
 from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
 from map_reduce.client.inputs.describe import (
     describe_input,
@@ -74,9 +75,10 @@ def start_job(
         slots, loads = session.capacity()
         submitted = submit(session, job, sources, slots, loads)
         undo.pop_all()
+    idle_watch = watch_idle_slots(session, job.options, slots, partial(find_job_reason, job))
     return JobHandle(
         session,
-        submitted._replace(inferred_types=list_inferred_types(sources)),
+        submitted._replace(inferred_types=list_inferred_types(sources), idle_watch=idle_watch),
         job.name,
         show_progress=show_progress,
         keeper=keeper,

@@ -18,6 +18,7 @@ from functools import partial
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.outage import Blockage, Outage
 from map_reduce.client.formatting import format_gpu_wait, format_missing_nodes, short_id
+from map_reduce.client.idle_slots import SAMPLE_S
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.progress import JobTimer
 from map_reduce.client.progress_bar import ProgressBar, print_notice
@@ -81,6 +82,7 @@ class JobMonitor:
         self._poller = submitted.run or JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
         self._evictions = submitted.evictions
+        self._idle_watch = submitted.idle_watch
         # The session tracks the job, because the user can drop its handle while it runs.
         session.open_jobs[self._job_id] = name
 
@@ -191,6 +193,8 @@ class JobMonitor:
         unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
         if self._evictions is not None:
             unseen_s_max = min(unseen_s_max, EVICTION_S_MAX)
+        if self._idle_watch is not None:
+            unseen_s_max = min(unseen_s_max, SAMPLE_S)
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with self._session.hearing(self._job_id) as waiter:
             while True:
@@ -216,6 +220,7 @@ class JobMonitor:
                     self._warn_of_evictions(has_ended=status.progress.phase in ENDED)
                     if status.progress.phase in ENDED:
                         return status
+                    self._warn_of_idle_slots(status, bar)
                     if position is not None and _is_beyond(status, position):
                         bar.show(status.progress)
                         return status
@@ -247,6 +252,12 @@ class JobMonitor:
             evictions.check()
         else:
             evictions.poll()
+
+    def _warn_of_idle_slots(self, status: JobStatus, bar: ProgressBar) -> None:
+        # This is not a MapReduceWarning, which the user's filter could turn into an error.
+        if self._idle_watch is not None and (text := self._idle_watch.check(status.progress)):
+            self._idle_watch = None
+            _warn(bar, text)
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
         nodes = format_missing_nodes(

@@ -98,6 +98,7 @@ from map_reduce.util.user_warnings import warnings_so_far
 
 if TYPE_CHECKING:
     from map_reduce.client.cache.evictions import EvictionWatch
+    from map_reduce.client.idle_slots import IdleWatch
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.needed_modules import NeededModule
     from map_reduce.client.reruns import CachedRun
@@ -128,6 +129,7 @@ class SubmittedJob(NamedTuple):
     inferred_types: tuple[str, ...] = ()
     evictions: EvictionWatch | None = None
     run: CachedRun | None = None
+    idle_watch: IdleWatch | None = None
 
 
 class PipelineStages(NamedTuple):

@@ -418,11 +418,13 @@ def _job_options(
     step: MRStep, plan: StepPlan, settings: Mapping[str, Any], sets_up: bool
 ) -> Options:
     timeout_ms = jobconf_from_dict(settings, "mapreduce.task.timeout")
-    if timeout_ms is not None:
-        return Options(timeout_s=int(timeout_ms) / 1000 or math.inf)  # as in Hadoop, 0 is none
     names = ("mapper_raw", "mapper_cmd", "mapper_pre_filter", "reducer_cmd", "reducer_pre_filter")
     is_long = sets_up or plan.keyless or any(step[name] is not None for name in names)
-    return Options(timeout_s=WHOLE_TASK_S_MAX if is_long else None)
+    timeout_s: float | None = WHOLE_TASK_S_MAX if is_long else None
+    if timeout_ms is not None:
+        timeout_s = int(timeout_ms) / 1000 or math.inf  # as in Hadoop, 0 is none
+    # These programs cannot pass options, so the warning about idle workers would not help them.
+    return Options(timeout_s=timeout_s, divide_by_time=False)
 
 
 serve_former_names(__name__)

@@ -1,15 +1,12 @@
 """Idle slots share a task only if no result can show that."""
 
 import time
-from types import SimpleNamespace
 
 import pytest
 from planning import ACTION, read
 
 from map_reduce import ServerInterface
 from map_reduce.client.pipeline.planner import plan_pipeline
-from map_reduce.client.pipeline.saving import count_shared_stages
-from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import PipelineProgram
@@ -71,16 +68,6 @@ def test_a_task_is_shared_only_if_nothing_keeps_its_ends(run, expected, tmp_path
     with ServerInterface("inline", quiet=True) as server:
         run(server.read([{"n": 1}]).map(dict), tmp_path / "out")
     assert shared == expected
-
-
-@pytest.mark.parametrize(
-    ("format", "single_file", "expected"),
-    [("csv", False, 1), ("csv.zst", False, 0), ("csv.gz", True, 1), ("parquet", True, 0)],
-)
-def test_a_script_does_not_encode_in_place_of_a_ring(format, single_file, expected):
-    options = SaveOptions(single_file=single_file)
-    ring = SimpleNamespace(is_private=False)
-    assert count_shared_stages("out", format, options, ring) == expected
 
 
 @pytest.mark.parametrize(("size", "first"), [(1000, 6000), (100_000, None)])

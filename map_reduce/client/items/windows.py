@@ -74,6 +74,8 @@ def map_in_windows(
         return collection.Pipeline(runner, replace(mapped._step, name=name), options)
 
     def start(data: ItemInput, options: Options, had_gpus: bool) -> PipelineHandle[Any]:
+        # Each window is a job, and would repeat the warning about idle workers.
+        options = replace(options, divide_by_time=bool(options.divide_by_time))
         return build(data, options)._start_for_loop(name, had_gpus=had_gpus)
 
     build(ItemInput((), keyed=False, length=length), options)

@@ -25,13 +25,14 @@ from map_reduce.client.pipeline.arguments import (
     name_call,
 )
 from map_reduce.client.pipeline.compiling import compile_plan, has_limit_or_persist
+from map_reduce.client.pipeline.division import decide_division
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import (
     as_rows,
     warn_if_table_is_read_as_lines,
     with_table_inputs,
 )
-from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, Planned
+from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, Planned, SaveTarget
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.tracebacks import with_short_tracebacks
 from map_reduce.errors import BadKeyError, ConfigError
@@ -39,6 +40,7 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.keys import as_written
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
+from map_reduce.readers.storage.local import is_address
 from map_reduce.util import text_traps
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.schema import UNKNOWN, Schema
@@ -380,7 +382,8 @@ class Actions(Generic[T_co]):
             reuse = ["only a run can tell what is reused, because of limit() or persist()"]
         elif options.cache:
             reuse = self._runner.forecast_reuse(planned, options)
-        text = explain.describe_plan(planned, reuse)
+        division = decide_division(planned._replace(is_for_script=True), options)
+        text = explain.describe_plan(planned, reuse, division.find_reason())
         return explain.with_last_run(text, self._last_run.final_status if self._last_run else None)
 
     def estimate(self) -> Estimate:
@@ -425,7 +428,7 @@ class Actions(Generic[T_co]):
 
         with saving.staging_in(folder, storage_options, options, header, job_continues) as staging:
             limits = options.limits.with_room_for(header)
-            shared_stages = saving.count_shared_stages(folder, format, options, session)
+            is_url = is_address(destinations.locate_folder(folder))
             handle = self._run_to_write(
                 format,
                 options.partition_by,
@@ -433,7 +436,7 @@ class Actions(Generic[T_co]):
                 staging,
                 schema,
                 limits,
-                shared_stages,
+                SaveTarget(format, options, is_url, session.is_private),
                 is_awaited=True,
             )
             handle._save_arguments = {
@@ -454,7 +457,7 @@ class Actions(Generic[T_co]):
         staging: Staging | None = None,
         schema: Schema = UNKNOWN,
         limits: FileLimits = NO_LIMITS,
-        shared_stages: int = 0,
+        save: SaveTarget | None = None,
         *,
         is_awaited: bool = False,
     ) -> PipelineHandle[T_co]:
@@ -473,7 +476,7 @@ class Actions(Generic[T_co]):
             if not format.startswith(("lines", "text")):
                 warn_if_table_is_read_as_lines(self._step)
             planned = self._plan(name_call("save", format), output)
-            planned = planned._replace(shared_stages=shared_stages, is_awaited=is_awaited)
+            planned = planned._replace(save=save, is_awaited=is_awaited)
             handle = self._start(planned, name, staging)
         handle._save_arguments = {}
         return self._with_schema(handle, schema)

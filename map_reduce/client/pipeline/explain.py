@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from map_reduce.client.formatting import format_duration
+from map_reduce.client.idle_slots import Reason
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.sources import PipelineSource
@@ -47,9 +48,11 @@ def describe_steps(last: steps.Step) -> str:
     return "\n".join(lines)
 
 
-def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
+def describe_plan(
+    planned: Planned, reuse: Sequence[str] = (), reason: Reason | None = None
+) -> PlanText:
     """List the stages that run if the sides of joins fit, each with its inputs, its fused steps and
-    its output; and then the sentences about the cache, if there are any."""
+    its output; then the ``reason`` why tasks are not divided, and the sentences about the cache."""
     stages = planned.plan.stages
     labels = planned.plan.label_stages()
     lines = []
@@ -64,6 +67,8 @@ def describe_plan(planned: Planned, reuse: Sequence[str] = ()) -> PlanText:
         lines.append(f"  {_describe_output(stage.output, label == len(labels))}{broadcast}")
         if stage.later is not None and (shown := _list_shown(stage.later.operations)):
             lines.append(f"    in its reduce tasks, unless slow: {', '.join(map(_name, shown))}")
+    if reason is not None:
+        lines += ["tasks are divided only for slow records", f"  because {reason.cause}"]
     if reuse:
         lines += ["cache", *(f"  {sentence}" for sentence in reuse)]
     return PlanText("\n".join(lines))

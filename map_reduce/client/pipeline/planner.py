@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -43,6 +43,9 @@ from map_reduce.execution.pipeline.plan import (
 from map_reduce.execution.step_failures import BorderLabel
 from map_reduce.messages.stages import STAGES_MAX, StageInput
 
+if TYPE_CHECKING:
+    from map_reduce.client.results.save_options import SaveOptions
+
 FUSED_MAX = 100
 """Maximum number of fused operations. They call one another, so each deepens the stack."""
 
@@ -54,6 +57,15 @@ STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceSt
 
 CallColumns = tuple[tuple[object, tuple[object, ...]], ...]
 """The functions of steps with calls, each with the names of the columns that it gets."""
+
+
+class SaveTarget(NamedTuple):
+    """The properties of a ``save`` that decide whether its files show where tasks end."""
+
+    format: str
+    options: SaveOptions
+    is_url: bool
+    has_private_workers: bool
 
 
 class Planned(NamedTuple):
@@ -70,7 +82,7 @@ class Planned(NamedTuple):
     earlier_jobs: tuple[EarlierJob, ...] = ()
     is_for_table: bool = False
     is_for_script: bool = False
-    shared_stages: int = 0
+    save: SaveTarget | None = None
     is_awaited: bool = True  # as in ``PipelineStages``
     # Whether whole rows of a source can be in the result. Few runs ask, so it is found on demand.
     is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False

@@ -15,17 +15,18 @@ from msgspec.structs import replace
 
 from map_reduce.client.failures import check_picklable
 from map_reduce.client.formatting import printable
+from map_reduce.client.idle_slots import watch_idle_slots
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.kinds import FileInput, ItemInput
 from map_reduce.client.inputs.recognition import list_inferred_types, warn_of_named_partitions
 from map_reduce.client.job_control import JobControl
 from map_reduce.client.pipeline.arguments import warn_of_unused_version
+from map_reduce.client.pipeline.division import Division, decide_division
 from map_reduce.client.pipeline.flows import NAME_CHARACTERS_MAX
-from map_reduce.client.pipeline.frames import with_frames_as_records
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planner import CallColumns, Planned
 from map_reduce.client.pipeline.recognition import recognise_plan
-from map_reduce.client.pipeline.small_start import can_begin_small, with_few_chunks
+from map_reduce.client.pipeline.small_start import with_few_chunks
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.errors import (
@@ -36,10 +37,8 @@ from map_reduce.execution.pipeline.plan import PipelinePlan, WriteFiles
 from map_reduce.execution.pipeline.program import PipelineProgram, list_parts
 from map_reduce.files import Parquet
 from map_reduce.job import TTL_S_MAX, Job, Options
-from map_reduce.messages.stages import STAGES_MAX
 from map_reduce.messages.tally import STEPS_MAX
 from map_reduce.session.cluster import Session
-from map_reduce.shipping.function_state import keeps_state
 from map_reduce.util.redaction import redact_links
 
 if TYPE_CHECKING:
@@ -113,27 +112,10 @@ class PipelineRunner:
             for data, source in zip(inputs, sources, strict=True):
                 warn_of_named_partitions(data, planned.plan, partial(planned.is_copied, source))
             plan, inputs = recognise_plan(self.session, planned.plan, inputs)
-            # Parts that stay become the tasks of later jobs, and the cache knows files by bytes.
-            hides_parts = planned.is_for_script or planned.has_loop
-            shared_stages = STAGES_MAX if hides_parts else planned.shared_stages
-            if options.divide_by_time:
-                shared_stages = STAGES_MAX
-            elif shared_stages and keeps_state(plan, counts_per_worker=True):
-                # Dividing tasks by time would change which items see the same state.
-                shared_stages = 0
-            # Entries and bad records are counted in record batches.
-            if not (for_cache or skips):
-                plan = with_frames_as_records(plan, shared_stages)
-            has_free_parts = planned.is_for_script or (
-                options.divide_by_time and not planned.has_loop
-            )
-            # The workers of an engine give no partitions back.
-            can_widen = shared_stages > 0 and has_free_parts and not self.session.uses_engine
-            # Beginning with few tasks is safe only if these can be divided when they prove long
-            # (docs/decisions/0065-small-work-begins-small.md).
-            begins_small = can_widen and can_begin_small(plan, options)
+            planned = planned._replace(plan=plan)
+            division = decide_division(planned, options, uses_engine=self.session.uses_engine)
             return self.submit(
-                plan,
+                division.plan,
                 inputs,
                 options,
                 name,
@@ -145,8 +127,7 @@ class PipelineRunner:
                 had_gpus=planned.had_gpus,
                 is_awaited=planned.is_awaited,
                 is_for_table=planned.is_for_table,
-                shared_stages=shared_stages,
-                begins_small=begins_small,
+                division=division,
                 call_columns=planned.call_columns,
             )
 
@@ -201,15 +182,15 @@ class PipelineRunner:
         had_gpus: bool = False,
         is_awaited: bool = False,
         is_for_table: bool = False,
-        shared_stages: int = 0,
-        begins_small: bool = False,
+        division: Division | None = None,
         call_columns: CallColumns = (),
     ) -> PipelineHandle[Any]:
         """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
         began_s = time.monotonic()
         program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
         program.is_for_table = is_for_table
-        program.shared_stages = shared_stages
+        division = division or Division(plan, shared_stages=0, begins_small=False, reason=None)
+        program.shared_stages = division.shared_stages
         # The cache keeps the items of a stage, an engine can lose its parts, and in inline mode
         # the first error of an item has to reach the debugger.
         keeps_items = options.cache or self.session.uses_engine or self.session.inline
@@ -226,9 +207,9 @@ class PipelineRunner:
             has_loop=has_loop,
             had_gpus=had_gpus,
             is_awaited=is_awaited,
-            begins_small=begins_small,
+            begins_small=division.begins_small,
         )
-        if begins_small:
+        if division.begins_small:
             inputs = [with_few_chunks(data) for data in inputs]
         elif streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
             inputs = [_with_quick_start(data) for data in inputs]
@@ -249,7 +230,8 @@ class PipelineRunner:
                     )
                 else:
                     _warn_of_unused_versions(plan)
-                submitted = submit(self.session, job, inputs, *self.session.capacity(), stages)
+                slots, loads = self.session.capacity()
+                submitted = submit(self.session, job, inputs, slots, loads, stages)
             except FunctionError:
                 # The plan is pickled as a whole, so this error does not name the step.
                 _name_unpicklable_step(plan)
@@ -259,9 +241,10 @@ class PipelineRunner:
         if staging is not None:  # the copy for replay must not have the credentials of a store
             program = PipelineProgram(plan)
             job = Job(program, program, None, name, options)
+        idle_watch = watch_idle_slots(self.session, options, slots, division.find_reason)
         handle: PipelineHandle[Any] = PipelineHandle(
             self.session,
-            submitted._replace(inferred_types=list_inferred_types(inputs)),
+            submitted._replace(inferred_types=list_inferred_types(inputs), idle_watch=idle_watch),
             job.name,
             show_progress=self.show_progress,
             keeper=self._keeper,

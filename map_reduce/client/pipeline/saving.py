@@ -30,7 +30,6 @@ from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages import OutputPart, PartSpan, Storage
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.stages import STAGES_MAX
 from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
 from map_reduce.system.files import write_file
@@ -42,31 +41,13 @@ from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import (
     Header,
-    can_join_exactly,
     item_encoder,
     look_up_format,
-    split_format,
 )
 
 ITEMS_AT_FIRST, ITEMS_AT_A_TIME = 1 << 6, 1 << 12
 
 BYTES_AT_A_TIME = 16 << 20
-
-
-def count_shared_stages(
-    folder: str | os.PathLike[str], format: str, options: SaveOptions, session: Session
-) -> int:
-    """Return how many of the last stages can be divided without changing a byte of the files.
-
-    Dividing a stage changes the sizes of its parts, and so the splits of the stages after it.
-    """
-    if any(options.limits) or format == "parquet":
-        return 0
-    if options.single_file:  # the script compresses it in any case, split by split
-        return STAGES_MAX if can_join_exactly(format) else 1
-    if split_format(format)[1] and not session.is_private:
-        return 0  # the nodes can have another version of the compressor than the script
-    return int(can_join_exactly(format) and not is_address(locate_folder(folder)))
 
 
 @contextmanager

@@ -13,12 +13,17 @@ def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:
     """Whether a combiner of the user or a step on batches shows where the tasks of the first stage
     end. Later stages count too: the parts of one are the tasks of the next."""
     first, *later = stages
-    groups = (stage.output for stage in stages if isinstance(stage.output, plan.ReduceGroups))
     return (
-        any(reducers_show_borders(output.reduce, output.combine) for output in groups)
+        has_user_combiner(stages)
         or any(_has_batches(stage.operations) for stage in later)
         or not all(_keeps_batches(feed, first.batch_size) for feed in first.feeds)
     )
+
+
+def has_user_combiner(stages: Sequence[plan.PlannedStage]) -> bool:
+    """Whether one of these stages combines values with a function of the user."""
+    groups = (stage.output for stage in stages if isinstance(stage.output, plan.ReduceGroups))
+    return any(reducers_show_borders(output.reduce, output.combine) for output in groups)
 
 
 def _keeps_batches(feed: plan.Feed, records_at_a_time: int) -> bool:

@@ -1,0 +1,135 @@
+"""When a waiting script warns that a rule leaves most slots idle."""
+
+import warnings
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+from waiting import take_time
+
+from map_reduce import Job, Options, ServerInterface, reducers
+from map_reduce.client import idle_slots
+from map_reduce.client.idle_slots import IdleWatch, Reason, find_job_reason, watch_idle_slots
+from map_reduce.client.pipeline.arguments import merge_options
+from map_reduce.client.pipeline.division import STORED_PARTS
+from map_reduce.messages import CallProgress, Progress, StageProgress, TimeLeft
+
+REASON = Reason("of a rule", "Lift it")
+
+
+def progress_at(time_s, *, tasks=2, per_s=10_000, left_s=10.0, **fields):
+    left = left_s and TimeLeft(left_s, left_s, left_s)
+    progress = Progress("map", 0, tasks, records=int(per_s * time_s), elapsed_s=time_s, left=left)
+    return replace(progress, **fields)
+
+
+def find_warning_time(progress_at, *, reason=REASON, free_slots=30):
+    watch = IdleWatch(32, lambda progress: reason, lambda: free_slots)
+    times_s = (step / 2 for step in range(200))
+    return next((time_s for time_s in times_s if watch.check(progress_at(time_s))), None)
+
+
+def test_idle_slots_cause_a_warning_after_five_seconds():
+    assert find_warning_time(progress_at) == 5
+
+
+def test_idle_time_counts_from_when_few_tasks_remain():
+    assert find_warning_time(lambda at_s: progress_at(at_s, tasks=32 if at_s < 11 else 2)) == 15
+
+
+@pytest.mark.parametrize(
+    "progress",
+    [
+        pytest.param(lambda at_s: progress_at(at_s, left_s=1.0), id="nearly finished"),
+        pytest.param(lambda at_s: progress_at(at_s, tasks=32 if at_s < 60 else 2), id="short tail"),
+        pytest.param(lambda at_s: progress_at(at_s, left_s=None), id="no estimate"),
+        pytest.param(lambda at_s: progress_at(at_s, tasks=16), id="half of the slots"),
+        pytest.param(lambda at_s: progress_at(at_s, records=20_000), id="one slow record"),
+        pytest.param(lambda at_s: progress_at(at_s, per_s=10), id="slow records"),
+        pytest.param(lambda at_s: progress_at(at_s, per_s=10**6), id="mostly reading"),
+        pytest.param(lambda at_s: progress_at(at_s, calls=CallProgress()), id="call limits"),
+        pytest.param(lambda at_s: progress_at(at_s, phase="reduce"), id="reduce phase"),
+    ],
+)
+def test_run_that_would_gain_little_gets_no_warning(progress):
+    assert find_warning_time(progress) is None
+
+
+@pytest.mark.parametrize("cluster", [{"reason": None}, {"free_slots": 16}])
+def test_no_warning_without_a_reason_or_free_slots(cluster):
+    assert find_warning_time(progress_at, **cluster) is None
+
+
+def test_later_stage_warns_with_its_own_tasks_and_records():
+    watch = IdleWatch(32, lambda progress: REASON, lambda: 31)
+    for time_s in 3, 6:
+        running = StageProgress("second", "map", tasks_total=1, records=5000 * time_s)
+        stages = StageProgress("first", "done", tasks_total=4), running
+        text = watch.check(progress_at(time_s, tasks=5, map_tasks_done=4, per_s=0, stages=stages))
+    assert "only 1 of 32 workers" in text
+    assert "because of a rule. Lift it." in text
+
+
+@pytest.mark.parametrize(
+    ("options", "inline", "is_watched"),
+    [
+        (Options(), None, True),
+        (Options(divide_by_time=True), None, True),
+        (Options(divide_by_time=False), None, False),
+        (Options(workers_per_node=2), None, False),
+        (Options(gpus_per_worker=1), None, False),
+        (Options(), object(), False),
+    ],
+)
+def test_job_is_not_watched_if_the_user_chose_its_limit(options, inline, is_watched):
+    session = SimpleNamespace(inline=inline, uses_engine=False)
+    assert (watch_idle_slots(session, options, 32, max) is not None) is is_watched
+
+
+@pytest.mark.parametrize(
+    ("combine", "by_time", "tasks", "expected"),
+    [
+        (None, None, 2, "same in every run"),
+        (None, True, 2, None),
+        (max, True, 2, "your combiner"),
+        (None, True, 1, "input order"),
+    ],
+)
+def test_startup_job_has_the_reason_of_its_rule(combine, by_time, tasks, expected):
+    job = Job(divmod, reducers.sum, combine, options=Options(divide_by_time=by_time))
+    reason = find_job_reason(job, Progress(map_tasks_total=tasks))
+    assert reason is None if expected is None else expected in reason.cause
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"), [(False, True, True), (True, False, True), (False, None, False)]
+)
+def test_two_inputs_can_differ_in_divide_by_time(one, other, expected):
+    merged = merge_options(Options(divide_by_time=one), Options(divide_by_time=other))
+    assert merged.divide_by_time is expected
+
+
+@pytest.mark.long
+def test_run_warns_once_before_its_end_even_if_warnings_are_errors(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(idle_slots, "SAMPLE_S", 1.0)
+    monkeypatch.setattr(idle_slots, "RECORD_S_MIN", 0.0)
+    monkeypatch.setattr(idle_slots, "RECORD_S_MAX", 1.0)  # the machine can be busy
+    warned, numbers = tmp_path / "warned", tmp_path / "numbers.txt"
+    numbers.write_text("1\n" * 200_000)
+
+    def work_until_warned(line):
+        if not warned.exists():
+            take_time(0.0001)
+        return line
+
+    def mark_warned(record):
+        warned.touch()
+        return True
+
+    caplog.handler.addFilter(mark_warned)
+    with warnings.catch_warnings(), ServerInterface("embedded", slots=32, quiet=True) as server:
+        warnings.simplefilter("error")
+        assert server.read(numbers).map(work_until_warned).start().count() == 200_000
+    caplog.handler.removeFilter(mark_warned)
+    [message] = caplog.messages
+    assert STORED_PARTS.remedy in message

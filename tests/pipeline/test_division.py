@@ -1,0 +1,95 @@
+"""The script's decision whether a pipeline's tasks can be divided, and its reason."""
+
+import pytest
+from planning import ACTION, read
+
+from map_reduce import Options, ServerInterface
+from map_reduce.client.pipeline.division import (
+    BATCHES,
+    COMBINER,
+    SAVED_FILES,
+    STATE,
+    STORED_PARTS,
+    decide_division,
+)
+from map_reduce.client.pipeline.planner import SaveTarget, plan_pipeline
+from map_reduce.client.results.save_options import SaveOptions
+from map_reduce.execution.pipeline.plan import StoreItems
+from map_reduce.messages import Progress, StageProgress
+
+ITEMS = read([1, 2]).map(abs)
+STATEFUL = ITEMS.map(lambda item, seen=[]: seen.append(item))
+COMBINED = ITEMS.count_by().reduce_by_key(lambda key, values: 0, lambda key, values: 0)
+COLLECT, LOOP, PERSIST = {"is_for_script": True}, {"has_loop": True}, {}
+
+
+def save(format, *, is_url=False, is_private=True, **options):
+    return {"save": SaveTarget(format, SaveOptions(**options), is_url, is_private)}
+
+
+def decide(pipeline, action, *, uses_engine=False, **options):
+    planned = plan_pipeline(pipeline._step, ACTION, StoreItems())._replace(**action)
+    return decide_division(planned, Options(**options), uses_engine=uses_engine)
+
+
+def list_reasons(division):
+    done, running = StageProgress("", "done"), StageProgress("", "map")
+    stages = ((*[done] * count, running) for count in range(len(division.plan.stages)))
+    return [division.find_reason(Progress(stages=reported)) for reported in stages]
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "action", "expected"),
+    [
+        (ITEMS, COLLECT, [None]),
+        (ITEMS, LOOP, [None]),
+        (ITEMS, PERSIST, [STORED_PARTS]),
+        (STATEFUL, COLLECT, [STATE]),
+        (STATEFUL, save("csv"), [STATE]),
+        (ITEMS, save("csv"), [None]),
+        (ITEMS, save("csv.zst"), [None]),
+        (ITEMS, save("csv.zst", is_private=False), [SAVED_FILES]),
+        (ITEMS, save("csv.gz"), [SAVED_FILES]),
+        (ITEMS, save("csv", is_url=True), [SAVED_FILES]),
+        (ITEMS, save("csv", rows_per_file=5), [SAVED_FILES]),
+        (ITEMS, save("parquet", single_file=True), [SAVED_FILES]),
+        (ITEMS.sort(), save("csv"), [SAVED_FILES, None]),
+        (ITEMS.sort(), save("csv", single_file=True), [None, None]),
+        (ITEMS.sort(), save("csv.gz", single_file=True), [SAVED_FILES, None]),
+    ],
+)
+def test_each_stage_has_its_reason_until_the_option_lifts_it(pipeline, action, expected):
+    assert list_reasons(decide(pipeline, action)) == expected
+    assert list_reasons(decide(pipeline, action, divide_by_time=False)) == expected
+    assert not any(list_reasons(decide(pipeline, action, divide_by_time=True)))
+
+
+@pytest.mark.parametrize("by_time", [None, True])
+@pytest.mark.parametrize(
+    ("pipeline", "expected"),
+    [(COMBINED, COMBINER), (ITEMS.filter(bool).map_batches(sorted), BATCHES)],
+)
+def test_option_does_not_lift_rules_that_protect_results(pipeline, expected, by_time):
+    assert decide(pipeline, save("parquet"), divide_by_time=by_time).find_reason() == expected
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "action", "settings", "expected"),
+    [
+        (ITEMS, COLLECT, {}, True),
+        (ITEMS, COLLECT, {"uses_engine": True}, False),
+        (STATEFUL, COLLECT, {}, False),
+        (ITEMS, save("csv"), {}, False),
+        (STATEFUL, save("csv"), {"divide_by_time": True}, True),
+        (ITEMS, LOOP, {"divide_by_time": True}, False),
+    ],
+)
+def test_job_begins_small_only_if_its_parts_are_unseen(pipeline, action, settings, expected):
+    assert decide(pipeline, action, **settings).begins_small is expected
+
+
+def test_explain_names_the_reason_only_if_there_is_one():
+    with ServerInterface("inline", quiet=True) as server:
+        items = server.read([1]).filter(bool)
+        assert "divided" not in items.explain()
+        assert BATCHES.cause in items.map_batches(sorted).explain()
