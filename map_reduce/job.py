@@ -147,7 +147,7 @@ class _KeywordOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options that have no position. Stored pickles of a user's subclass of :class:`Options`
     have its own fields right after ``calls_max``."""
 
-    divide_by_time: bool | None = None
+    divide_by_time: bool = False
     separate_items: bool | None = None
 
 
@@ -203,7 +203,7 @@ class Options(_KeywordOptions, frozen=True):
             (``docs/reference/calls.md``).
         divide_by_time: True if your program does not depend on where tasks end. Idle workers then
             share more kinds of work, but saved files and stored parts can differ from run to run
-            (``docs/reference/inputs.md``). False silences the warning about idle workers.
+            (``docs/reference/inputs.md``).
         separate_items: True to skip only the bad item of a joined row, a group before
             ``rebalance()``, or a batch with ``per_item``. By default, the other items are skipped
             too if ``on_bad_record`` has a limit and they could fail in a later stage
@@ -284,9 +284,10 @@ class Options(_KeywordOptions, frozen=True):
                 "on_package_mismatch must be 'warn', 'fail' or 'ignore', got "
                 f"{shown(self.on_package_mismatch)}"
             )
-        if type(self.profile) is not bool:
-            raise ConfigError(f"profile must be True or False, got {self.profile!r}")
-        for name in ("backups", "divide_by_time", "separate_items"):
+        for name in ("profile", "divide_by_time"):
+            if type(value := getattr(self, name)) is not bool:
+                raise ConfigError(f"{name} must be True or False, got {value!r}")
+        for name in ("backups", "separate_items"):
             if (value := getattr(self, name)) is not None and type(value) is not bool:
                 raise ConfigError(f"{name} must be True, False or None, got {value!r}")
         if not isinstance(self.cache, bool | Cache):

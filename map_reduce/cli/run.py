@@ -102,13 +102,13 @@ def run_job(options: argparse.Namespace) -> int:
         profile=options.profile,
         seed=options.seed,
         cache=cache or False,
-        divide_by_time=False,  # the warning about idle workers has no remedy in the shell
         **(limits if query.is_plain_job else {}),
     )
     with (
         plain_warnings(),
         ServerInterface(options.address, certs=options.certs_folder) as server,
     ):
+        server._session.can_pass_options = False
         files = choose_input(options, query)
         if query.is_plain_job:
             job = _start_job(server, files, query, options, job_options)

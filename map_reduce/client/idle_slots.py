@@ -105,8 +105,7 @@ class IdleWatch:
             return ""
         return (
             f"this run uses only {tasks} of {self._slots} workers. Its tasks are not divided, "
-            f"because {reason.cause}. {reason.remedy}. To silence this warning, set "
-            "divide_by_time=False"
+            f"because {reason.cause}. {reason.remedy}"
         )
 
 
@@ -116,9 +115,9 @@ def watch_idle_slots(
     slots: int,
     find_reason: Callable[[Progress], Reason | None],
 ) -> IdleWatch | None:
-    """Return the watch for a job, or None if its user or its cluster has chosen the limit."""
+    """Return the watch for a job, or None if the idle slots are intended or have no remedy."""
     has_limit = options.workers_per_node or options.gpus_per_worker
-    if has_limit or options.divide_by_time is False or session.inline or session.uses_engine:
+    if has_limit or session.inline or session.uses_engine or not session.can_pass_options:
         return None
 
     def count_free_slots() -> int:

@@ -82,7 +82,7 @@ class JobMonitor:
         self._poller = submitted.run or JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
         self._evictions = submitted.evictions
-        self._idle_watch = submitted.idle_watch
+        self.idle_watch = submitted.idle_watch
         # The session tracks the job, because the user can drop its handle while it runs.
         session.open_jobs[self._job_id] = name
 
@@ -193,7 +193,7 @@ class JobMonitor:
         unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
         if self._evictions is not None:
             unseen_s_max = min(unseen_s_max, EVICTION_S_MAX)
-        if self._idle_watch is not None:
+        if self.idle_watch is not None:
             unseen_s_max = min(unseen_s_max, SAMPLE_S)
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with self._session.hearing(self._job_id) as waiter:
@@ -255,8 +255,8 @@ class JobMonitor:
 
     def _warn_of_idle_slots(self, status: JobStatus, bar: ProgressBar) -> None:
         # This is not a MapReduceWarning, which the user's filter could turn into an error.
-        if self._idle_watch is not None and (text := self._idle_watch.check(status.progress)):
-            self._idle_watch = None
+        if self.idle_watch is not None and (text := self.idle_watch.check(status.progress)):
+            self.idle_watch = None
             _warn(bar, text)
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:

@@ -87,5 +87,5 @@ def make_task_rules(
         workers_per_node=options.workers_per_node or 0,
         gpus_per_worker=0 if is_inline else options.gpus_per_worker,
         avoided_nodes=avoided,
-        divide_by_time=bool(options.divide_by_time),
+        divide_by_time=options.divide_by_time,
     )

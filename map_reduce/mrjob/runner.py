@@ -268,6 +268,7 @@ class MRJobRunner:
         program = self._program(server, settings)
         data, map_ = self._input(server, program, plan, step, previous)
         sorts = bool(job.sort_values())
+        server._session.can_pass_options = False
         handle = server.startup(
             data,
             map_,
@@ -418,13 +419,11 @@ def _job_options(
     step: MRStep, plan: StepPlan, settings: Mapping[str, Any], sets_up: bool
 ) -> Options:
     timeout_ms = jobconf_from_dict(settings, "mapreduce.task.timeout")
+    if timeout_ms is not None:
+        return Options(timeout_s=int(timeout_ms) / 1000 or math.inf)  # as in Hadoop, 0 is none
     names = ("mapper_raw", "mapper_cmd", "mapper_pre_filter", "reducer_cmd", "reducer_pre_filter")
     is_long = sets_up or plan.keyless or any(step[name] is not None for name in names)
-    timeout_s: float | None = WHOLE_TASK_S_MAX if is_long else None
-    if timeout_ms is not None:
-        timeout_s = int(timeout_ms) / 1000 or math.inf  # as in Hadoop, 0 is none
-    # These programs cannot pass options, so the warning about idle workers would not help them.
-    return Options(timeout_s=timeout_s, divide_by_time=False)
+    return Options(timeout_s=WHOLE_TASK_S_MAX if is_long else None)
 
 
 serve_former_names(__name__)

@@ -156,6 +156,8 @@ class Session:
         """The pool whose attempts the waiting threads have to run, if no process does that."""
         self.reads_tables = False
         self.is_quiet = False
+        self.can_pass_options = True
+        """False for the shell and for mrjob, whose users cannot follow a hint about ``Options``."""
         self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
         self.notices: set[str] = set()
         """What the user was told about files and problems; nothing is told if ``is_quiet``."""

@@ -10,7 +10,6 @@ from waiting import take_time
 from map_reduce import Job, Options, ServerInterface, reducers
 from map_reduce.client import idle_slots
 from map_reduce.client.idle_slots import IdleWatch, Reason, find_job_reason, watch_idle_slots
-from map_reduce.client.pipeline.arguments import merge_options
 from map_reduce.client.pipeline.division import STORED_PARTS
 from map_reduce.messages import CallProgress, Progress, StageProgress, TimeLeft
 
@@ -67,7 +66,7 @@ def test_later_stage_warns_with_its_own_tasks_and_records():
         stages = StageProgress("first", "done", tasks_total=4), running
         text = watch.check(progress_at(time_s, tasks=5, map_tasks_done=4, per_s=0, stages=stages))
     assert "only 1 of 32 workers" in text
-    assert "because of a rule. Lift it." in text
+    assert text.endswith("because of a rule. Lift it")
 
 
 @pytest.mark.parametrize(
@@ -75,21 +74,20 @@ def test_later_stage_warns_with_its_own_tasks_and_records():
     [
         (Options(), None, True),
         (Options(divide_by_time=True), None, True),
-        (Options(divide_by_time=False), None, False),
         (Options(workers_per_node=2), None, False),
         (Options(gpus_per_worker=1), None, False),
         (Options(), object(), False),
     ],
 )
 def test_job_is_not_watched_if_the_user_chose_its_limit(options, inline, is_watched):
-    session = SimpleNamespace(inline=inline, uses_engine=False)
+    session = SimpleNamespace(inline=inline, uses_engine=False, can_pass_options=True)
     assert (watch_idle_slots(session, options, 32, max) is not None) is is_watched
 
 
 @pytest.mark.parametrize(
     ("combine", "by_time", "tasks", "expected"),
     [
-        (None, None, 2, "same in every run"),
+        (None, False, 2, "same in every run"),
         (None, True, 2, None),
         (max, True, 2, "your combiner"),
         (None, True, 1, "input order"),
@@ -101,12 +99,9 @@ def test_startup_job_has_the_reason_of_its_rule(combine, by_time, tasks, expecte
     assert reason is None if expected is None else expected in reason.cause
 
 
-@pytest.mark.parametrize(
-    ("one", "other", "expected"), [(False, True, True), (True, False, True), (False, None, False)]
-)
-def test_two_inputs_can_differ_in_divide_by_time(one, other, expected):
-    merged = merge_options(Options(divide_by_time=one), Options(divide_by_time=other))
-    assert merged.divide_by_time is expected
+def test_job_is_not_watched_if_its_user_cannot_pass_options():
+    session = SimpleNamespace(inline=None, uses_engine=False, can_pass_options=False)
+    assert watch_idle_slots(session, Options(), 32, max) is None
 
 
 @pytest.mark.long

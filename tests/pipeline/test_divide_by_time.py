@@ -111,5 +111,5 @@ def test_the_fields_of_a_subclass_keep_their_positions_in_stored_pickles():
 
 
 def test_the_option_is_true_or_false():
-    with pytest.raises(ConfigError, match="divide_by_time must be True, False or None, got 'no'"):
+    with pytest.raises(ConfigError, match="divide_by_time must be True or False, got 'no'"):
         Options(divide_by_time="no")

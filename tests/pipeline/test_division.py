@@ -64,7 +64,7 @@ def test_each_stage_has_its_reason_until_the_option_lifts_it(pipeline, action, e
     assert not any(list_reasons(decide(pipeline, action, divide_by_time=True)))
 
 
-@pytest.mark.parametrize("by_time", [None, True])
+@pytest.mark.parametrize("by_time", [False, True])
 @pytest.mark.parametrize(
     ("pipeline", "expected"),
     [(COMBINED, COMBINER), (ITEMS.filter(bool).map_batches(sorted), BATCHES)],

@@ -74,9 +74,10 @@ def map_in_windows(
         return collection.Pipeline(runner, replace(mapped._step, name=name), options)
 
     def start(data: ItemInput, options: Options, had_gpus: bool) -> PipelineHandle[Any]:
+        handle = build(data, options)._start_for_loop(name, had_gpus=had_gpus)
         # Each window is a job, and would repeat the warning about idle workers.
-        options = replace(options, divide_by_time=bool(options.divide_by_time))
-        return build(data, options)._start_for_loop(name, had_gpus=had_gpus)
+        handle._monitor.idle_watch = None
+        return handle
 
     build(ItemInput((), keyed=False, length=length), options)
     is_one_job = bool(policy and policy.dedupe)  # no job knows the answers of an earlier one

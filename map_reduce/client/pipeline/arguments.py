@@ -157,8 +157,6 @@ def merge_options(one: Options, other: Options) -> Options:
     for name, value in asdict(other).items():
         if merged[name] == defaults[name]:
             merged[name] = value
-        elif name == "divide_by_time":  # False only silences a warning, so True overrides it
-            merged[name] = value or merged[name]
         elif value not in (merged[name], defaults[name]):
             raise ConfigError(
                 f"one input has {name}={merged[name]!s} and the other {name}={value!s}, but "

@@ -136,6 +136,9 @@ class PipelineRunner:
         if options.cache:  # the later steps are cached for each part, and would run again
             options = replace(options, divide_by_time=False)
         handle = self.start(planned, replace(options, result_ttl_s=TTL_S_MAX))
+        if options.cache:
+            # The warning about idle workers would recommend the option that is ignored here.
+            handle._monitor.idle_watch = None
         self.end_with_script(handle)
         return handle
 
