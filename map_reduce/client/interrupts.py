@@ -65,14 +65,11 @@ def handle_interrupt(
         running: jobs on a cluster; the user could believe that they have ended.
         fallback: message if there is nothing to say about jobs.
     """
-    runs = session.cached_runs.copy()
-    for run in runs.values():
-        run.detach()
+    # The user may start the same work again, and that run must wait for these jobs.
+    for claim in session.claims.copy().values():
+        claim.drop()
     if getattr(interrupt, HANDLED_MARK, False):
         return
-    if queued := [job for job in running if job.id in runs and runs[job.id].is_queued]:
-        running = [job for job in running if job not in queued]
-        fallback = "interrupted; this run has not started, and the earlier job is still running"
     setattr(interrupt, HANDLED_MARK, True)
     if session.is_embedded:
         run_uninterrupted(partial(_cancel_all, session, fallback))

@@ -388,11 +388,6 @@ class JobControl(StoredInput):
         except KeyboardInterrupt as interrupt:
             self._on_interrupt(interrupt)
             raise
-        except SystemExit:
-            # A signal handler is ending the script, so a queued run must not be submitted.
-            if (run := self._session.cached_runs.get(self.id)) is not None:
-                run.detach()
-            raise
 
     def _follow(self, stop: threading.Event) -> None:
         """Wait until the job has ended, in whatever way, or another thread has set ``stop``."""

@@ -78,8 +78,7 @@ class JobMonitor:
         self._failures_told: set[str] = set()
         self._awaits_gpus = False
         self._inputs = list(inputs)
-        self._run = submitted.run
-        self._poller = submitted.run or JobPoller(session, submitted.job_id, submitted.master)
+        self._poller = JobPoller(session, submitted.job_id, submitted.master)
         self._final_status: JobStatus | None = None
         self._evictions = submitted.evictions
         self.idle_watch = submitted.idle_watch
@@ -123,6 +122,7 @@ class JobMonitor:
         if ended and not first_part:
             self._final_status = status
             self._session.open_jobs.pop(self._job_id, None)
+            self._session.end_claim(self._job_id)
             if self._session.inline is not None:
                 self._session.inline.clean_up(self._job_id)
             self._unpin_inputs(were_read=status.failure is None)
@@ -140,6 +140,7 @@ class JobMonitor:
         if not self.is_released:
             self.is_released = True
             self._session.open_jobs.pop(self._job_id, None)
+            self._session.end_claim(self._job_id)
             with contextlib.suppress(ClusterError):
                 self._session.check_usable()
                 self._poller.release()
@@ -198,8 +199,8 @@ class JobMonitor:
         round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
         with self._session.hearing(self._job_id) as waiter:
             while True:
-                if self._run is not None:
-                    self._run.attend()
+                if (claim := self._session.claims.get(self._job_id)) is not None:
+                    claim.renew(self._session.last_members)
                 now_s = time.monotonic()
                 hold_s_max = min(round_s_max, self._session.hold_s_max(now_s - start_s))
                 hold_s = waiter.listen(min(hold_s_max, deadline_s - now_s))

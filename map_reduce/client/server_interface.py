@@ -280,6 +280,9 @@ class ServerInterface:
     ) -> JobHandle:
         """Start a MapReduce job and return its handle, without waiting for it to finish.
 
+        With the cache on a cluster, this call blocks while a job for the same work is running
+        without its script.
+
         >>> def split_words(line_number, line):
         ...     return [(word, 1) for word in line.split()]
         >>> job = server.startup(["a b", "b"], split_words, lambda word, counts: sum(counts))

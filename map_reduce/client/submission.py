@@ -101,7 +101,6 @@ if TYPE_CHECKING:
     from map_reduce.client.idle_slots import IdleWatch
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.needed_modules import NeededModule
-    from map_reduce.client.reruns import CachedRun
     from map_reduce.execution.pipeline.plan import PipelinePlan
 
 log = logging.getLogger(__name__)
@@ -120,15 +119,13 @@ class SubmittedJob(NamedTuple):
     """A submitted job, and the node that has taken it, if any; that node is asked first.
 
     ``inferred_types`` are those of its inputs, as ``explain`` shows them. ``evictions`` watches the
-    cache, if the job stores work there. ``run`` follows a cached job on a cluster, which can still
-    be queued in this script.
+    cache, if the job stores work there.
     """
 
     job_id: str
     master: Member | None
     inferred_types: tuple[str, ...] = ()
     evictions: EvictionWatch | None = None
-    run: CachedRun | None = None
     idle_watch: IdleWatch | None = None
 
 
@@ -182,6 +179,7 @@ def submit(
         ConfigError: no node has a package that the job needs; or the packages of the nodes differ,
             and the job's options forbid that.
         ClusterError: the cluster does not answer, or did not take the job.
+        JobLostError: the cluster stopped responding while this run waited for an equal job.
     """
     session.check_usable()
     check_placement(session, job.options)
@@ -249,30 +247,23 @@ def submit(
                 from map_reduce.client import termination  # late: few jobs make calls
 
                 termination.keep_answers_at_sigterm(session)
-
-            def submit_stages(has_waited: bool) -> SubmittedJob:
-                cache = None
-                if stages.plan_cache is not None:
-                    puts = submission.put_input, submission.put_dataset_block
-                    cache = stages.plan_cache(split_input, submission.job_id, *puts)
-                return submission.submit(functions, split_input, 1, plan=plan, cache=cache)
-
-            code = "" if stages.identify_code is None else stages.identify_code(split_input)
-            return submission.submit_or_queue(code, split_input, submit_stages)
+            if stages.identify_code is not None:
+                submission.await_equal_jobs(stages.identify_code(split_input), split_input)
+            cache = None
+            if stages.plan_cache is not None:
+                puts = submission.put_input, submission.put_dataset_block
+                cache = stages.plan_cache(split_input, submission.job_id, *puts)
+            return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
 
         if lookup is not None:
-            found = cached_jobs.look_up_job(lookup, job, sources, split_input)
-            feed = found.feeds[0].feed
-
-            def submit_cached(has_waited: bool) -> SubmittedJob:
-                use = lookup.look_up([feed]) if has_waited else found
-                lookup.note_run(use, submission.job_id)
-                # The ranges of a sort would need a sample, for which records are mapped again.
-                partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
-                return submission.submit(functions, split_input, partitions, cache=use.plan())
-
-            code = feed.fingerprint.digest.hex()
-            return submission.submit_or_queue(code, split_input, submit_cached)
+            use = cached_jobs.look_up_job(lookup, job, sources, split_input)
+            feed = use.feeds[0].feed
+            if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input):
+                use = lookup.look_up([feed])
+            lookup.note_run(use, submission.job_id)
+            # The ranges of a sort would need a sample, for which records are mapped again.
+            partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
+            return submission.submit(functions, split_input, partitions, cache=use.plan())
 
         partitions, bounds = _count_partitions(job, split_input, slots), b""
         # For a sample, this process would call the converters, or map some records twice.
@@ -428,33 +419,20 @@ class _Submission:
             for split in sample
         )
 
-    def submit_or_queue(
-        self, code: str, split_input: SplitInput, submit: Callable[[bool], SubmittedJob]
-    ) -> SubmittedJob:
-        """Call ``submit`` now, or after an equal job has ended (``reruns.py``).
+    def await_equal_jobs(self, code: str, split_input: SplitInput) -> bool:
+        """Wait for equal jobs that have lost their scripts. Returns whether it has waited.
 
         Args:
-            code: a digest of the job's cached code, or "" to submit it now in any case.
+            code: a digest of the job's cached code, or "" if the job must not wait.
         """
         digests = [content.digest for content in split_input.contents if content is not None]
         is_known = digests and len(digests) == len(split_input.splits)
         if self._session.is_embedded or not (code and is_known):
-            return submit(False)
-        from map_reduce.client.cache.evictions import EvictionWatch  # late: few jobs need these
-        from map_reduce.client.reruns import CachedRun
-
-        def submit_or_undo(has_waited: bool) -> SubmittedJob:
-            with self.undone_on_failure():
-                return submit(has_waited)
+            return False
+        from map_reduce.client import reruns  # late: few jobs need it
 
         self._work_key = derive_key(self._user, code, repr(self._job.options.seed), *digests)
-        run = CachedRun(self._session, self.job_id, self._job.name, self._work_key)
-        submitted = run.start(submit_or_undo)
-        if submitted is None:
-            submitted = SubmittedJob(
-                self.job_id, None, evictions=EvictionWatch(self._session.cache)
-            )
-        return submitted._replace(run=run)
+        return reruns.await_equal_jobs(self._session, self._work_key, self.job_id)
 
     def submit(
         self,
@@ -517,6 +495,10 @@ class _Submission:
             name = names.specification(self.job_id)
             self._session.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
             if await_acceptance(self._session, self._certificate, self._owner):
+                if self._work_key:
+                    from map_reduce.client import reruns
+
+                    reruns.claim_job(self._session, self._work_key, self.job_id)
                 return SubmittedJob(self.job_id, self._owner, evictions=evictions)
         raise ClusterError(
             f"the job was submitted {SUBMISSIONS_MAX} times, and each time most of the nodes "
@@ -548,6 +530,7 @@ class _Submission:
                 cache=None if spec.cache is None else self._copy_reused_stages(spec.cache),
             )
         finally:
+            self._session.end_claim(old_id)
             self._release(old_id)
 
     def _copy_blocks(
@@ -619,6 +602,7 @@ class _Submission:
         try:
             yield
         except BaseException as error:  # also for Ctrl-C and errors of the user's iterator
+            self._session.end_claim(self.job_id)
             try:
                 if isinstance(error, Exception):
                     self.pending.await_check()

@@ -56,6 +56,7 @@ if TYPE_CHECKING:  # half of what a client of a ring would import
     from map_reduce.records.service import Records
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.script_node import ScriptNode
+    from map_reduce.session.claims import Claim
     from map_reduce.session.uploads import Uploads
     from map_reduce.workers.inline import InlinePool
 
@@ -105,20 +106,6 @@ class OpenLoop(Protocol):
 
     def wait(self) -> None:
         """After that, wait until the nodes know of its end."""
-
-
-class OpenRun(Protocol):
-    """A cached job of this script on a cluster (``client/reruns.py``)."""
-
-    @property
-    def is_queued(self) -> bool:
-        """Whether it is waiting for an equal job, and has not been submitted."""
-
-    def detach(self) -> None:
-        """Record that the script no longer waits for it."""
-
-    def close(self) -> None:
-        """Leave it to the cluster."""
 
 
 class Session:
@@ -188,8 +175,8 @@ class Session:
         """The names, by id, of this script's jobs that were neither seen to end nor released."""
         self.loops: set[OpenLoop] = set()
         """The loops of this script whose ends the nodes do not know yet."""
-        self.cached_runs: dict[str, OpenRun] = {}
-        """The cached jobs, by id, that were neither seen to end nor released."""
+        self.claims: dict[str, Claim] = {}
+        """The claims on this script's unfinished cached jobs, by job id."""
         self.loop_capacities: dict[Member, LoopCapacity] = {}
         """What the nodes have last said of their slots."""
         self._lock = threading.Lock()
@@ -613,6 +600,11 @@ class Session:
         if self._node is not None and os.getpid() == self._owner_pid:
             self._node.stop_calls()
 
+    def end_claim(self, job_id: str) -> None:
+        """Drop and forget the claim on a job, if there is one."""
+        if (claim := self.claims.pop(job_id, None)) is not None:
+            claim.drop()
+
     def close_first(self, closer: Callable[[], None]) -> None:
         """Call this function on closing, before anything else ends."""
         self._closers.callback(closer)
@@ -621,13 +613,10 @@ class Session:
         """Close the session. A second call does nothing, and neither does a call in a fork of the
         process that opened it."""
         if os.getpid() == self._owner_pid:
-            try:
-                # A queued run needs an open session to submit its job.
-                for run in [*self.cached_runs.values()]:
-                    run.close()
-            finally:
-                self._closed = True
-                self._closers.close()
+            self._closed = True
+            for job_id in self.claims.copy():
+                self.end_claim(job_id)
+            self._closers.close()
 
     def __enter__(self) -> Session:
         return self

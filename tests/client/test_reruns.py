@@ -1,4 +1,4 @@
-"""The choice of the jobs and queued runs that a cached run waits for."""
+"""The choice of the jobs and waiting runs that a cached run waits for."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_ended_job_is_ignored_even_if_a_watcher_lists_it(phase):
     assert not choose_predecessors("work", TICKET, [line("watched"), line(phase)], {}, ["job"])
 
 
-def test_only_earlier_queued_runs_are_awaited():
+def test_only_earlier_waiting_runs_are_awaited():
     claims = {"earlier": TICKET - 1, "own": TICKET, "later": TICKET + 1}
     assert choose_predecessors("work", TICKET, [], claims) == {"earlier"}
 

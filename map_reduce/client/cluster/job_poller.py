@@ -50,16 +50,12 @@ class JobPoller:
 
     def __init__(self, session: Session, job_id: str, master: Member | None) -> None:
         self._session = session
-        self.point_to(job_id, master)
-        self._progress = Progress()
-        self.asked_s = 0.0
-        """When the last request that got an answer was sent."""
-
-    def point_to(self, job_id: str, master: Member | None) -> None:
-        """Send all further requests for this job, and first to this master."""
         self._job_id = job_id
         self._preferred: Address | None = None if master is None else master.address
         self._preferred_is_master = master is not None
+        self._progress = Progress()
+        self.asked_s = 0.0
+        """When the last request that got an answer was sent."""
 
     def status(
         self,

@@ -324,7 +324,8 @@ class Actions(Generic[T_co]):
         """Start the pipeline and return its handle, without waiting for it to finish.
 
         On a cluster, the pipeline keeps running if this program exits. Use
-        ``server.attach(handle.id)`` to reconnect to it.
+        ``server.attach(handle.id)`` to reconnect to it. With the cache, this call blocks while a
+        job for the same work is running there without its script.
 
         >>> handle = server.read([1, 2]).map(str).start("texts")
         >>> handle.result()

@@ -5,14 +5,17 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from unittest import mock
 
 import pytest
 from waiting import WAIT_S, eventually
 
-from map_reduce.client import submission
-from map_reduce.errors import JobCancelledError, JobTimeoutError
+from map_reduce.client import reruns, submission
+from map_reduce.client.cluster import outage
+from map_reduce.errors import JobLostError
 from map_reduce.testing.cluster import ChaosCluster
 
 # Each test has its own folder, which is part of the function's fingerprint.
@@ -80,6 +83,16 @@ class Lab:
 
     def start(self, kind="calls", server=None, **arguments):
         return self._names["start"](server or self.server, kind, **arguments)
+
+    def start_blocked(self, kind="calls", **arguments):
+        """Start a run in a thread, and return the future of its handle once the run is waiting."""
+        threads = self._cleanup.enter_context(ThreadPoolExecutor(1))
+        self._cleanup.callback(self.open_gate)
+        is_waiting = threading.Event()
+        with mock.patch.object(reruns, "print_notice", side_effect=lambda _: is_waiting.set()):
+            future = threads.submit(self.start, kind, **arguments)
+            assert is_waiting.wait(WAIT_S)
+        return future
 
     def start_and_interrupt(self, kind="calls", **arguments):
         """Act as a notebook cell that is stopped while its job makes calls."""
@@ -151,19 +164,18 @@ def test_restart_of_killed_script_with_other_limits_repeats_no_call(lab):
 )
 def test_rerun_of_interrupted_cell_repeats_no_call(lab, kind, capsys):
     first = lab.start_and_interrupt(kind)
-    second = lab.start(kind, concurrency=3, rate="1000/s", retry=2)
-    with pytest.raises(JobTimeoutError):
-        second.result(timeout_s=0.1)
-    assert second.state == "waiting"
+    second = lab.start_blocked(kind, concurrency=3, rate="1000/s", retry=2)
+    assert not second.done()
     lab.open_gate()
-    assert second.result(WAIT_S) == first.result(WAIT_S)
+    assert second.result(WAIT_S).result(WAIT_S) == first.result(WAIT_S)
     assert lab.calls == ITEMS
-    assert capsys.readouterr().err.count(WAITING) == 1
+    assert WAITING not in capsys.readouterr().err, "the notice was repeated"
+    assert not lab.server._session.claims
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("difference", ["input", "user", "uncached"])
-def test_different_run_is_not_queued(lab, difference, monkeypatch):
+def test_different_run_does_not_wait(lab, difference, monkeypatch):
     cache = difference != "uncached"
     lab.start_and_interrupt(cache=cache)
     if difference == "user":
@@ -199,15 +211,15 @@ def test_two_waiting_scripts_share_the_rest_of_a_cancelled_job(lab):
 @pytest.mark.slow
 def test_rerun_continues_after_the_earlier_job_fails(lab):
     first = lab.start_and_interrupt(calls_max=CONCURRENCY)
-    second = lab.start()
+    second = lab.start_blocked()
     lab.open_gate()
-    assert len(second.result(WAIT_S)) == ITEMS
+    assert len(second.result(WAIT_S).result(WAIT_S)) == ITEMS
     assert first.state == "failed"
     assert lab.calls == ITEMS
 
 
 @pytest.mark.slow
-def test_script_interrupted_while_queued_submits_no_job(lab):
+def test_script_interrupted_while_waiting_submits_no_job(lab):
     lab.run_and_kill_script()
     second = lab.run_script()
     first_id = read_awaited_id(second)
@@ -218,35 +230,42 @@ def test_script_interrupted_while_queued_submits_no_job(lab):
 
 
 @pytest.mark.slow
-def test_queued_run_can_be_cancelled_or_resumed_after_an_interrupt(lab):
-    lab.start_and_interrupt()
-    cancelled, interrupted = lab.start(), lab.start()
-    cancelled.cancel()
-    with pytest.raises(JobCancelledError):
-        cancelled.result(WAIT_S)
-    interrupt_wait(interrupted)
-    third = lab.start()
-    lab.open_gate()
-    assert third.result(WAIT_S) == interrupted.result(WAIT_S)
+def test_interrupted_wait_leaves_no_claim(lab):
+    first = lab.start_and_interrupt()
+    with (
+        mock.patch.object(reruns, "print_notice", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        lab.start()
+    session = lab.server._session
+    assert list(session.claims) == [first.id]
+    eventually(lambda: not session.ask_status(session.last_members[0]).claims)
+
+
+@pytest.mark.slow
+def test_rerun_of_start_and_close_returns_a_real_job_and_repeats_no_call(lab):
+    with lab.cluster.server() as first:
+        lab.start(server=first)
+    open_gate_at_notice = mock.patch.object(
+        reruns, "print_notice", side_effect=lambda _: lab.open_gate()
+    )
+    with lab.cluster.server() as second, open_gate_at_notice:
+        job_id = lab.start(server=second).id
+        assert job_id in [job.id for job in lab.server.jobs()]
+    assert len(lab.server.attach(job_id).result(WAIT_S)) == ITEMS
     assert lab.calls == ITEMS
 
 
 @pytest.mark.slow
-def test_queued_run_outlives_its_closed_server(lab, capsys):
-    lab.start_and_interrupt()
-    with lab.cluster.server() as other:
-        job_id = lab.start(server=other).id
-    assert "starts now" in capsys.readouterr().err
-    lab.open_gate()
-    assert len(lab.server.attach(job_id).result(WAIT_S)) == ITEMS
-
-
-@pytest.mark.slow
-def test_queued_run_is_dropped_if_its_timeout_closes_the_server(lab):
-    lab.start_and_interrupt()
-    with pytest.raises(JobTimeoutError), lab.cluster.server() as other:
-        (second := lab.start(server=other)).result(timeout_s=0.1)
-    assert second.id not in [job.id for job in lab.server.jobs()]
+def test_outage_during_the_wait_raises_job_lost_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(outage, "JOB_LOST_S", 1.0)
+    with ChaosCluster(1, slots=2) as cluster, ExitStack() as cleanup:
+        lab = Lab(cluster, tmp_path, cleanup)
+        first = lab.start_and_interrupt()
+        second = lab.start_blocked()
+        cluster.kill(*cluster.running)
+        with pytest.raises(JobLostError, match=f"job {first.id} could not be reached"):
+            second.result(WAIT_S)
 
 
 @pytest.mark.slow
@@ -254,10 +273,10 @@ def test_rerun_keeps_waiting_when_the_master_dies(tmp_path):
     with ChaosCluster(3, slots=2) as cluster, ExitStack() as cleanup:
         lab = Lab(cluster, tmp_path, cleanup)
         first = lab.start_and_interrupt()
-        second = lab.start()
+        second = lab.start_blocked()
         cluster.kill(cluster.master_of(first.id))
         eventually(lambda: first._monitor.status().epoch > 1)
-        assert second.state == "waiting"
+        assert not second.done()
         lab.open_gate()
-        assert second.result(WAIT_S) == first.result(WAIT_S)
+        assert second.result(WAIT_S).result(WAIT_S) == first.result(WAIT_S)
         assert lab.calls <= ITEMS + CONCURRENCY

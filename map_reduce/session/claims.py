@@ -1,0 +1,64 @@
+"""Shows the cluster that a cached job still has its script (``client/reruns.py``)."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Sequence
+
+from map_reduce.errors import ClusterError
+from map_reduce.messages import CLAIM_PREFIX, AttendParts, Ping
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
+from map_reduce.session.attendance import ATTEND_S, SEND_S_MAX
+from map_reduce.transport import Posted
+from map_reduce.transport.peers import Peers
+
+log = logging.getLogger(__name__)
+
+
+class Claim:
+    """A request that one node holds open and lists, until it is dropped or this process exits.
+
+    Attributes:
+        is_active: false from :meth:`drop` until the next :meth:`renew`.
+    """
+
+    def __init__(self, peers: Peers, work_key: str, job_id: str, ticket: int) -> None:
+        self.name = f"{CLAIM_PREFIX}{work_key}/{job_id}/{ticket}"
+        self.is_active = True
+        self._peers = peers
+        self._lock = threading.Lock()
+        self._posted: Posted | None = None
+        self._posted_s = 0.0
+
+    def renew(self, members: Sequence[Member]) -> None:
+        """Send the request, unless a recent one is open at a node that still responds."""
+        self.is_active = True
+        address = min((member.address for member in members), key=self._peers.is_silent)
+        is_recent = time.monotonic() - self._posted_s < ATTEND_S
+        if (posted := self._posted) is not None and posted.peer == address and is_recent:
+            return
+        try:
+            # A request can only be posted over an idle connection, which the ping leaves behind.
+            self._peers.send(address, Ping())
+        except ClusterError as error:
+            log.info("%s cannot be sent to %s: %s", self.name, address, error)
+            return
+        if posted := self._peers.post(address, AttendParts(self.name, CUT_OFF_S_MAX), SEND_S_MAX):
+            self._replace(posted)
+        # Another thread may have dropped the claim in the meantime.
+        if not self.is_active:
+            self.drop()
+
+    def drop(self) -> None:
+        """Close the request's connection."""
+        self.is_active = False
+        self._replace(None)
+
+    def _replace(self, posted: Posted | None) -> None:
+        with self._lock:
+            previous, self._posted, self._posted_s = self._posted, posted, time.monotonic()
+        if previous is not None:
+            previous.drop()
