@@ -23,6 +23,7 @@ def owners(loads, count):
         "is_private": False,
         "is_embedded": False,
         "compresses": False,
+        "certificate_name": "",
         "last_members": MEMBERS,
     }
     access = SimpleNamespace(inline=None, blocks=blocks, records=record, peers=peers, **where)
