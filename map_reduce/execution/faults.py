@@ -130,7 +130,8 @@ def is_rejection(error: BaseException | None) -> bool:
 
 def can_report_failure(result: object) -> bool:
     """Whether functions commonly return such a value to report a temporary failure."""
-    return result is None or result is False or isinstance(result, str | bytes)
+    is_empty = result is None or result is False or (type(result) is list and not result)
+    return is_empty or isinstance(result, str | bytes | BaseException)
 
 
 def allow_retry(error: Exception) -> Exception:

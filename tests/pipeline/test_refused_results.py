@@ -73,7 +73,8 @@ def test_functions_without_results_are_recognised(function):
 
 
 @pytest.mark.parametrize(
-    "result", [None, False, "busy", {"error": "busy"}, [{"error": "busy"}], ["busy"]]
+    "result",
+    [None, False, "busy", OSError(), {"error": "busy"}, [{"error": "busy"}], ["busy"], [[]]],
 )
 def test_a_passing_failure_loses_no_rows(worker_server, tmp_path, result):
     def fail_once(rows):
