@@ -501,7 +501,8 @@ class Watcher:
         try:
             yield ChangeRecord(birth.record(), change_payload(payload), self._call_limit_s)
         except ClusterError as error:
-            log.warning("job %s stays for longer: cannot record its fetch: %s", job_id, error)
+            # This is normal if the client has released the job in the meantime.
+            log.info("job %s: cannot record that its results were fetched: %s", job_id, error)
         with self._lock:
             job.has_unwritten_fetch = False
         yield from self._read_record(job_id, job, birth)
