@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
@@ -392,9 +392,9 @@ def _check_missing(missing: Any, *, has_types: bool) -> tuple[str, ...]:
     return tuple(sorted({text.strip() for text in missing}))
 
 
-def _as_names(value: object) -> tuple[str, ...]:
-    """Return a collection of column names as a tuple, or () for any other value."""
-    return tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else ()
+def _as_names(value: Any) -> tuple[str, ...]:
+    """Return a collection of column names as a tuple, or () for a string, a number or None."""
+    return () if isinstance(value, str | int | None) else tuple(value)
 
 
 def _check_columns(columns: Sequence[str] | None) -> tuple[str, ...]:
