@@ -109,14 +109,18 @@ def test_inline_function_prints_clean_lines(terminal, inline):
 
 
 @pytest.mark.long
-def test_input_generator_prints_clean_lines(terminal):
-    def numbers():
-        for number in range(20):
-            print(number)
-            yield number
+def test_input_with_a_length_prints_clean_lines(terminal):
+    class Numbers:
+        def __len__(self):
+            return 20
+
+        def __iter__(self):
+            for number in range(20):
+                print(number)
+                yield number
 
     with ServerInterface("embedded", slots=1, quiet=True) as server, terminal.attached():
-        list(server.map(abs, numbers()))
+        list(server.map(abs, Numbers()))
     assert terminal.lines[:-1] == [*map(str, range(20))]
 
 
@@ -187,6 +191,19 @@ def test_show_shortens_widest_cells_to_fit_terminal(terminal):
     with terminal.attached():
         show_items([LONG_CELLS], 1)
     assert terminal.lines == [f"id  {'title':37}  text", f" 1  {'t' * 36}…  {'東' * 18}…"]
+
+
+def test_show_uses_80_columns_if_terminal_has_no_size(terminal, monkeypatch):
+    monkeypatch.setattr("shutil.get_terminal_size", lambda: os.terminal_size((0, 0)))
+    with terminal.attached():
+        show_items([MANY_COLUMNS], 1)
+    assert terminal.lines[-1].startswith("… 7 more columns")
+
+
+def test_show_does_not_shorten_floats(terminal):
+    with terminal.attached():
+        show_items([dict.fromkeys("abcd", -1.2345678912345678e300)], 1)
+    assert terminal.lines[1].split() == ["-1.2345678912345678e+300"] * 3
 
 
 def test_show_lists_columns_that_do_not_fit_terminal(terminal):

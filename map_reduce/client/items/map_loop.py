@@ -186,22 +186,15 @@ class MapLoop:
         timeout_s = self._feed()
         expects_update = self._items_done < self._input.count or self._input.is_awaited
         if expects_update or run.latest.is_failing or timeout_s == 0:
-            if timeout_s != 0 or run.is_inline:
-                self._toggle_bar(can_print=False)
+            # In inline mode, the user's function runs during the wait, and can print.
+            if run.is_inline:
+                self._bar.make_room()
+            elif timeout_s != 0:
+                self._bar.restore()
             for outcomes in run.receive(timeout_s):
                 self._keep([outcomes])
                 self._keep(self._feeder.note(outcomes))
         self._bar.show(run.progress)
-
-    def _toggle_bar(self, *, can_print: bool) -> None:
-        """Show the bar during the next step, unless user code can print in it.
-
-        In inline mode, the user's function runs while the loop waits, so the bar stays hidden.
-        """
-        if can_print or self._run.is_inline:
-            self._bar.make_room()
-        else:
-            self._bar.restore()
 
     def _feed(self) -> float | None:
         """Add items while there is capacity. Returns the timeout for the next outcomes."""
@@ -209,8 +202,8 @@ class MapLoop:
         while self._has_capacity():
             start_s = time.monotonic()
             done = self._items_done
-            # An input without a length can be a generator.
-            self._toggle_bar(can_print=self._input.length is None)
+            # Reading the input can run user code, which can print.
+            self._bar.make_room()
             self._keep(self._feeder.feed())
             self._items_fed = self._input.count
             # Results that needed no worker, such as cached ones, can be yielded at once.

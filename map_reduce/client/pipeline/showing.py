@@ -20,8 +20,8 @@ from map_reduce.writers.aligned import (
     text_width,
 )
 
-CELL_WIDTH_MIN = 20
-"""Cells are not shortened below this width, which holds a timestamp or a 64-bit integer."""
+CELL_WIDTH_MIN = 24
+"""Cells are not shortened below this width, which holds any float or 64-bit integer."""
 
 
 def show_items(items: Sequence[Any], count: int) -> None:
@@ -51,7 +51,8 @@ def _fit_terminal(columns: list[TableColumn], names: list[str]) -> list[str]:
 
     Returns the lines that name the removed columns.
     """
-    width = shutil.get_terminal_size().columns
+    # Before Python 3.11, a terminal of unknown size has 0 columns.
+    width = shutil.get_terminal_size().columns or 80
     del columns[width:]  # saves time if there are thousands
     while sum(column.width + 2 for column in columns) - 2 > width:
         widest = max(columns, key=lambda column: column.width)
