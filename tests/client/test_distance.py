@@ -32,7 +32,7 @@ def server():
 
 @pytest.fixture(autouse=True)
 def many_splits(monkeypatch):
-    monkeypatch.setattr("map_reduce.client.pipeline.runner.can_begin_small", lambda *job: False)
+    monkeypatch.setattr("map_reduce.client.pipeline.division.can_begin_small", lambda *job: False)
 
 
 @pytest.fixture

@@ -60,7 +60,7 @@ def test_the_closing_line_is_in_the_log_or_where_the_bar_was(server, monkeypatch
     job = server.startup(["a"] * 16, slow, count, name="slow")
     job.result()
     last_line = capsys.readouterr().err.splitlines()[-1]
-    assert re.fullmatch(r"16 rows in [\d.]+ s", last_line)
+    assert re.fullmatch(r"16 input rows in [\d.]+ s", last_line)
     monkeypatch.setattr(progress_bar, "BAR_DELAY_S", math.inf)
     server.startup(["a"], words, count).result()
     assert not capsys.readouterr().err, "a job too short for a bar"
