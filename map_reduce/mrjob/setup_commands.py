@@ -101,8 +101,8 @@ class SetupCommands:
         """Run the commands in this folder, and adopt their environment variables.
 
         Args:
-            shared: a folder that all processes of the node see. It serves as a lock: one process at
-                a time runs its commands, since they can write to the same place.
+            shared: a folder that all processes of the node see. A lock file in it lets one process
+                at a time run its commands, since they can write to the same place.
 
         Raises:
             ConfigError: a command has failed; the error contains its output.
@@ -111,7 +111,8 @@ class SetupCommands:
         dump_file = folder / ".environment-after-setup"
         dump_command = shlex.join([sys.executable, "-ISc", _DUMP_ENVIRONMENT, str(dump_file)])
         script = "\n".join([*self._lines, f"cd {shlex.quote(str(folder))}", dump_command])
-        lock = os.open(shared, os.O_RDONLY)
+        # The folder itself cannot be the lock, because its node keeps it locked against cleaners.
+        lock = os.open(shared / "setup.lock", os.O_RDONLY | os.O_CREAT, 0o600)
         try:
             lock_file(lock, wait=True)
             done = subprocess.run(
