@@ -10,7 +10,7 @@ from map_reduce.fingerprints import fingerprint_items, items
 from map_reduce.fingerprints.stage_items import StageDigester
 
 SOURCE = """
-import collections, dataclasses, itertools, sqlite3, threading
+import collections, dataclasses, sqlite3, threading
 
 @dataclasses.dataclass
 class Service:
@@ -28,7 +28,7 @@ def make_counter():
 
 MODEL, client, count, memo, seen = "small", None, 0, {}, set()
 table = {number: [] for number in range(20)}
-tally, ids, local = collections.Counter(), itertools.count(), threading.local()
+tally, ids, local = collections.Counter(), iter(range(9)), threading.local()
 service, plain, add = Service(), Plain(), make_counter()
 
 def connect():
