@@ -68,6 +68,8 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         last_members=(),
         flags="",
         open_jobs={},
+        claims={},
+        end_claim=lambda job_id: None,
     )
     job = JobHandle(cast(Session, access), SubmittedJob("a job", None), "", show_progress=False)
 
