@@ -1,0 +1,19 @@
+"""The names of the programs, and the input that each one reads."""
+
+CLASSICS = {
+    "ranked_index": "documents",
+    "term_vectors": "long_documents",
+    "trigrams": "documents",
+    "stripes": "few_documents",
+    "sessions": "visits",
+    "self_join": "purchases",
+    "triangles": "dense_graph",
+    "components": "sparse_graph",
+    "k_means": "points",
+    "block_matrices": "matrices",
+    "naive_bayes": "documents",
+    "tf_idf": "documents",
+    "skewed_join": "clicks",
+}
+CSV_JOBS = {"csv_to_parquet": "orders", "csv_map_parquet": "orders", "latest_rows": "orders"}
+INPUTS = {**CLASSICS, "large_skewed_join": "many_clicks", **CSV_JOBS}
