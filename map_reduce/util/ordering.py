@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import date, datetime
 from decimal import Decimal
 from functools import lru_cache
 from itertools import chain
@@ -44,6 +45,9 @@ PLAIN = frozenset((str, bytes, int, bool))
 """Types whose values have a total order without exceptions."""
 
 _NUMBERS = frozenset((int, bool, float))
+_SCALARS = PLAIN | {float, date, datetime}
+"""Exact types that Python's ``<`` compares in this order inside tuples, except for NaN."""
+
 _SPECIALLY_ORDERED = (type(None), Real, Decimal, tuple, list, set, frozenset)
 """Types whose ``<`` is not this order, at least for some of their values."""
 
@@ -253,9 +257,10 @@ def _is_of_library(kind: Any) -> bool:
     return str(kind.__module__).partition(".")[0] in _LIBRARIES
 
 
-def choose_sort_key(values: Sequence[Any]) -> Key | None:
+def choose_sort_key(values: Sequence[Any], scalars: frozenset[type] = _SCALARS) -> Key | None:
     """Return the key function to sort ``values``; None if Python's ``<`` already has this order for
-    them, or raises TypeError."""
+    them, or raises TypeError. Tuples need a key function if an element's type is not in
+    ``scalars``."""
     kinds = kinds_of(values)
     if kinds <= _NUMBERS:
         return rank if float in kinds and any(map(ne, values, values)) else None
@@ -264,11 +269,9 @@ def choose_sort_key(values: Sequence[Any]) -> Key | None:
     [kind] = kinds
     if kind is tuple:
         inside = list(chain.from_iterable(values))
-        kinds_inside = set(map(type, inside))
-        if kinds_inside <= PLAIN:
-            return None
-        if kinds_inside <= PLAIN | _NUMBERS:
-            return rank if any(map(ne, inside, inside)) else None
+        kinds_inside = kinds_of(inside)
+        if kinds_inside <= scalars:
+            return rank if float in kinds_inside and any(map(ne, inside, inside)) else None
         return _ranks_of_kinds(kinds_inside)
     if issubclass(kind, _SPECIALLY_ORDERED) or _is_of_library(kind):  # type: ignore[arg-type]
         return _ranks_of_kinds(kinds)
@@ -304,7 +307,7 @@ def in_order(
 
 def _in_order(values: list[Any], descending: bool) -> list[Any]:
     nones: list[None] = []
-    if type(None) in set(map(type, values)):  # sorting is faster without them
+    if type(None) in kinds_of(values):  # sorting is faster without them
         present = [value for value in values if value is not None]
         nones = [None] * (len(values) - len(present))
         values = present

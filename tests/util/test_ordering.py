@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from map_reduce.execution.shuffle.pairs import are_totally_ordered
 from map_reduce.util.ordering import (
     IncomparableError,
     Ranked,
@@ -144,6 +145,9 @@ def test_equals_stay_in_the_order_in_which_they_came():
         ([("a", NAN)], rank),
         ([("a", None)], rank),
         ([datetime.date(2020, 1, 1)], None),
+        ([(datetime.datetime(2020, 1, 1), "a"), (datetime.date(2020, 1, 1), 0.5)], None),
+        ([(datetime.date(2020, 1, 1), NAN)], rank),
+        ([(datetime.date(2020, 1, 1), None)], rank),
         ([None], rank),
         ([1, Decimal(1)], rank),
         ([("a", ("b", [1]))], rank),
@@ -152,6 +156,21 @@ def test_equals_stay_in_the_order_in_which_they_came():
 )
 def test_the_quickest_way_that_is_right_is_taken(values, key):
     assert choose_sort_key(values) is key
+
+
+@pytest.mark.parametrize(
+    "other",
+    [datetime.date(2020, 1, 1), datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)],
+)
+def test_tuples_with_incomparable_dates_raise_an_error_that_names_them(other):
+    naive = datetime.datetime(2020, 1, 2)
+    with pytest.raises(IncomparableError) as caught:
+        in_order([("a", naive), ("a", other)])
+    assert set(caught.value.parts) == {naive, other}
+
+
+def test_tuple_keys_with_dates_are_grouped_before_they_are_sorted():
+    assert not are_totally_ordered([("a", datetime.date(2020, 1, 1))])
 
 
 def nested(depth, leaf):

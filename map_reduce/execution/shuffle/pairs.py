@@ -31,7 +31,8 @@ from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.util.native import compiled, kinds_of
 from map_reduce.util.ordering import PLAIN, choose_sort_key
 
-_KINDS = frozenset((str, bytes, int, bool, float, tuple))
+_SCALARS = PLAIN | {float}
+_KINDS = _SCALARS | {tuple}
 
 PICKED_MAX = 1 << 18
 """With more pairs, the positions would need too much memory."""
@@ -107,7 +108,7 @@ def are_totally_ordered(keys: list[Any]) -> bool:
     kinds = kinds_of(keys)
     if len(kinds) <= 1 and kinds <= PLAIN:
         return True
-    return kinds <= _KINDS and choose_sort_key(keys) is None
+    return kinds <= _KINDS and choose_sort_key(keys, _SCALARS) is None
 
 
 def are_mostly_different(keys: Indexed) -> bool:
