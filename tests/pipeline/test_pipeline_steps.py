@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from map_reduce import Options, counter, reducers
+from map_reduce.execution.map import cursor
 
 
 def spin(_):
@@ -161,3 +162,17 @@ def test_a_group_can_be_larger_than_memory(read):
     sizes = texts.group_by(len).map(lambda group: sum(map(len, group[1])))
     assert sizes.collect() == [200_000_000]
     assert texts.group_by(len).count() == 1
+
+
+def test_record_is_located_once_for_all_of_its_items(inline_server, monkeypatch):
+    located = []
+    record_origin = cursor.record_origin
+
+    def record_call(*arguments):
+        origin = record_origin(*arguments)
+        located.append(origin.number)
+        return origin
+
+    monkeypatch.setattr(cursor, "record_origin", record_call)
+    inline_server.read(range(3)).flat_map(lambda _: range(50)).sample(0.5, seed=1).collect()
+    assert sorted(located) == [0, 1, 2]

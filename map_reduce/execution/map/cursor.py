@@ -37,6 +37,8 @@ from map_reduce.readers.columns.cells import ScannedRows
 
 _NO_BATCH = Batch([], [], [], 0)
 
+_NOT_LOCATED: tuple[int, RecordPlace] = -1, ("", "", 0)
+
 
 class SplitCursor:
     """The position of a map task in its split.
@@ -68,6 +70,8 @@ class SplitCursor:
         self._tracker = tracker
         self._note = note
         self._last: tuple[Batch, int] | None = None  # the last record of the earlier batches
+        self._values: Iterator[Any] = iter(())  # the remaining records of the batch
+        self._located = _NOT_LOCATED
 
     def read(self, sizer: BatchSizer) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
         """Yield the arguments of map for each batch: an iterator of keys, and one of values.
@@ -87,6 +91,7 @@ class SplitCursor:
             if not window.enter(part, remainder):
                 break
             self.batch, keys = batch, self._keys(batch)
+            self._values, self._located = values, _NOT_LOCATED
             name = partial(describe_record, self._split, batch, without_reading=True)
             sizes = self.bytes_in, batch.bytes_in
             self._tracker.enter(
@@ -104,6 +109,7 @@ class SplitCursor:
                 raise BatchEndedEarly
         window.close()
         self.batch = _NO_BATCH
+        self._values, self._located = iter(()), _NOT_LOCATED
 
     def _clear_note(self) -> None:
         if self._note is not None:
@@ -150,9 +156,19 @@ class SplitCursor:
         return TaskInput(key, value, self.origin())
 
     def locate(self) -> RecordPlace:
-        """Return the place of the current record."""
-        batch = self.batch
-        return batch.path, batch.unit, record_origin(self._split, batch, self._index()).number or 0
+        """Return the location of the current record.
+
+        A record can produce many items that each need its location. So the result is cached until
+        the number of remaining records changes.
+        """
+        remaining = length_hint(self._values)
+        cached_for, place = self._located
+        if remaining != cached_for:
+            batch = self.batch
+            number = record_origin(self._split, batch, self._index()).number or 0
+            place = batch.path, batch.unit, number
+            self._located = remaining, place
+        return place
 
     def failure(
         self,
