@@ -125,7 +125,7 @@ CASES = {
     "mapInArrow": case(FRAME.dropna(), function=lambda table: table.drop_null()),
     "apply": case([*FRAME.apply(len, axis=1)], function=len),
     "starmap": case([False] * 4, items=PAIRS, function=operator.eq),
-    "mapValues": case([("a", "None")], items=[("a", None)], function=str),
+    "mapValues map_values": case([("a", "None")], items=[("a", None)], function=str),
     "flatMapValues": case([("a", 1), ("a", None)], items=[("a", [1, None])], function=list),
     "keys": case(["a", None, "a", "b"], items=PAIRS),
     "values": case([2, 3, 4, 5], items=PAIRS),

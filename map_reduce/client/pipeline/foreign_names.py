@@ -41,7 +41,7 @@ _NAMES = {
     "mapInArrow": 'map_batches(function, format="arrow")',
     "apply": "map(function)",
     "starmap": "map(lambda item: function(*item))",
-    "mapValues": "map(lambda pair: (pair[0], function(pair[1])))",
+    "mapValues map_values": "map(lambda pair: (pair[0], function(pair[1])))",
     "flatMapValues": "flat_map(lambda pair: [(pair[0], value) for value in function(pair[1])])",
     "keys": "map(lambda pair: pair[0])",
     "values": "map(lambda pair: pair[1])",
