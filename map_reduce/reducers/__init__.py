@@ -28,8 +28,8 @@ on how a job was split**:
   (``math.fsum``). Partial sums are kept as several floats that are exact together.
 - the smallest and largest values are chosen by a total order (``util/ordering.py``). Among equal
   values, the first in the sequential run is chosen.
-- values that cannot be combined exactly (decimals, which are rounded at each addition) are not
-  combined, but added up in order.
+- values that cannot be combined exactly (decimals and arrays, which are rounded at each addition)
+  are not combined, but added up in order.
 
 A combiner never fails because of its values: it leaves bad ones as they are, and the reducer raises
 the error for the key, however the job was split. ``count`` ignores the values, so they are replaced

@@ -53,6 +53,14 @@ _DECIMALS = frozenset((decimal.Decimal,))
 
 _ADVICE = "cannot be added up; filter it out, or convert it to a number first"
 
+_COLLECTION_ADVICE = (
+    "cannot be added up; write your own reduce function for such values, and pass combine= to add "
+    "them before the shuffle"
+)
+
+_NEVER_MISSING = PLAIN | {tuple}
+"""Types whose values are never None or NaN."""
+
 
 class Part:
     """A partial result of a combiner. It replaces some of a key's values, but is not a value."""
@@ -331,7 +339,8 @@ class _Adding(Reducer):
         total = _widen_floats(total)
         for value in total.others:
             if value is None or isinstance(value, (*NOT_ADDABLE, Part)):
-                raise self.wrong(key, value, _ADVICE)
+                is_collection = isinstance(value, tuple | list | dict | set | frozenset)
+                raise self.wrong(key, value, _COLLECTION_ADVICE if is_collection else _ADVICE)
         if not total.others:
             return self._result(key, total)
         with _enough_digits(total):
@@ -367,6 +376,8 @@ class _Sum(_Adding):
     range. Other values that can be added (decimals, fractions, timedeltas, arrays) are added with
     ``+``, in the order of the sequential run. Decimals that are longer than the precision of the
     decimal context are added with as many digits as they need.
+
+    These other values are not combined before the shuffle. For arrays, pass your own ``combine=``.
 
     Raises:
         TypeError: a value is None, a string or a collection, or cannot be added to the others.
@@ -523,9 +534,11 @@ class _Top(Reducer):
         for value in _flatten(values):
             flat.extend(value.content) if type(value) is _TopPart else flat.append(value)
         ranks = flat if self.key is None else list(map(self.key, flat))
-        for value, rank in zip(flat, ranks, strict=True):
-            if is_missing(rank) or is_nan(rank):
-                raise self.wrong(key, value, f"has the sort key {rank!r}, which cannot be ranked")
+        if not (kinds_of(ranks) <= _NEVER_MISSING or _has_natural_order(ranks)):
+            for value, rank in zip(flat, ranks, strict=True):
+                if is_missing(rank) or is_nan(rank):
+                    what = f"has the sort key {rank!r}, which cannot be ranked"
+                    raise self.wrong(key, value, what)
         try:
             return in_order(flat, self.key, descending=self.name == "top")[: self.k]
         except IncomparableError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import math
+from collections import Counter
 from decimal import Decimal
 from fractions import Fraction
 
@@ -204,6 +205,8 @@ def test_counting_takes_pairs_that_are_lists_and_values_that_do_not_pickle():
         (reducers.sum, [1, None], "reducers.sum: the value None of key 'k', of type NoneType"),
         (reducers.sum, [1, "2"], "the value '2' of key 'k', of type str, cannot be added up"),
         (reducers.mean, [[1], [2]], r"reducers.mean: the value \[1\] of key 'k', of type list"),
+        (reducers.sum, [(0.5, 1), (2.5, 1)], "of type tuple, cannot be added up; .* combine="),
+        (reducers.sum, [Counter("a")], "of type Counter, cannot be added up; .* combine="),
         (reducers.sum, [0.5, Decimal(1)], "'k', of type Decimal, cannot be added to float"),
         (
             reducers.min,

@@ -35,6 +35,15 @@ def test_combining_is_shown(read):
     assert "combined" not in read({1: 1}).reduce_by_key(lambda _, values: values).explain()
 
 
+def test_plan_says_that_built_in_sums_do_not_combine_arrays(read):
+    pairs, note = read({1: 1}), "except sums of arrays"
+    for reduce in (reducers.sum, reducers.mean, {"n": reducers.count, "mean": reducers.mean}):
+        assert note in pairs.reduce_by_key(reduce).explain()
+    assert note in pairs.aggregate(0, total=(1, reducers.sum)).explain()
+    assert note not in pairs.reduce_by_key(reducers.max).explain()
+    assert note not in pairs.reduce_by_key(reducers.sum, lambda _, values: sum(values)).explain()
+
+
 def test_the_smaller_side_of_a_join_is_the_one_to_broadcast(read):
     small, large = read([1]), read([1, 2])
     for joined in (small.join(large, on=abs), large.join(small, on=abs)):

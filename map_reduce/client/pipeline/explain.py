@@ -12,6 +12,9 @@ from map_reduce.client.pipeline.planner import Planned
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
 from map_reduce.messages import JobStatus
+from map_reduce.reducers.dicts import _DictReducer
+from map_reduce.reducers.figures import FiguresReducer
+from map_reduce.reducers.ready_made import MEAN, SUM
 from map_reduce.util.plurals import format_count
 
 _BROADCAST = "; broadcast if it fits in the memory of each worker, or else more stages follow"
@@ -153,7 +156,20 @@ def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
     text = f"shuffle for {_name(output)}"
     if isinstance(output, plan.CollectGroups) and (shown := _list_shown(output.operations)):
         return f"{text}, then {_describe_operations(shown)}"
-    return f"{text}, combined in each map task" if _combines(output) else text
+    if not _combines(output):
+        return text
+    adds = isinstance(output, plan.ReduceGroups) and _adds(output.combine or output.reduce)
+    return f"{text}, combined in each map task{' (except sums of arrays)' if adds else ''}"
+
+
+def _adds(reducer: object) -> bool:
+    """Whether the reducer computes a built-in sum or mean. These add arrays only after the shuffle,
+    to preserve the order of the additions."""
+    if isinstance(reducer, _DictReducer):
+        return any(map(_adds, reducer.parts.values()))
+    if isinstance(reducer, FiguresReducer):
+        return any(_adds(figure.reducer) for figure in reducer.figures)
+    return reducer is SUM or reducer is MEAN
 
 
 def _combines(output: plan.Shuffle) -> bool:
