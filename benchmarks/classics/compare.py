@@ -6,6 +6,11 @@
     embedded   map-reduce on an embedded node
     ring       map-reduce on a local ring of three nodes, whose start is not measured
     other      like embedded, with the interpreter of --other-python, such as an older release
+    spark      the RDDs of PySpark, for all programs except the CSV jobs; needs a Java runtime
+    dask       dask.bag, for the same programs
+    pandas     for the CSV jobs
+
+The last three run in the interpreter of --peers-python, and take part by default if it is given.
 
 Each contender is a whole process. Times are medians, and ratios are relative to the first
 contender. The processor time covers all processes, including the ring's. The peak memory is that of
@@ -28,7 +33,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from classics import data
-from classics.programs import CLASSICS, INPUTS
+from classics.programs import CLASSICS, CSV_JOBS, INPUTS
 from lib import local_ring, measure, usage
 
 PROGRAM = str(Path(__file__).with_name("contender.py"))
@@ -37,7 +42,11 @@ IMPLEMENTATIONS = {
     "embedded": "map_reduce",
     "ring": "map_reduce",
     "other": "map_reduce",
+    "spark": "spark",
+    "dask": "dask",
+    "pandas": "pandas",
 }
+PEERS = ("spark", "dask", "pandas")
 # Without this limit, the loop's matrix product would use all cores.
 ONE_BLAS_THREAD = {"OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
 
@@ -46,6 +55,20 @@ class Measurement(NamedTuple):
     wall_s: float
     processor_s: float
     peak_bytes: float
+
+
+def implements(contender: str, program: str) -> bool:
+    if contender == "pandas":
+        return program in CSV_JOBS
+    return contender not in PEERS or program not in CSV_JOBS
+
+
+def choose_python(contender: str, flags: argparse.Namespace) -> str:
+    if contender == "other":
+        return str(flags.other_python)
+    if contender in PEERS and flags.peers_python:
+        return str(flags.peers_python)
+    return sys.executable
 
 
 def run_once(
@@ -73,7 +96,7 @@ def time_program(
 ) -> tuple[dict[str, Measurement], list[str]]:
     """Return the measurements of the contenders that succeeded, and the failures of the others."""
     path = data.ensure_input(INPUTS[program], Path(flags.data or env["TMPDIR"]), flags.scale)
-    runs: dict[str, list[Measurement]] = {contender: [] for contender in pythons}
+    runs: dict[str, list[Measurement]] = {name: [] for name in pythons if implements(name, program)}
     failures = []
     expected = None
     for number in range(1, flags.rounds + 1):
@@ -150,9 +173,10 @@ def parse_flags() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--data", type=Path, help="a folder that keeps the inputs for later runs")
     parser.add_argument("--other-python", help="an interpreter with another version of map-reduce")
+    parser.add_argument("--peers-python", help="an interpreter with PySpark, Dask and pandas")
     flags = parser.parse_args()
     if flags.contenders is None:
-        flags.contenders = ["loop", "embedded", "ring"]
+        flags.contenders = ["loop", "embedded", "ring", *(PEERS if flags.peers_python else ())]
     if flags.other_python and "other" not in flags.contenders:
         flags.contenders.append("other")
     if "other" in flags.contenders and not flags.other_python:
@@ -162,9 +186,7 @@ def parse_flags() -> argparse.Namespace:
 
 def main() -> None:
     flags = parse_flags()
-    pythons = {
-        name: flags.other_python if name == "other" else sys.executable for name in flags.contenders
-    }
+    pythons = {name: choose_python(name, flags) for name in flags.contenders}
     print(f"Scale {flags.scale:g}, {flags.rounds} rounds; {measure.describe_machine()}")
     results = {}
     failures = []

@@ -23,6 +23,9 @@ def run(implementation: str, program: str, path: Path) -> object:
         # The server uses the benchmark's ring if one is running, and an embedded node otherwise.
         with ServerInterface(quiet=True, progress=False) as server:
             return function(server, path)
+    if implementation == "spark":
+        with module.connect() as spark:
+            return function(spark, path)
     return function(path)
 
 

@@ -42,6 +42,12 @@ def add_counters(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
     return total
 
 
+def merge_counter(total: Counter[str], counter: Counter[str]) -> Counter[str]:
+    """Add in place. The ``+=`` of a Counter would also scan all of ``total`` on every call."""
+    total.update(counter)
+    return total
+
+
 def most_frequent(counts: Mapping[str, int], limit: int) -> list[tuple[int, str]]:
     """Like ``Counter.most_common``, but ties do not depend on the order of insertion."""
     return heapq.nlargest(limit, ((count, word) for word, count in counts.items()))

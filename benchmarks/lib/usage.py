@@ -3,6 +3,9 @@
 Linux adds the processor time and the writes of an ended process to those of the parent that waits
 for it. So the sum over the living processes includes the ended ones. Peaks of memory are not kept
 in that way for each run, so they are read ten times a second.
+
+The time of a process that nobody waits for, such as Spark's JVM and workers, is missing from that
+sum. So processor times are sampled too, and the larger of the two totals is reported.
 """
 
 from __future__ import annotations
@@ -54,20 +57,32 @@ def read_peak_bytes(process: psutil.Process) -> int:
     return 0
 
 
+def read_own_seconds(processes: Sequence[psutil.Process]) -> dict[int, float]:
+    """Return the processor time of each process by its ID, without that of its children."""
+    seconds = {}
+    for process in processes:
+        with contextlib.suppress(*ENDED):
+            seconds[process.pid] = sum(process.cpu_times()[:2])
+    return seconds
+
+
 @contextlib.contextmanager
 def measured(node_pids: Sequence[int] = ()) -> Iterator[Usage]:
     """Yield a ``Usage`` that is complete after the block."""
     usage, done = Usage(), threading.Event()
+    initial_s = read_own_seconds(list_processes(node_pids))
+    sampled_s = dict(initial_s)
 
-    def watch_memory() -> None:
+    def sample() -> None:
         while not done.wait(SAMPLE_INTERVAL_S):
-            peaks = map(read_peak_bytes, list_processes(node_pids))
-            usage.peak_bytes = max([usage.peak_bytes, *peaks])
+            processes = list_processes(node_pids)
+            usage.peak_bytes = max([usage.peak_bytes, *map(read_peak_bytes, processes)])
+            sampled_s.update(read_own_seconds(processes))
 
     for process in list_processes(node_pids):
         with contextlib.suppress(*ENDED):
             Path(f"/proc/{process.pid}/clear_refs").write_text("5")  # This resets its peak.
-    before, watcher = read_totals(node_pids), threading.Thread(target=watch_memory)
+    before, watcher = read_totals(node_pids), threading.Thread(target=sample)
     watcher.start()
     try:
         yield usage
@@ -75,5 +90,6 @@ def measured(node_pids: Sequence[int] = ()) -> Iterator[Usage]:
         done.set()
         watcher.join()
     after = read_totals(node_pids)
-    usage.processor_s = after.processor_s - before.processor_s
+    sampled_total_s = sum(sampled_s.values()) - sum(initial_s.values())
+    usage.processor_s = max(after.processor_s - before.processor_s, sampled_total_s)
     usage.written_bytes = after.written_bytes - before.written_bytes
