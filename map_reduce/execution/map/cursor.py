@@ -37,7 +37,7 @@ from map_reduce.readers.columns.cells import ScannedRows
 
 _NO_BATCH = Batch([], [], [], 0)
 
-_NOT_LOCATED: tuple[int, RecordPlace] = -1, ("", "", 0)
+_NOT_LOCATED = -1, 0
 
 
 class SplitCursor:
@@ -158,17 +158,17 @@ class SplitCursor:
     def locate(self) -> RecordPlace:
         """Return the location of the current record.
 
-        A record can produce many items that each need its location. So the result is cached until
-        the number of remaining records changes.
+        A record can produce many items that each need its location. So its number is cached until
+        the count of remaining records changes.
         """
-        remaining = length_hint(self._values)
-        cached_for, place = self._located
+        batch, remaining = self.batch, length_hint(self._values)
+        cached_for, number = self._located
         if remaining != cached_for:
-            batch = self.batch
             number = record_origin(self._split, batch, self._index()).number or 0
-            place = batch.path, batch.unit, number
-            self._located = remaining, place
-        return place
+            self._located = remaining, number
+        # Each call returns a new tuple. Pickle would write a shared one only once, which would
+        # change the size of stored items, and with it the boundaries of later tasks.
+        return batch.path, batch.unit, number
 
     def failure(
         self,
