@@ -576,7 +576,7 @@ def test_a_job_can_end_while_its_side_inputs_are_deleted(tmp_path, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "scandir", scan_too_late)
-        fetcher.forget_stages("job", [1])
+        fetcher.forget_stages("job", [1], [1])
     assert not folder.exists()
 
 

@@ -57,6 +57,7 @@ from map_reduce.messages import (
     Outcome,
     Queued,
     ReduceOutput,
+    Rest,
     RestoredWork,
     StartAttempt,
     StopAttempt,
@@ -308,7 +309,7 @@ class Executor:
         prefixes = names.stage_prefixes(message.job_id, message.shuffles, message.outputs)
         self._pool.forget_outputs(prefixes)
         self._outputs.delete(prefixes)
-        self._fetcher.forget_stages(message.job_id, message.outputs)
+        self._fetcher.forget_stages(message.job_id, message.shuffles, message.outputs)
         return Done()
 
     def check(self, message: CheckFunctions) -> Message:
@@ -389,7 +390,7 @@ class Executor:
                 self._driver.start(ThreadGroup.STORERS, self._finish(order, outcome, output))
 
         try:
-            gave_back = partial(self._reporter.report_rest, order)
+            gave_back = partial(self._give_back, order)
             wrote = partial(self._keep_lines, order)
             local = local._replace(
                 digests=self._outputs.digests, compresses=self._outputs.compresses
@@ -424,6 +425,11 @@ class Executor:
         except Exception as error:  # noqa: BLE001  # the master must learn of it
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
+
+    def _give_back(self, order: StartAttempt, rest: Rest) -> None:
+        """Report the records that an attempt leaves to other tasks, which need its split too."""
+        self._fetcher.share_split(order)
+        self._reporter.report_rest(order, rest)
 
     def _has_idle_slots(self, order: StartAttempt) -> bool:
         with self._lock:

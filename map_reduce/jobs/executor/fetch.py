@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 from urllib.parse import quote
 
+import msgspec
+
 from map_reduce.blocks.service import RingBlocks
 from map_reduce.blocks.store import BlockStore
 from map_reduce.errors import MapReduceError
@@ -35,13 +37,14 @@ from map_reduce.messages import (
     ReduceWork,
     SampleWork,
     SideInput,
+    Split,
     StartAttempt,
     WholeWork,
     get_split_block,
     get_split_pieces,
     names,
 )
-from map_reduce.messages.identifiers import Address
+from map_reduce.messages.identifiers import Address, digest_of
 from map_reduce.messages.local_files import (
     SMALL_BYTES_MAX,
     LocalEntry,
@@ -74,6 +77,9 @@ class InputFetcher(Protocol):
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
         """Fetch an attempt's input. Raises OSError or MapReduceError, such as LostSource."""
 
+    def share_split(self, order: StartAttempt) -> None:
+        """Keep a running attempt's split for the tasks that take over some of its records."""
+
     def forget(self, attempt: AttemptId) -> None:
         """Delete what was fetched for an attempt."""
 
@@ -81,8 +87,8 @@ class InputFetcher(Protocol):
 
     def forget_job(self, job_id: str) -> None: ...
 
-    def forget_stages(self, job_id: str, stages: Iterable[int]) -> None:
-        """Delete the side inputs that were fetched from these stages."""
+    def forget_stages(self, job_id: str, ended: Iterable[int], unread: Iterable[int]) -> None:
+        """Delete the shared splits of ``ended`` stages and the side inputs from ``unread`` ones."""
 
     def close(self) -> None: ...
 
@@ -119,11 +125,12 @@ class NodeInputFetcher:
         self._journals = journals
         self._is_remote = is_remote
         self._blocks = blocks
+        self._is_wanted = wanted
         self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
         self._scratch = scratch
         self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
         self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
-        self._shared_locks: dict[str, threading.Lock] = {}  # by job
+        self._shared_locks: dict[str, dict[str, threading.Lock]] = {}  # by job and file name
 
     def _job_folder(self, job_id: str) -> Path:
         """The folder for everything that is fetched for a job or a check. It belongs to this node
@@ -164,9 +171,10 @@ class NodeInputFetcher:
             self._jobs_with_folder.discard(job_id)
             remove_tree(self._job_folder(job_id))
 
-    def forget_stages(self, job_id: str, stages: Iterable[int]) -> None:
-        """Delete the side inputs that were fetched from these stages."""
-        folder, prefixes = self._job_folder(job_id), tuple(f"side-{stage}-" for stage in stages)
+    def forget_stages(self, job_id: str, ended: Iterable[int], unread: Iterable[int]) -> None:
+        """Delete the shared splits of ``ended`` stages and the side inputs from ``unread`` ones."""
+        folder = self._job_folder(job_id)
+        prefixes = (*(f"split-{n}-" for n in ended), *(f"side-{n}-" for n in unread))
         try:
             paths = [Path(entry) for entry in os.scandir(folder) if entry.name.startswith(prefixes)]
         except FileNotFoundError:  # nothing was fetched, or the job has just ended
@@ -273,7 +281,8 @@ class NodeInputFetcher:
     def _fetch_shared(self, order: StartAttempt, path: Path, write: Callable[[Path], Path]) -> Path:
         """Fetch a file once for all attempts of a job. Besides saving traffic, this lets workers
         share large arrays, for which they must map the very same file."""
-        with self._shared_locks.setdefault(order.attempt.job_id, threading.Lock()):
+        locks = self._shared_locks.setdefault(order.attempt.job_id, {})
+        with locks.setdefault(path.name, threading.Lock()):
             if not path.exists():
                 replace_file(write(self._make_folder(order) / "shared"), path)
         return path
@@ -299,15 +308,51 @@ class NodeInputFetcher:
             return LocalInput(functions)
         if isinstance(work, SampleWork):
             return LocalInput(functions, None, self._fetch_splits(order, work))
-        if pieces := get_split_pieces(work.split):
-            return LocalInput(functions, self._join(pieces, self._make_folder(order) / "split"))
-        block = get_split_block(work.split)
-        if block is not None:
-            path = self._make_folder(order) / "split"
-            if self._is_needed(block):
-                return LocalInput(functions, self._blocks.fetch(block, path))
-            return LocalInput(functions, self._join((), path))
-        return LocalInput(functions)
+        if not _is_stored(work.split):
+            return LocalInput(functions)
+        is_range = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
+        if is_range and self._is_remote is None:
+            return LocalInput(functions, self._fetch_shared_split(order, work.split))
+        # An undivided split is deleted with its attempt, so that a node does not accumulate a copy
+        # of the stage's whole input.
+        path = self._make_folder(order) / "split"
+        return LocalInput(functions, self._write_split(work.split, path))
+
+    def _write_split(self, split: Split, path: Path) -> Path:
+        block = get_split_block(split)
+        if block is not None and self._is_needed(block):
+            return self._blocks.fetch(block, path)
+        return self._join(get_split_pieces(split), path)
+
+    def _fetch_shared_split(self, order: StartAttempt, split: Split) -> Path:
+        """Fetch a split once for all tasks that read a range of its records."""
+
+        def write(path: Path) -> Path:
+            if self._is_wanted(order):
+                self._write_split(split, path)
+            # If the job has ended in the meantime, nothing would delete the shared file.
+            if not self._is_wanted(order):
+                raise MapReduceError(f"{order.shown_attempt} is no longer wanted")
+            return path
+
+        return self._fetch_shared(order, self._shared_split_path(order.attempt, split), write)
+
+    def share_split(self, order: StartAttempt) -> None:
+        """Keep a running attempt's split for the tasks that take over some of its records."""
+        work, attempt = order.work, order.attempt
+        if not isinstance(work, MapWork) or not _is_stored(work.split):
+            return
+        try:
+            os.link(self.folder(attempt) / "split", self._shared_split_path(attempt, work.split))
+        except OSError as error:
+            # The split is already shared, the job has ended, or the file system has no hard links.
+            log.debug("the split of %s was not linked: %s", attempt, error)
+
+    def _shared_split_path(self, attempt: AttemptId, split: Split) -> Path:
+        """Return a path that depends on the split's content, since a stage can run again."""
+        content = msgspec.msgpack.encode((get_split_block(split), get_split_pieces(split)))
+        name = f"split-{attempt.stage}-{digest_of(content).hex()}"
+        return self._job_folder(attempt.job_id) / name
 
     def _fetch_functions(self, order: StartAttempt) -> Path | None:
         if order.functions.ref is None:
@@ -327,6 +372,10 @@ class NodeInputFetcher:
                 path = self._blocks.fetch(block, self._make_folder(order) / f"split-{number}")
             sources.append(LocalSource(path, 0, 0))
         return tuple(sources)
+
+
+def _is_stored(split: Split) -> bool:
+    return get_split_block(split) is not None or bool(get_split_pieces(split))
 
 
 def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Failed:
