@@ -101,3 +101,15 @@ def test_rows_are_narrowed_by_their_columns(read, how, key):
 
     joined = read([*map(as_row, lefts)]).join(read([*map(as_row, rights)]), key, how)
     check(joined.map(as_items), join_lists(lefts, rights, how))
+
+
+@pytest.mark.parametrize("shows_order", [False, True])
+def test_flat_map_after_reduce_is_stored_only_if_the_order_is_visible(read, shows_order):
+    edges = read([(0, number) for number in range(50)])
+    candidates = edges.reduce_by_key(reducers.collect).flat_map(
+        lambda node: [(1, number) for number in range(5000)]
+    )
+    joined = candidates.join(edges, on=[0, 1], how="semi")
+    handle = (joined if shows_order else joined.count_by(0)).start()
+    assert handle.result() == []
+    assert (handle.report.stored_bytes > 10_000) is shows_order

@@ -1,12 +1,13 @@
 """Joins give what two nested loops give, whether a side is broadcast or both are shuffled."""
 
 import math
-from collections import Counter
+from collections import Counter, namedtuple
 
 import pytest
 
 from map_reduce import Options
-from map_reduce.errors import ConfigError
+from map_reduce.errors import ConfigError, MapError
+from map_reduce.util.text_traps import KEYS_MAX
 
 KINDS = ["inner", "left", "right", "outer", "semi", "anti"]
 SMALL_MEMORY = Options(memory_mb_max=128)
@@ -55,6 +56,24 @@ def test_each_kind_if_no_side_can_be_broadcast(read, how):
     handle = padded(LEFTS).join(padded(RIGHTS), on=0, how=how).filter(is_real).start()
     assert same_items(handle.result(), nested_loops(LEFTS, RIGHTS, how))
     assert handle._monitor.status().progress.stages[2].items, "the shuffle was skipped"
+
+
+@pytest.mark.parametrize("on", [0, -2, [0, 1], [-2, 1]])
+def test_positional_keys_match_in_all_kinds_of_items(read, on):
+    # The first keys of a task are checked for mistakes, and bypass the fast path.
+    unmatched = [(9, 9)] * KEYS_MAX
+    matching = [(1, 2), [1, 2], namedtuple("Edge", "a b")(1, 2), (1.0, 2), {0: 1, 1: 2, -2: 1}]
+    missing = [(None, 2), [math.nan, 2]]
+    rights = read([(1, 2), *missing])
+
+    def join(items):
+        lefts = read([0]).flat_map(lambda _: unmatched + items)
+        return lefts.join(rights, on=on, how="semi").map(repr).collect()
+
+    assert join(matching + missing) == [*map(repr, matching)]
+    for bad, message in [((), "has no column"), (5, "has no column"), (([], 2), "cannot be used")]:
+        with pytest.raises(MapError, match=message):
+            join([bad])
 
 
 def test_several_columns_with_a_missing_one(read):

@@ -53,7 +53,7 @@ class JoinPlanner:
             # Fused with the join, their entries would depend on the other side, and on which of
             # the two is smaller.
             sides = tuple(builder.store(side) if side.calls_functions else side for side in sides)
-        elif small is not None and _can_narrow(step, small, sizes):
+        elif small is not None and self._should_narrow(small, sizes):
             return self._plan_narrowed_join(sides, small, sizes)
         first = 1 if small is None else small
         other = 1 - first
@@ -90,6 +90,22 @@ class JoinPlanner:
         # The items of the side with more input need not be picklable while the other is broadcast.
         is_same = small == _side_to_broadcast(how, sizes)
         return filtered if is_same or side_sizes.is_surely_storable(sides[small]) else sizes
+
+    def _should_narrow(self, side: int, sizes: list[float]) -> bool:
+        """Whether the only side that can be broadcast is far the larger one, and its unmatched
+        items are not needed, not even for their columns."""
+        step = self._step
+        if step.how == "inner" or step.blank_sides != (None, None):
+            return False
+        kept, kept_bytes = step.inputs[1 - side], sizes[1 - side]
+        # Narrowing stores the kept side, which a flat_map can make as large as its input or larger.
+        # It is only skipped if that changes neither a visible order nor what must be picklable.
+        is_optional = not self._shows_order and (
+            step.how in ("semi", "anti") or side_sizes.is_surely_storable(step.inputs[side])
+        )
+        if is_optional and sizes[side] <= PACKED_SIDE_BYTES_MIN and side_sizes.has_flat_map(kept):
+            kept_bytes = side_sizes.sum_input_bytes(kept)
+        return sizes[side] > max(NARROWED_BYTES_MIN, 2 * kept_bytes)
 
     def _plan_narrowed_join(self, sides: tuple[Flow, ...], large: int, sizes: list[float]) -> Flow:
         """Store the side that the join keeps, and of the large side only what matches it."""
@@ -181,13 +197,6 @@ def _side_to_broadcast(how: plan.JoinKind, sizes: list[float]) -> int | None:
     if how == "inner":
         return 0 if sizes[0] < sizes[1] else 1
     return {"outer": None, "right": 0}.get(how, 1)
-
-
-def _can_narrow(step: steps.JoinStep, side: int, sizes: list[float]) -> bool:
-    """Whether the only side that can be broadcast is far the larger one, and the items of it that
-    match nothing are not needed, not even for their columns."""
-    is_larger = sizes[side] > max(NARROWED_BYTES_MIN, 2 * sizes[1 - side])
-    return is_larger and step.how != "inner" and step.blank_sides == (None, None)
 
 
 def _if_broadcast(flow: Flow, stage: int) -> Flow:

@@ -61,6 +61,16 @@ def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
     return sizes[last]
 
 
+def has_flat_map(last: steps.Step) -> bool:
+    """Whether a ``flat_map`` follows the last reduce before a step, and can undo its reduction."""
+    step = last
+    while isinstance(step, steps.ItemStep):
+        if isinstance(step.operation, plan.FlatMapItems):
+            return True
+        step = step.inputs[0]
+    return False
+
+
 def is_surely_storable(last: steps.Step) -> bool:
     """Whether a step's items can be pickled, as no function of the user has made a part of them
     since they were read or shuffled."""

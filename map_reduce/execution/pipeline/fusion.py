@@ -245,10 +245,10 @@ def _expand(
 
 
 class Lookup(NamedTuple):
-    """How a join finds the result for a dict with a plain key, without calls of functions.
+    """How a join finds the result for an item with a plain key, without calls of functions.
 
     Attributes:
-        names: the columns of the key.
+        names: the key's column names in a dict, or its positions in a tuple or list.
         first, later: as in ``JoinTable``.
         keeps: True or False: the result is the item, if it has a match or if it has none. None: it
             is a pair, with the item on the left if ``is_left``, and then ``extra``.
@@ -294,16 +294,24 @@ def _probe(
     passed = 0
     plain = PLAIN
     get_key = itemgetter(*names)
+    key: Any
+    # Subclasses can override indexing, so they take the general path.
+    usual, other_usual = (dict, dict) if type(names[0]) is str else (tuple, list)
     try:
         for item in items:
             try:
-                key = get_key(item) if type(item) is dict else None
-            except KeyError:
+                key = get_key(item) if type(item) is usual or type(item) is other_usual else None
+            except LookupError:
                 key = None
+            kind = type(key)
+            if kind is tuple:
+                # For short keys, this loop is faster than issuperset(map(type, key)).
+                for part in key:
+                    kind = type(part)
+                    if kind not in plain:
+                        break
             try:
-                if type(key) not in plain and not (
-                    type(key) is tuple and plain.issuperset(map(type, key))
-                ):
+                if kind not in plain:
                     count.has_moved = True
                     result = _SEVERAL
                     results = join(item)

@@ -63,7 +63,7 @@ class BroadcastJoin:
     ) -> Lookup | None:
         key = operation.key
         names = key if isinstance(key, tuple) and len(key) > 1 else (key,)
-        if not all(type(name) is str for name in names):
+        if {*map(type, names)} not in ({str}, {int}):
             return None
         return Lookup(
             names,
