@@ -630,6 +630,7 @@ class _Attempt:
             user_s=time.process_time() - self._start_s,
             spilled_bytes=spilled_bytes,
             memory_bytes_max=self._gauge.bound_bytes,
+            seek_s=self._tracker.window.seek_s,
         )
 
 

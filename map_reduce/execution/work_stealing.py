@@ -165,6 +165,7 @@ class RecordWindow:
     ) -> None:
         self.rest: Rest | None = None  # what was given back
         self.has_ended_early = False
+        self.seek_s = 0.0  # time spent on reading before the first record
         self.batch_records = 1
         self.has_frames = False
         self.shows_borders = False
@@ -265,6 +266,7 @@ class RecordWindow:
             self._since_s = now_s
             if self._part is None:
                 self._start_s, self._spent_s = self._since_s, 0.0
+                self.seek_s = self._reading_s
             self._part, self._left = part, left
             self._last_check = -1, 0.0
             return True

@@ -469,6 +469,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     writing_s: float = 0.0  # of grouping_s, in encoding and writing results
     extra_items: Count = 0  # how many more items than records_in, if each is a batch for a call
     items_reused: Count = 0  # the items of calls whose results came from the cache
+    seek_s: float = 0.0  # of wall_s, in reading the split up to the attempt's first record
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):

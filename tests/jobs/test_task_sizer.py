@@ -16,6 +16,7 @@ from scheduling_fakes import job, member, scheduler_of
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, is_worth_sharing, should_give_back
 from map_reduce.jobs.scheduling.effects import Commit, Finish, Share, Start, Stop
 from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
+from map_reduce.jobs.scheduling.task_sizer import TaskSizer
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -338,3 +339,11 @@ def test_a_split_of_unknown_length_has_all_its_lines_mapped():
     for length in (1, 9, 10, 11, 30):
         cluster = Cluster([[0.1] * length], 4, text=True, batch=10)
         assert cluster.run() < math.inf
+
+
+def test_tasks_grow_if_reaching_their_first_record_is_slow():
+    sizer = TaskSizer()
+    sizer.given_back(record_s=0.005, read_s=0.0)
+    sizer.mapped(records=6, seconds=0.13, seek_s=0.1)
+    assert sizer.record_s == pytest.approx(0.005)
+    assert sizer.records(100, waiting=1, slots=2) == 100

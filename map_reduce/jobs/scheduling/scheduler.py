@@ -899,7 +899,8 @@ class JobScheduler:
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):
             attempt.node.outputs[done] = None
-            self.divider.sizer.mapped(output.counts.records_in, output.counts.wall_s)
+            counts = output.counts
+            self.divider.sizer.mapped(counts.records_in, counts.wall_s, counts.seek_s)
             if self.stream is not None:
                 self.stream.add(done)
         self.commits.won(done, self._now_s)

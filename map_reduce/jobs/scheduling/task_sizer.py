@@ -76,10 +76,12 @@ class TaskSizer:
         self.record_s = max(self.record_s, record_s)
         self._read_s = read_s
 
-    def mapped(self, records: int, seconds: float) -> None:
-        """A task has ended: update the time for a record."""
+    def mapped(self, records: int, seconds: float, seek_s: float = 0.0) -> None:
+        """Update the estimates from a finished task, which spent ``seek_s`` of its ``seconds`` on
+        reading the split up to its first record."""
         if self.record_s and records:
-            self.record_s += WEIGHT * (seconds / records - self.record_s)
+            self.record_s += WEIGHT * (max(0.0, seconds - seek_s) / records - self.record_s)
+            self._read_s = seek_s or self._read_s
 
     def records(self, length: int, waiting: int, slots: int, *, streams: bool = False) -> int:
         """How many of the ``length`` records of a task to give out together.
