@@ -19,7 +19,7 @@ import types
 import typing
 import weakref
 from collections.abc import Callable, Mapping
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
@@ -491,9 +491,11 @@ class IteratorReadingPickler(Pickler):
     """Pickles iterators as lists of their items, which it reads."""
 
     def reducer_override(self, value: Any) -> Any:
-        if type(value) is Decimal or type(value) is date:  # tables have millions of them
+        kind = type(value)
+        # Tables have millions of these values, and pickle needs no help with them.
+        if kind is datetime or kind is date or kind is Decimal:
             return NotImplemented
-        if objects.is_pickled_as_list(type(value)):
+        if objects.is_pickled_as_list(kind):
             return list, (), None, iter(value)
         return Pickler.reducer_override(self, value)
 

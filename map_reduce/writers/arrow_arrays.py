@@ -25,6 +25,7 @@ import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.errors import shown
+from map_reduce.util.native import kinds_of
 from map_reduce.writers.empty_dicts import PLACEHOLDER
 
 CONVERSION_ERRORS = (
@@ -50,7 +51,7 @@ _FLOATS_AS_DECIMALS = pa.decimal256(76, 56)
 
 def exact_array(values: Sequence[Any]) -> Any:
     """Return an array with these values. Raises :data:`CONVERSION_ERRORS` if there is none."""
-    if {float, Decimal} <= set(map(type, values)):
+    if {float, Decimal} <= kinds_of(values):
         values = _floats_as_decimals(values)
     array = pa.array(values)
     if _are_safe(values):
@@ -108,7 +109,7 @@ def _floats_as_decimals(values: Sequence[Any]) -> list[Any]:
 
 
 def _are_safe(values: Sequence[Any]) -> bool:
-    kinds = set(map(type, values)) - {type(None)}
+    kinds = kinds_of(values) - {type(None)}
     if any(kinds <= safe for safe in _SAFE_TOGETHER):
         return True
     present = [value for value in values if value is not None]

@@ -153,7 +153,9 @@ def split_item(item: Any) -> ResultRow:
     """Return the columns and the cells of a pipeline's item. Raises OutputError if two fields have
     the same name."""
     try:
-        if not isinstance(item, (tuple, list)):
+        if type(item) is dict:
+            row = _named_columns(_LEFT, *item), [*item.values()]
+        elif not isinstance(item, (tuple, list)):
             row = split(item, _LEFT + _OPTIONAL if item is None else _LEFT, "value")
         elif isinstance(item, tuple) and len(item) == 2 and not hasattr(item, "_fields"):
             row = split_pair(item[0], item[1], PIPELINE)

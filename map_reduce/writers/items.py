@@ -37,7 +37,14 @@ _DIGITS_MAX = 76
 
 def item_to_table_row(item: Any) -> ResultRow:
     """Return an item as cells for a table, after checking that a column can hold each."""
-    columns, cells = row = _copy_row(item)
+    columns, cells = row = split_item(item)
+    # Most rows have only scalars, which need neither a copy nor a check.
+    for cell in cells:
+        if type(cell) not in _TABLE_SCALARS and (type(cell) is not int or cell.bit_length() >= 64):
+            break
+    else:
+        return row
+    columns, cells = row = _copy_cells(row, item)
     if not all(map(_always_fits, cells)):
         unusual = {
             column: [cell]
@@ -85,7 +92,11 @@ def _fits_nested(value: Any) -> bool:
 
 
 def _copy_row(item: Any) -> ResultRow:
-    columns, cells = split_item(item)
+    return _copy_cells(split_item(item), item)
+
+
+def _copy_cells(row: ResultRow, item: Any) -> ResultRow:
+    columns, cells = row
     try:
         return columns, [*map(_copy_cell, cells)]
     except RecursionError as error:
@@ -189,8 +200,10 @@ def rows_to_table(
     named = name_columns(union.columns, PIPELINE)
     columns: dict[str, Sequence[Any]]
     if rows:
-        cells = zip(*map(union.selector(named), rows), strict=True)
-        columns = dict(zip(named.values(), cells, strict=True))
+        # Rows are shorter than the union if columns were added after them.
+        cells = dict(zip(union.columns, zip_longest(*rows), strict=False))
+        gaps = (None,) * len(rows)
+        columns = {name: cells.get(column, gaps) for column, name in named.items()}
     else:
         columns = dict.fromkeys(named.values() or names or (), ())
     return _columns_to_table(columns, names, types)

@@ -332,9 +332,9 @@ def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield the tables of each row group. The last list can be short or empty."""
     group: list[Any] = []
     rows = size_bytes = 0
-    for table in chain.from_iterable(map(_cut_to_size, tables)):
+    for table, table_bytes in chain.from_iterable(map(_cut_to_size, tables)):
         group.append(table)
-        rows, size_bytes = rows + len(table), size_bytes + _count_bytes(table)
+        rows, size_bytes = rows + len(table), size_bytes + table_bytes
         if _is_full(rows, size_bytes):
             yield group
             group.clear()
@@ -354,11 +354,11 @@ def _count_bytes(table: Any) -> int:
         return 0
 
 
-def _cut_to_size(table: Any) -> Iterator[Any]:
-    """Yield a large table, such as the frame of a user, in pieces that fit into a group."""
-    half = len(table) // 2
-    if not half or _count_bytes(table) <= GROUP_BYTES:
-        yield table
+def _cut_to_size(table: Any) -> Iterator[tuple[Any, int]]:
+    """Yield a table in slices that fit into a row group, each with its size in bytes."""
+    half, size_bytes = len(table) // 2, _count_bytes(table)
+    if not half or size_bytes <= GROUP_BYTES:
+        yield table, size_bytes
     else:
         yield from _cut_to_size(table[:half])
         yield from _cut_to_size(table[half:])

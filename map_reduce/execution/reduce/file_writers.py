@@ -23,7 +23,7 @@ from map_reduce.execution.reduce.output_writer import (
     ResultWriter,
     TextWriter,
 )
-from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load
+from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load_lists
 from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import OutputPart
@@ -155,6 +155,11 @@ class ParquetWriter(ResultWriter):
         super().__init__(path, digests=False)  # it always computes that of the finished file
         self._rule, self._schema, self._metadata = rule, schema, metadata
         self._union = ColumnUnion()
+        self._pickle_sizes: list[int] = []
+
+    def _append(self, data: bytes) -> None:
+        self._pickle_sizes.append(len(data))
+        super()._append(data)
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         from map_reduce.writers.arrow_rows import add_to_union  # late: few jobs need it
@@ -201,8 +206,8 @@ class ParquetWriter(ResultWriter):
             columns = columns_of_schema(self._schema) or [EMPTY_COLUMN]
             yield rows_to_table([], ColumnUnion(columns), None, types)
         with io.BytesIO(pickles.inline) if pickles.ref is None else open(self._path, "rb") as file:
-            while file.tell() < pickles.size_bytes:
-                keys, values = load(file, "the results")
+            for size_bytes in self._pickle_sizes or [pickles.size_bytes]:
+                keys, values = load_lists(file.read(size_bytes), "the results")
                 if self._rule.has_keys:
                     yield build_table(keys, values, types=types)
                 else:

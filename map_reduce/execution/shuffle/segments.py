@@ -29,9 +29,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import BlockCorruptError
 from map_reduce.execution.shuffle.keys import fingerprint_keys
-from map_reduce.execution.shuffle.serialization import dump_lists, load
+from map_reduce.execution.shuffle.serialization import dump_lists, load_lists
 from map_reduce.util.compression import compress, decompress, import_zlib
-from map_reduce.util.native import compiled
 
 MAGIC, SUMS_MAGIC = b"MRs1", b"MRs+"
 """The first bytes of a segment; see :func:`mark_as_sums`."""
@@ -91,8 +90,7 @@ class Segment:
     def lists(self) -> _Lists:
         """Keys, counts and values. Raises FunctionError if one cannot be unpickled here."""
         if self._lists is None:
-            plain = None if compiled is None else compiled.load_lists(self.body)
-            keys, counts, values = plain or load(self.body, "keys or values of the job")
+            keys, counts, values = load_lists(self.body, "keys or values of the job")
             self._lists, self.body = (keys, counts or None, values), b""
         return self._lists
 

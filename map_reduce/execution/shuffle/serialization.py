@@ -75,6 +75,12 @@ def count_that_fits(values: list[Any], first: int, most: int, bytes_max: int = P
     return max(1, min(count, int(bytes_max / bytes_per_value)))
 
 
+def load_lists(data: bytes | memoryview, description: str) -> Any:
+    """Unpickle the result of :func:`dump_lists`. Raises as :func:`load`."""
+    plain = None if compiled is None else compiled.load_lists(data)
+    return plain or load(data, description)
+
+
 def load(
     data: bytes | memoryview | BinaryIO,
     description: str,
