@@ -85,3 +85,20 @@ value_of_date(const char *item)
     int microsecond = state[7] << 16 | state[8] << 8 | state[9];
     return PyDateTime_FromDateAndTime(year, state[2], state[3], state[4], state[5], state[6], microsecond);
 }
+
+static inline int
+two_digits(const char *at)
+{
+    return 10 * (at[0] - '0') + at[1] - '0';
+}
+
+PyObject *
+parse_iso_date(const char *text, int has_clock)
+{
+    int year = 100 * two_digits(text) + two_digits(text + 2), month = two_digits(text + 5), day = two_digits(text + 8);
+    if (!has_clock) {
+        return PyDate_FromDate(year, month, day);
+    }
+    int hour = two_digits(text + 11), minute = two_digits(text + 14), second = two_digits(text + 17);
+    return PyDateTime_FromDateAndTime(year, month, day, hour, minute, second, 0);
+}

@@ -30,4 +30,7 @@ size_t bytes_of_date(const char *item);
 /* NULL: an exception. */
 PyObject *value_of_date(const char *item);
 
+/* Create the value of a valid "2026-12-31", or of "2026-12-31 23:59:00" if ``has_clock``. NULL: an exception. */
+PyObject *parse_iso_date(const char *text, int has_clock);
+
 #endif

@@ -26,9 +26,10 @@
 #include "scan_json.h"
 #include "scan_text.h"
 #include "table_type.h"
+#include "typed_cells.h"
 
 /* Increase this if a function comes, goes or changes its signature; util/native.py accepts no other version. */
-#define VERSION 27
+#define VERSION 28
 
 static PyMethodDef scanners[] = {
     {"scan_lines", scan_lines, METH_VARARGS, NULL},
@@ -46,7 +47,7 @@ init_module(PyObject *module)
     failed = failed || add_collect_functions(module) < 0 || add_lists_functions(module) < 0;
     failed = failed || add_csv_parser_type(module) < 0 || add_row_functions(module) < 0;
     failed = failed || add_allocator_functions(module) < 0 || add_lazy_rows_types(module) < 0;
-    failed = failed || add_arrow_values(module) < 0;
+    failed = failed || add_arrow_values(module) < 0 || add_typed_cell_functions(module) < 0;
     failed = failed || add_cells_type(module) < 0 || add_column_groups_type(module) < 0;
     failed = failed || PyModule_AddFunctions(module, scanners) < 0;
     failed = failed || add_table_type(module) < 0 || add_pairs_type(module) < 0 || add_lookup_type(module) < 0;

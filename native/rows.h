@@ -15,7 +15,7 @@ PyObject *new_row_template(PyObject *names);
 /* A copy of that dict, with one of ``values`` for each name. NULL: an exception. */
 PyObject *new_row(PyObject *template, PyObject *names, PyObject *const *values);
 
-/* Add rows_of to the module. -1: an exception. */
+/* Add rows_of() and are_scalars() to the module. -1: an exception. */
 int add_row_functions(PyObject *module);
 
 #endif

@@ -1,6 +1,7 @@
 /* See typed_cells.h. */
 
 #include "typed_cells.h"
+#include "dates.h"
 
 #define WHOLE_DIGITS_MAX 15 /* longer numbers can be ids, and lose digits as floats */
 #define DIGITS_MAX 18       /* as many as always fit in 63 bits */
@@ -123,4 +124,64 @@ read_typed(Cell *cell, char type, char mark)
         return read_time(cell, type == 't');
     }
     return type == 'b' ? read_bool(cell) : read_number(cell, type, mark);
+}
+
+/* Convert a str to a Python value. NULL: an exception or, without one, the cell is not plain. */
+static PyObject *
+convert_cell(PyObject *string, char type, char mark)
+{
+    if (!PyUnicode_CheckExact(string) || !PyUnicode_IS_COMPACT_ASCII(string)) {
+        return NULL;
+    }
+    const char *text = PyUnicode_DATA(string);
+    Cell cell = text_cell(text, PyUnicode_GET_LENGTH(string), NULL);
+    if (read_typed(&cell, type, mark) != ROW_ADDED) {
+        return NULL;
+    }
+    switch (cell.kind) {
+    case CELL_NULL:
+        return Py_NewRef(Py_None);
+    case CELL_INT:
+        return PyLong_FromLongLong((int64_t)cell.bits);
+    case CELL_FLOAT:
+        return PyFloat_FromDouble(float_of(cell.bits));
+    case CELL_BOOL:
+        return PyBool_FromLong(cell.bits != 0);
+    case CELL_DATE:
+    case CELL_SECONDS:
+        return parse_iso_date(text, cell.kind == CELL_SECONDS);
+    default:
+        return NULL;
+    }
+}
+
+static PyObject *
+read_cells(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *strings;
+    int type, mark;
+    if (!PyArg_ParseTuple(args, "O!CC", &PyList_Type, &strings, &type, &mark)) {
+        return NULL;
+    }
+    /* Creating the list can start the garbage collector. The loop cannot, so no Python code changes ``strings``. */
+    PyObject *values = PyList_New(0);
+    for (Py_ssize_t at = 0; values != NULL && at < PyList_GET_SIZE(strings); at++) {
+        PyObject *value = convert_cell(PyList_GET_ITEM(strings, at), (char)type, (char)mark);
+        if (value == NULL || PyList_Append(values, value) < 0) {
+            Py_CLEAR(values);
+        }
+        Py_XDECREF(value);
+    }
+    return values == NULL && !PyErr_Occurred() ? Py_NewRef(Py_None) : values;
+}
+
+static PyMethodDef functions[] = {
+    {"read_cells", read_cells, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+int
+add_typed_cell_functions(PyObject *module)
+{
+    return PyModule_AddFunctions(module, functions);
 }

@@ -11,4 +11,7 @@
  * ``mark`` is the decimal mark, or ' ' if only whole numbers are plain. */
 RowEnd read_typed(Cell *cell, char type, char mark);
 
+/* Add the function read_cells() to the module. -1: an exception. */
+int add_typed_cell_functions(PyObject *module);
+
 #endif

@@ -24,7 +24,7 @@ from typing import Any, Protocol
 
 from map_reduce.util.native_columns import CompiledColumns, CompiledRows
 
-VERSION = 27
+VERSION = 28
 """Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
 can remain; it is then not used."""
 
@@ -263,6 +263,14 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
         """Return a parser that stops at rows that equal one of ``headers``. The other arguments are
         as in :class:`~map_reduce.messages.splits.Rows`. Raises ValueError if the separator is
         unusual, or if named rows have no columns. Dicts lack the columns whose name is None."""
+
+    def read_cells(self, texts: list[str], type: str, mark: str, /) -> list[Any] | None:
+        """Convert CSV cells as ``native/typed_cells.h`` describes. Returns None if any cell is not
+        plain, or would become a str or a Decimal."""
+
+    def are_scalars(self, cells: list[Any], /) -> bool:
+        """Whether each cell is None, or exactly a str, bytes, float, bool, date, naive datetime or
+        int of less than 64 bits."""
 
     def rows_of(
         self, names: tuple[Any, ...], columns: tuple[tuple[Any, ...], ...], /

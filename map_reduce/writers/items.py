@@ -11,6 +11,7 @@ from typing import Any
 
 from map_reduce.errors import OutputError
 from map_reduce.util.library_values import tensor_to_array
+from map_reduce.util.native import compiled
 from map_reduce.writers.arrow_rows import ArrowRows, add_to_union, with_all_columns
 from map_reduce.writers.arrow_table import BY_VALUES, TableTypes, is_converted, table_of_columns
 from map_reduce.writers.columns import (
@@ -37,12 +38,9 @@ _DIGITS_MAX = 76
 
 def item_to_table_row(item: Any) -> ResultRow:
     """Return an item as cells for a table, after checking that a column can hold each."""
-    columns, cells = row = split_item(item)
+    row = split_item(item)
     # Most rows have only scalars, which need neither a copy nor a check.
-    for cell in cells:
-        if type(cell) not in _TABLE_SCALARS and (type(cell) is not int or cell.bit_length() >= 64):
-            break
-    else:
+    if compiled is not None and compiled.are_scalars(row[1]):
         return row
     columns, cells = row = _copy_cells(row, item)
     if not all(map(_always_fits, cells)):

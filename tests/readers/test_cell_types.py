@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from map_reduce.client.inputs.stable.contents import format_for_keys
 from map_reduce.messages.splits import ColumnType, Rows, TextFormat
-from map_reduce.readers.csv.cell_types import CellReader, Misfit, infer_type
+from map_reduce.readers.csv.cell_types import CellReader, Misfit, encode_type, infer_type
+from map_reduce.util.native import compiled
 
 WEST = timezone(-timedelta(hours=3, minutes=30))
 
@@ -118,3 +119,51 @@ def test_text_has_the_key_that_releases_have_stored() -> None:
     rows = ["csv", "", [], True, 0, "", "", True, [], [], False, 0, False, False, False, "", "", ""]
     encoded = msgspec.msgpack.encode(format_for_keys(TextFormat(rows=Rows("csv"))))
     assert encoded == msgspec.msgpack.encode(["utf-8", "strict", "", "\n", rows])
+
+
+USUAL_CELLS = {
+    "int": ["0", "-12", "999999999999999"],
+    "float": ["3", "-0.1", "1.234", "2.50"],
+    "bool": ["true", "FALSE"],
+    "date": ["0001-01-01", "2024-02-29"],
+    "datetime": ["2024-02-29T00:00:00", "9999-12-31 23:59:59"],
+}
+
+needs_extension = pytest.mark.skipif(compiled is None, reason="the C extension is not installed")
+
+
+@needs_extension
+@pytest.mark.parametrize("kind", USUAL_CELLS)
+def test_usual_cells_are_not_converted_in_python(kind: str, monkeypatch: Any) -> None:
+    texts = [*USUAL_CELLS[kind], "", "NA"]
+    reader = CellReader(ColumnType("x", kind))
+    expected = [*map(reader.read_cell, texts)]
+    monkeypatch.delattr(CellReader, "read_cell")
+    assert repr(reader.read(texts)) == repr((expected, False))
+
+
+@needs_extension
+@pytest.mark.parametrize("is_inferred", [False, True])
+@pytest.mark.parametrize("kind", USUAL_CELLS)
+def test_extension_agrees_with_python_on_altered_cells(kind: str, is_inferred: bool) -> None:
+    texts = [
+        text[:at] + character + text[at + replaced :]
+        for text in USUAL_CELLS[kind]
+        for at in range(len(text) + 1)
+        for character in ("", *"01369-+.,: eTé\0")
+        for replaced in (0, 1)
+    ]
+    for mark in ("", ".", ",", "either") if kind in ("int", "float") else ("",):
+        column = ColumnType("x", kind, mark)
+        reader = CellReader(column, is_inferred=is_inferred)
+        results = {text: compiled.read_cells([text], *encode_type(column)) for text in texts}
+        converted = {text: values[0] for text, values in results.items() if values}
+        assert 0 < len(converted) < len(results)
+        assert repr(converted) == repr({text: reader.read_cell(text) for text in converted})
+
+
+@pytest.mark.parametrize("other", ["", "NA", "2026-01-01 00:00:00"])
+def test_equal_timestamps_share_an_object_only_among_missing_values(other: str) -> None:
+    """Sharing changes the pickles of rows, from which cache keys are computed."""
+    values, _ = CellReader(ColumnType("x", "datetime")).read(["2026-01-02 03:04:05"] * 2 + [other])
+    assert (values[0] is values[1]) == (values[2] is None)

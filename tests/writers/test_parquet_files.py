@@ -2,12 +2,14 @@
 
 import subprocess
 import sys
+from datetime import date, datetime
 from decimal import Decimal
 
 import numpy as np
 import pytest
 
 from map_reduce.errors import OutputError
+from map_reduce.util.native import compiled
 from map_reduce.writers import parquet as writer
 from map_reduce.writers.items import item_to_table_row, items_to_table
 
@@ -99,3 +101,15 @@ def test_aligning_files_does_not_import_pandas(tmp_path):
         "assert 'pandas' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program, tmp_path / "a.parquet"], check=True)
+
+
+@pytest.mark.skipif(compiled is None, reason="the C extension is not installed")
+def test_rows_of_scalars_are_not_copied_cell_by_cell(monkeypatch):
+    monkeypatch.delattr("map_reduce.writers.items._copy_cell")
+    cells = [2**63 - 1, 0.5, "a", b"a", True, None, date(2026, 1, 2), datetime(2026, 1, 2)]
+    assert item_to_table_row(dict(enumerate(cells)))[1] == cells
+
+
+def test_int_beyond_every_column_type_fails_at_its_row():
+    with pytest.raises(OutputError, match="column 'id'"):
+        item_to_table_row({"name": "a", "id": 10**80})

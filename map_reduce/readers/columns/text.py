@@ -23,7 +23,6 @@ from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.column_names import find_name
 from map_reduce.util.native import compiled, count_line_ends
 from map_reduce.util.native_columns import Scanned
-from map_reduce.util.written_numbers import EITHER
 
 UNUSUAL_BYTES_MAX = 1 << 20
 """The most text that the ordinary reader gets at a time, unless a row is longer."""
@@ -135,13 +134,10 @@ def _encode_types(
     if number is not None and number.type not in ("int", "float", "str"):
         return None
 
-    def encode(column: ColumnType | None) -> str:
-        if column is None:
-            return "  "
-        letter = "t" if column.type == "datetime" else column.type[0]
-        return letter + (" " if column.form == EITHER else column.form or ".")
+    from map_reduce.readers.csv.cell_types import encode_type  # late: many jobs have no types
 
-    return "".join(map(encode, map(types.get, rows.columns))).encode()
+    codes = (encode_type(types[name]) if name in types else "  " for name in rows.columns)
+    return "".join(codes).encode()
 
 
 def scan_text(

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import shortened
 from map_reduce.messages.splits import ColumnType
+from map_reduce.util.native import compiled
 from map_reduce.util.written_numbers import (
     EITHER,
     NULL_TEXTS,
@@ -106,7 +107,9 @@ class CellReader:
             return list(map(known.__getitem__, texts)), False
         if len(known) > KNOWN_TEXTS_MAX:
             known.clear()
-        new = {text: self.read_cell(text) for text in {*texts}.difference(known)}
+        unknown = [*{*texts}.difference(known)]
+        converted = self._read_compiled(unknown) or map(self.read_cell, unknown)
+        new = dict(zip(unknown, converted, strict=True))
         known.update(new)
         values = list(map(known.__getitem__, texts))
         if has_misfits := Misfit in map(type, new.values()):
@@ -147,11 +150,21 @@ class CellReader:
             problem = shortened(f"{type(error).__name__}: {error}", 200)
             return Misfit(f"for which {_name_function(function)} raises {problem}")
 
+    def _read_compiled(self, texts: list[str]) -> list[Any] | None:
+        """Return the values if the C extension can convert all cells; otherwise None."""
+        if compiled is None or self._missing or self._column.form == ZONED:
+            return None
+        return compiled.read_cells(texts, *encode_type(self._column))
+
     def _read_plain(self, texts: list[str]) -> list[Any] | None:
         """Return the values if all cells are plain numbers or timestamps; otherwise None."""
         kind, form = self._column.type, self._column.form
         if kind in ("date", "bool") or (self._missing and not self._missing.isdisjoint(texts)):
             return None
+        # Among missing values, equal timestamps share one object. That affects their pickles, and
+        # so the cache keys of later stages.
+        if (values := self._read_compiled(texts)) and (kind != "datetime" or all(values)):
+            return values
         joined = "\n".join(("", *texts, ""))
         if joined.count("\n") != len(texts) + 1:
             return None
@@ -171,6 +184,12 @@ class CellReader:
         if "\n\n" in joined:
             return [make(text) if text else None for text in texts]
         return list(map(make, texts))
+
+
+def encode_type(column: ColumnType) -> str:
+    """Return the letter of a column's type and its decimal mark, for ``native/typed_cells.h``."""
+    letter = "t" if column.type == "datetime" else column.type[0]
+    return letter + (" " if column.form == EITHER else column.form or ".")
 
 
 def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str]) -> ColumnType:
