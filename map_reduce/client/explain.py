@@ -16,13 +16,11 @@ from typing import Any
 import msgspec
 
 from map_reduce.client.formatting import format_duration, format_size
-from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.progress import StageInfo, list_stages
 from map_reduce.client.stage_table import format_stage_lines
 from map_reduce.client.step_table import SAMPLED_S_MIN, StepInfo, format_step_lines, list_steps
-from map_reduce.job import Job
-from map_reduce.jobs.scheduling.partitioning import partitions_for, reduce_tasks_max
-from map_reduce.jobs.scheduling.stats import count_copied, spread
+from map_reduce.jobs.scheduling.partitioning import reduce_tasks_max
+from map_reduce.jobs.scheduling.stats import count_copied
 from map_reduce.jobs.scheduling.tally import NO_TALLY
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread, Tally
 from map_reduce.util.plurals import format_count
@@ -420,7 +418,7 @@ def explain_measured(
     Args:
         combines: whether the job has a combiner; None if unknown.
     """
-    explanation = _build_explanation(
+    explanation = build_explanation(
         "measured" if progress.phase == "done" else "so far",
         "",
         figures,
@@ -441,41 +439,7 @@ def explain_measured(
     )
 
 
-def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
-    """Estimate a job over all of the input from the metrics of a job over a sample."""
-    splits = spread(sample.split_bytes)
-    total = int(splits.total)
-    return _build_explanation(
-        "estimated",
-        sample.text,
-        figures,
-        splits=Sizes.of(splits),
-        input_bytes=total,
-        scale=sample.scale,
-        partitions=partitions_for(splits.count, figures.slots, total),
-        combines=combines,
-    )
-
-
-def explain_estimated_calls(
-    figures: Figures, sample: SampleInput, job: Job, records: int, called: int
-) -> Explanation:
-    """Estimate a job with managed calls. Of the sample's ``records``, only some were ``called``."""
-    policy, calls = job.call_policy, round(records * sample.scale)
-    assert policy is not None
-    shuffled_bytes = figures.shuffled_bytes * records // max(1, called)
-    explanation = explain_estimated(
-        msgspec.structs.replace(figures, shuffled_bytes=shuffled_bytes),
-        msgspec.structs.replace(sample, text=f"{sample.text}; map was called for {called} of them"),
-        combines=job.combine is not None,
-    )
-    advice = f"the times do not include the job's calls to map (about {calls:,})"
-    if policy.rate_per_s:
-        advice += f"; at its rate they take at least {format_duration(calls / policy.rate_per_s)}"
-    return dataclasses.replace(explanation, advice=(advice,))
-
-
-def _build_explanation(
+def build_explanation(
     kind: str,
     sample: str,
     figures: Figures,
@@ -488,6 +452,7 @@ def _build_explanation(
     stages: tuple[StageInfo, ...] = (),
     steps: tuple[StepInfo, ...] = (),
 ) -> Explanation:
+    """Build an explanation from a job's metrics, whose sizes are multiplied by ``scale``."""
     shuffled = round(scale * figures.shuffled_bytes)
     parts = Sizes.of(figures.partition_bytes, scale)
     if parts.count != partitions and parts.count:  # a sample can fill fewer partitions

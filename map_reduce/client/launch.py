@@ -137,7 +137,7 @@ def estimate_job(
     session: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
     """Run the job on a share of ``data``, and scale its metrics up to all of the data."""
-    from map_reduce.client import explain
+    from map_reduce.client import cost_estimate
     from map_reduce.client.inputs.sampling import costs
 
     data = with_columns(data, column_names(job.map))
@@ -169,7 +169,9 @@ def estimate_job(
     if job.call_policy is not None:
         records = status.progress.records
         called = min(records, each * len(sample.pieces))
-        estimate = explain.explain_estimated_calls(figures, sample, job, records, called)
+        estimate = cost_estimate.explain_estimated_calls(figures, sample, job, records, called)
     else:
-        estimate = explain.explain_estimated(figures, sample, combines=job.combine is not None)
+        estimate = cost_estimate.explain_estimated(
+            figures, sample, combines=job.combine is not None
+        )
     return estimate._with_types(list_inferred_types(sources))

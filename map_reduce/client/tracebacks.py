@@ -29,6 +29,10 @@ _PASSING_FUNCTIONS = ("call_public", "_get_result")
 from a fault of the library in that it has no frame of the library below one of these."""
 
 
+class WorkerTraceback(Exception):
+    """The cause of a future's exception: its traceback in the worker, as text."""
+
+
 def shows_everything() -> bool:
     """Whether the user wants all frames, nodes and attempts."""
     return os.environ.get("MAP_REDUCE_TRACEBACK") == "full"

@@ -15,8 +15,8 @@ from collections import OrderedDict
 from contextlib import ExitStack
 from operator import itemgetter
 
-from map_reduce.client.items.queued_calls import WorkerTraceback
 from map_reduce.client.progress_bar import above_bars
+from map_reduce.client.tracebacks import WorkerTraceback
 from map_reduce.messages import WrittenLine
 from map_reduce.pickling.log_records import PackedRecord
 from map_reduce.pickling.log_settings import find_standard_stream

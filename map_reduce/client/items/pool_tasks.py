@@ -22,7 +22,8 @@ from map_reduce.client.items.executor import ClusterExecutor, check_call_options
 from map_reduce.client.items.pool_arguments import CALLER_WAITS, PoolArguments
 from map_reduce.client.items.pool_packing import PoolPacker
 from map_reduce.client.items.pool_warnings import PoolWarnings
-from map_reduce.client.items.queued_calls import CallRange, WorkerTraceback, open_outcome
+from map_reduce.client.items.queued_calls import CallRange, open_outcome
+from map_reduce.client.tracebacks import WorkerTraceback
 from map_reduce.errors import JobCancelledError, UserCodeError
 from map_reduce.execution.loops.submitted_calls import (
     UNPICKLABLE_RESULT,

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 from map_reduce.client.tracebacks import (
     USER_ERRORS,
     ShortTraceback,
+    WorkerTraceback,
     name_cells,
     remove_library_frames,
     with_short_traceback,
@@ -20,10 +21,6 @@ from map_reduce.errors import UserCodeError
 from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
 from map_reduce.shipping.items import unpickle
 from map_reduce.system import signals
-
-
-class WorkerTraceback(Exception):
-    """The cause of a future's exception: its traceback in the worker, as text."""
 
 
 class BaseDispatcher:
