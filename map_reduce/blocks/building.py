@@ -24,7 +24,7 @@ from map_reduce.messages.identifiers import PIECE_BYTES, Member
 from map_reduce.system.files import discard_file
 from map_reduce.transport import Ask, T, translated
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.blocks.building")
 
 BuildSteps = Generator[Ask | UseDisk, Any, T]
 

@@ -31,7 +31,7 @@ from map_reduce.transport import Ask, refusal
 from map_reduce.transport.peers import Peers
 from map_reduce.transport.threads import CALLS_AT_ONCE, map_at_once
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.blocks.client_transfer")
 
 BULK_TIMEOUT_S = 10.0
 """Timeout for one piece of 1 MiB."""

@@ -21,7 +21,7 @@ from map_reduce.errors import Refused
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.blocks.kept")
 
 PARTS_MAX = 4096
 """A script can send new data for days, and each write looks at all parts."""

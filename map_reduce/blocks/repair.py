@@ -57,7 +57,7 @@ from map_reduce.transport.peers import perform
 
 T = TypeVar("T")
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.blocks.repair")
 
 LATE_INTERVALS = 5
 """Repair is retried after one interval at most. Problems that last this many need people."""

@@ -43,7 +43,7 @@ from map_reduce.util.scratch import copy_file
 
 T = TypeVar("T")
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.blocks.service")
 
 STORE_S_MAX = 20.0
 """How long storing is retried: several times as long as it takes to declare a node dead."""

@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import (
 from map_reduce.messages.names import NamesByJob, job_of
 from map_reduce.system.files import discard_file
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.blocks.store")
 
 
 class BlockStore(Protocol):

@@ -22,7 +22,7 @@ from map_reduce.records.record import Birth, Record
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.acceptance")
 
 POLL_S = 0.0005
 

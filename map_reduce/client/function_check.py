@@ -44,7 +44,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.shipping.functions import pickle_functions
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.function_check")
 
 CHECK_S_MAX = 10.0
 """How long a submission waits at most for the check of its functions."""

@@ -33,7 +33,7 @@ from map_reduce.errors import (
 from map_reduce.messages import ENDED, HOLD_S_MAX, CancelJob, JobStatus, MarkFetched, StreamPosition
 from map_reduce.session.cluster import Session
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.monitor")
 
 POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
 """If no node tells the client when the job has ended, the pause between two questions is a share of

@@ -103,7 +103,7 @@ if TYPE_CHECKING:
     from map_reduce.client.needed_modules import NeededModule
     from map_reduce.execution.pipeline.plan import PipelinePlan
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.submission")
 
 
 NONCE_BYTES = 16

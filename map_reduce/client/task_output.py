@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from map_reduce.client.worker_logs import RecordEmitter
     from map_reduce.session.cluster import Session
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.task_output")
 
 
 EXACT_LINES_MAX = 1 << 22

@@ -25,7 +25,7 @@ from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import AttemptId
 from map_reduce.system.files import discard_file
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.loops.journals")
 
 RESCUED_BYTES_MAX = 1 << 20
 """This is more than the small answers that can wait in a lane."""

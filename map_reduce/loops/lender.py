@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from map_reduce.loops.lent_loop import LentLoop
     from map_reduce.loops.lookups import LoopLookups
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.loops.lender")
 
 LOOPS_MAX = 4096
 """Maximum number of loops on a node at a time. It remembers as many that have ended."""

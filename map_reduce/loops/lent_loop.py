@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from map_reduce.loops.journals import LoopJournals
     from map_reduce.loops.lookups import LoopLookups
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.loops.lent_loop")
 
 
 class LentLoop:

@@ -44,7 +44,7 @@ from map_reduce.transport import Clock
 from map_reduce.transport.effects import Sleep
 from map_reduce.transport.peers import perform
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.records.repair")
 
 STEP_S_MAX = 2.0
 

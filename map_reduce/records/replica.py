@@ -22,7 +22,7 @@ from map_reduce.messages.records import GetReplica, ListRecords, Replica, Replic
 from map_reduce.records.paxos import Acceptor, Held, Persist, ReplicaEffect, find_recorded_address
 from map_reduce.records.store import RecordStore
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.records.replica")
 
 
 class LocalReplica:

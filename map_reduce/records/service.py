@@ -58,7 +58,7 @@ from map_reduce.transport import Clock
 from map_reduce.transport.effects import AskAll, never_enough
 from map_reduce.transport.peers import Peers, perform
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.records.service")
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from map_reduce.ring.member import RingMember
 from map_reduce.transport import Clock, Procedure
 from map_reduce.transport.peers import Peers, perform
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.ring.service")
 
 T = TypeVar("T")
 

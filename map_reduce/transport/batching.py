@@ -48,7 +48,7 @@ from map_reduce.transport.threads import DaemonThreadPool, run_logging_errors
 
 T = TypeVar("T")
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.transport.batching")
 
 Item = TypeVar("Item")
 

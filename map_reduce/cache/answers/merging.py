@@ -17,7 +17,7 @@ from map_reduce.cache.store import CacheStore
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.entry_names import AnswerFileName, answer_age, has_answers_of_0_3
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.cache.answers.merging")
 
 FAN_IN = 16
 """This many files of one tier are merged. Each tier has that many times the rows of the last."""

@@ -18,7 +18,7 @@ from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 from map_reduce.messages.entry_names import AnswerFileName
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.cache.answers.writer")
 
 
 class AnswerWriter:

@@ -41,7 +41,7 @@ from map_reduce.session.cluster import Session
 if TYPE_CHECKING:
     from map_reduce.client.items.ring_watch import RingWatch
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.items.driver")
 
 TICK_S = 0.1
 """Interval at which the scheduler checks its timers, and the progress is updated."""

@@ -18,7 +18,7 @@ from pathlib import Path
 from map_reduce.system.files import read_attribute, replace_file, write_attribute, write_file
 from map_reduce.system.paths import long_folder, real_path
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.results.marks")
 
 METADATA = {"writer": "map-reduce"}
 """The mark in S3."""

@@ -17,7 +17,7 @@ from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.answers import AnswerKey, FindAnswers, StoredAnswer
 from map_reduce.messages.base import ObjectTokens, msgpack_decoder
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.execution.calls.answer_channel")
 
 PART_BYTES_MAX = 4 << 20
 

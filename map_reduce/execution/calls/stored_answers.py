@@ -22,7 +22,7 @@ from map_reduce.pickling.aliases import find_aliases, load_with_aliases
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.secret_values import reveal
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.execution.calls.stored_answers")
 
 REJECTED_MAX = 8
 """An item is called again if this many of its stored answers cannot be used."""

@@ -22,7 +22,7 @@ from map_reduce.messages.entry_names import journal_records
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.system.files import discard_file
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.executor.call_journals")
 
 
 class CallJournals:

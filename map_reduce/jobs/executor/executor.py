@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from map_reduce.jobs.executor.restored import RestoredJobs
     from map_reduce.jobs.executor.stage_answers import StageAnswers
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.executor.executor")
 
 JOURNALS_WAIT_S = 3.0
 """How long a node that closes, or a next attempt, waits for the journals of a stopped attempt."""

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
     from map_reduce.jobs.executor.call_journals import CallJournals
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.executor.fetch")
 
 PIECE_IN_MEMORY_BYTES_MAX = 16 << 20
 """A larger block is joined with others by way of a file."""

@@ -38,7 +38,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.transport.batching import AnswerCallback
 from map_reduce.transport.effects import Ask
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.executor.reporter")
 
 FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
 """Ask a job's watchers about it. Returns None if no node knows the job."""

@@ -32,7 +32,7 @@ from map_reduce.messages.base import json_decoder
 from map_reduce.system.files import discard_file
 from map_reduce.util.fs import make_storage_error
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.executor.restored")
 
 UNKNOWN_S_MAX = 300.0
 """Long enough for the machines of a cluster to come up one after another."""

@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.transport import Ask, Procedure
 from map_reduce.transport.peers import Peers, perform
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.history.gossip")
 
 
 NEWS_S, NEWS_SOON_S = 10.0, 0.5

@@ -58,7 +58,7 @@ from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.system.files import DELETABLE, lock_file, open_descriptor, read_at, replace_file
 from map_reduce.transport.threads import try_start_thread
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.history.store")
 
 CURRENT_FILE, PREVIOUS_FILE = "jobs.jsonl", "jobs-before.jsonl"
 

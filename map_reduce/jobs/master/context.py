@@ -25,7 +25,7 @@ from map_reduce.transport.effects import Ask
 from map_reduce.transport.threads import run_logging_errors
 from map_reduce.util.environment import Secrets
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.context")
 
 END_JOB_TRIES = 4
 """How often to repeat a message to a busy node. If it misses all, its next repair learns of the

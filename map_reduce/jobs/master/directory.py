@@ -17,7 +17,7 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.ring.survey import survey
 from map_reduce.transport.peers import Peers, perform
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.directory")
 
 
 class NodeDirectory:

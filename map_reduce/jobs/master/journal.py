@@ -59,7 +59,7 @@ from map_reduce.records.paxos import ChangeOutcome
 from map_reduce.records.record import Birth, Record
 from map_reduce.transport import Clock
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.journal")
 
 T = TypeVar("T")
 

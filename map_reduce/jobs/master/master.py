@@ -101,7 +101,7 @@ from map_reduce.records.lease import Lease
 from map_reduce.records.record import Birth
 from map_reduce.transport.effects import Sleep
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.master")
 
 T = TypeVar("T")
 

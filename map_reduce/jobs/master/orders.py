@@ -29,7 +29,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.orders")
 
 
 class Orders:

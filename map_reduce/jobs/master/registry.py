@@ -34,7 +34,7 @@ from map_reduce.messages import (
 )
 from map_reduce.records.lease import Lease
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.registry")
 
 COUNTING_JOBS_MAX = 100
 """Only the latest jobs show their counters in the list, which limits the size of the reply."""

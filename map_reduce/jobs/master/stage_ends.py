@@ -20,7 +20,7 @@ from map_reduce.jobs.scheduling.stages import StageSequence
 from map_reduce.jobs.scheduling.stored import JobEnd, StageEnd
 from map_reduce.messages import JobSpec
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.stage_ends")
 
 
 class StageEnder:

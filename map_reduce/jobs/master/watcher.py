@@ -64,7 +64,7 @@ from map_reduce.records.lease import Lease, change_payload
 from map_reduce.records.record import Birth, Record
 from map_reduce.transport.effects import Ask
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.jobs.master.watcher")
 
 
 ENDINGS_KEPT_MAX = 64

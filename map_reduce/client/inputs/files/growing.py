@@ -30,7 +30,7 @@ from map_reduce.system.files import (
     has_other_writer,
 )
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.inputs.files.growing")
 
 REMEMBERED_BYTES_MIN = 16 << 20
 """The encoding of a file is guessed only once if it is too large to be rewritten unnoticed, within

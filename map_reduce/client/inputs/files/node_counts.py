@@ -22,7 +22,7 @@ from map_reduce.messages.work import COUNTED_PARTS_MAX, CountWork
 if TYPE_CHECKING:
     from map_reduce.client.function_check import FunctionCheck
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.inputs.files.node_counts")
 
 SCRIPT_BYTES_MAX = 32 << 20
 """The script counts this much sooner than a node answers."""

@@ -20,7 +20,7 @@ from map_reduce.util.user_folders import cache_folder
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.inputs.stable.file_memo")
 
 MEMO_BYTES_MAX = 128 << 20
 """Enough for half a million files. Beyond it, the values that were written first are dropped."""

@@ -26,7 +26,7 @@ from map_reduce.fingerprints import Fingerprint, fingerprint_items
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("map_reduce.client.inputs.stable.item_parts")
 
 CHUNKS_PER_DOUBLING = 32
 """A chunk has between 1/64 and 1/32 as many items as there are before it."""
