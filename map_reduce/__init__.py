@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from map_reduce import _legacy
 from map_reduce._version import VERSION as __version__
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ _HOMES = {
 
 _MODULES = {"maps": "maps", "reducers": "reducers", "certs": "transport.certificates"}
 """Names that are modules. ``certs`` is a former name, which programs import."""
+
+_legacy.install_finder()
 
 
 def __getattr__(name: str) -> Any:

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any
 
+from map_reduce._legacy import original_name_of
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.fingerprints.tokens import TokenList
 from map_reduce.fingerprints.values import FirstSeen, ValueDigester, without_docstring
@@ -30,7 +31,6 @@ from map_reduce.pickling.introspection import (
     owning_module,
 )
 from map_reduce.pickling.lazy_imports import read_global, run_lazy_imports
-from map_reduce.pickling.legacy import first_name_of
 from map_reduce.pickling.ownership import (
     MAIN_NAMES,
     is_user_class,
@@ -236,7 +236,7 @@ class Walk(ValueDigester):
         module = str(value.__module__)
         if is_installed(value):
             self.note_name(module, value.__name__)
-            return first_name_of(module), value.__qualname__
+            return original_name_of(module), value.__qualname__
         is_own = module in MAIN_NAMES or is_user_module(sys.modules.get(module))
         if is_own or type(value) is types.FunctionType:
             self._note_module(module)
@@ -402,7 +402,7 @@ class ContentWalk(Walk):
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         if issubclass(type(value), type):
-            return (_qualify(first_name_of(str(value.__module__)), value.__qualname__),)
+            return (_qualify(original_name_of(str(value.__module__)), value.__qualname__),)
         return super().describe_definition(value)
 
 
@@ -431,7 +431,7 @@ class NameWalk(Walk):
         if issubclass(type(value), types.ModuleType):
             return (value.__name__,)
         module = str(value.__module__)
-        name = _qualify(first_name_of(module), value.__qualname__)
+        name = _qualify(original_name_of(module), value.__qualname__)
         if type(value) is types.FunctionType and not is_installed(value):
             part = self._make_name(name)
             self._todo.append((part, lambda: self._describe_function(value)))

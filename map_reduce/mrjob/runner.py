@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from map_reduce._legacy import serve_former_names
 from map_reduce.client.inputs.finding.listing import local_path
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.server_interface import ServerInterface
@@ -49,7 +50,6 @@ from map_reduce.mrjob.tasks import (
     to_uri,
 )
 from map_reduce.mrjob.uploads import UploadedFiles
-from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT

@@ -22,6 +22,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from map_reduce._legacy import serve_former_names
 from map_reduce.counters import PerTask, TaskFunction, origin
 from map_reduce.mrjob.compat import jobconf_from_env, jobconf_to_env
 from map_reduce.mrjob.program import Program
@@ -45,7 +46,6 @@ from map_reduce.mrjob.stages import (
     map_whole_file,
     mapper_stage,
 )
-from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.system.paths import absolute_path

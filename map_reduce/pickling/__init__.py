@@ -22,7 +22,7 @@ pickler                    of ``__main__``                      of the user's ot
 ``shipping/bundle.py``     by value                             by name, and recorded
 ========================== ==================================== ==================================
 
-``ownership.py`` says which modules are the user's own. ``legacy.py`` keeps the pickles of earlier
+``ownership.py`` says which modules are the user's own. ``_legacy.py`` keeps the pickles of earlier
 versions loadable. ``arrays.py`` and ``buffers.py`` let the workers of a node share large arrays.
 ``memmaps.py``, ``memmap_references.py``, ``managers.py`` and ``script_files.py`` serve what workers
 share with the script.
@@ -35,14 +35,11 @@ case gets a clear error or an argument, not another rule. Decision 0005 says why
 
 from __future__ import annotations
 
-from map_reduce.pickling import legacy
 from map_reduce.pickling.constants import PROTOCOL, STREAM_PATHS
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.job_local import is_in_script
 
 __all__ = ["PROCESS", "PROTOCOL", "STREAM_PATHS", "dumps"]
-
-legacy.install_finder()
 
 
 def dumps(value: object) -> bytes:

@@ -26,8 +26,8 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from map_reduce._legacy import serve_former_names
 from map_reduce.pickling import buffers, changes, process_settings, rebuild, working_folder
-from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.module_loader import BundleFinder, ModuleSource, cache_source_lines
 from map_reduce.pickling.process_state import PROCESS, PreparationError
 from map_reduce.pickling.stand_ins import install_stand_in, installed_stand_ins

@@ -1,7 +1,7 @@
 """Defines the functions that pickles call to make the user's objects again.
 
 Stored pickles contain the names and arguments of these functions. So the functions must keep
-accepting these arguments, and a function that is renamed needs an entry in ``legacy.py``.
+accepting these arguments, and a function that is renamed needs an entry in ``_legacy.py``.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from map_reduce._legacy import serve_former_names
 from map_reduce.pickling import aliases, classes, cloudpickle_internals, ownership
-from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.pickling.process_state import PROCESS, Replacement
 
 Namespace = dict[str, Any]

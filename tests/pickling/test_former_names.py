@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from map_reduce.pickling.legacy import FORMER_NAMES
+from map_reduce._legacy import FORMER_NAMES
 
 ENTRIES = [(module, name) for module, names in FORMER_NAMES.items() for name in names]
 

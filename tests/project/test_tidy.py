@@ -32,7 +32,7 @@ TEXTS = sorted(
 ) + sorted(ROOT.glob("*.md"))
 
 LAYERS = [
-    {"_version", "errors"},
+    {"_legacy", "_version", "errors"},
     {"system"},
     {"util"},
     {"calls", "messages", "writers", "files", "reducers"},

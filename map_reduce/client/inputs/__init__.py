@@ -15,8 +15,8 @@ If a job asks for columns by name, ``recognition/`` first turns bare paths into 
 - ``sampling/`` takes samples, to estimate costs and to sort.
 """
 
+from map_reduce._legacy import serve_former_names
 from map_reduce.client.inputs.dataset import Dataset
-from map_reduce.pickling.legacy import serve_former_names
 
 __all__ = ["Dataset"]
 

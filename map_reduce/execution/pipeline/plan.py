@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from map_reduce._legacy import serve_former_names
 from map_reduce.calls import CallPolicy
 from map_reduce.execution.places import InputPlaces
 from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.stages import Stage, StageInput, label_stages
-from map_reduce.pickling.legacy import serve_former_names
 from map_reduce.reducers import Reducer
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits

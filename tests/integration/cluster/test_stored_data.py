@@ -1,7 +1,7 @@
 """The cache, the data folder and the history of a release serve this code.
 
 The release's own code writes them. If a test here fails, users would lose paid results or jobs in
-an upgrade: see ``pickling/legacy.py`` and ``docs/internals/cache.md``, and do not change the test.
+an upgrade: see ``_legacy.py`` and ``docs/internals/cache.md``, and do not change the test.
 """
 
 from __future__ import annotations

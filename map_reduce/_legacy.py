@@ -1,16 +1,16 @@
-"""Lets stored pickles find functions and classes of this library under their former names.
+"""Keeps the former names of moved modules, functions and classes working.
 
 A pickle refers to a function or class by its module and name. Data folders, job histories and the
-files for ``map-reduce replay`` keep pickles across upgrades, so every name that an earlier version
-could write has to stay loadable. :data:`FORMER_NAMES` says where each of them is today.
+files for ``map-reduce replay`` keep pickles across upgrades, and users' programs keep their
+imports. So every name that an earlier release could store or import has to stay loadable.
 
-To resolve a name, pickle imports the module and reads the attribute. So a former name is served by
-the ``__getattr__`` of its former module (:func:`serve_former_names`). A module that still exists
-calls that function itself; one that no longer exists is made, empty, when it is imported.
+- :data:`MOVED_MODULES` lists the modules and packages that have moved as a whole. Cache keys keep
+  using the original name (:func:`original_name_of`), so cached results are still found.
+- :data:`FORMER_NAMES` lists single functions and classes that were moved or renamed.
 
-If you move or rename something that pickles refer to, add its former name to the table. A module
-that moves as a whole goes into :data:`MOVED_MODULES`. The keys of the cache then keep its first
-name (:func:`first_name_of`), so that stored results are still found.
+A former name is served by the ``__getattr__`` of its former module. A module that still exists
+installs that function with :func:`serve_former_names`. For a module that no longer exists, an
+import hook creates an empty one.
 """
 
 from __future__ import annotations
@@ -122,48 +122,92 @@ MOVED_MODULES = {
         )
     },
 }
-"""The present name of each module that has moved with all its contents, by its former name."""
+"""The current name of each moved module or package, by its former name.
 
-_FIRST_NAMES = {_PREFIX + present: _PREFIX + former for former, present in MOVED_MODULES.items()}
+A package's entry also covers its modules, unless they have an entry of their own. If a module moves
+again, update its entry and add the new one above it, because cache keys use the last entry.
+"""
+
+_ORIGINAL_NAMES = {current: former for former, current in MOVED_MODULES.items()}
 
 
-def first_name_of(module_name: str) -> str:
-    """Return the name that a module had before it was moved; for any other module, its own."""
-    return _FIRST_NAMES.get(module_name, module_name)
+def _translate(module_name: str, table: dict[str, str]) -> str:
+    """Replace the longest prefix of a module's name that ``table`` lists."""
+    if not module_name.startswith(_PREFIX):
+        return module_name
+    name = module_name.removeprefix(_PREFIX)
+    prefix = name
+    while prefix:
+        if prefix in table:
+            return _PREFIX + table[prefix] + name.removeprefix(prefix)
+        prefix = prefix.rpartition(".")[0]
+    return module_name
+
+
+def original_name_of(module_name: str) -> str:
+    """Return the name that a module had before it moved, or its own name if it never did."""
+    return _translate(module_name, _ORIGINAL_NAMES)
 
 
 def serve_former_names(module_name: str) -> None:
-    """Make a module answer to the names that the tables list for it."""
-    former = module_name.removeprefix(_PREFIX)
-    places = FORMER_NAMES.get(former, {})
+    """Let a module resolve the attributes that :data:`FORMER_NAMES` lists for it."""
+    locations = FORMER_NAMES.get(module_name.removeprefix(_PREFIX), {})
 
     def __getattr__(name: str) -> object:
-        if former in MOVED_MODULES and not name.startswith("__"):
-            return getattr(importlib.import_module(_PREFIX + MOVED_MODULES[former]), name)
-        if name not in places:
+        if name not in locations:
             raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
-        module, present_name = places[name]
-        return getattr(importlib.import_module(_PREFIX + module), present_name)
+        module, current_name = locations[name]
+        return getattr(importlib.import_module(_PREFIX + module), current_name)
 
     vars(sys.modules[module_name])["__getattr__"] = __getattr__
 
 
+def _forward_attributes(module: ModuleType, target: ModuleType) -> None:
+    """Let the empty module with a former name resolve the attributes of the moved module."""
+
+    def __getattr__(name: str) -> object:
+        if name == "__all__":
+            public = [name for name in vars(target) if not name.startswith("_")]
+            return getattr(target, name, public)
+
+        # A submodule can have moved elsewhere than its package. After this error, the import
+        # system looks it up by its full name.
+        is_moved_submodule = f"{module.__name__}.{name}".removeprefix(_PREFIX) in MOVED_MODULES
+        if is_moved_submodule or name.startswith("__"):
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        return getattr(target, name)
+
+    vars(module)["__getattr__"] = __getattr__
+
+
 def install_finder() -> None:
-    """Make the former modules importable. The finder is asked last, so it hides no real module."""
+    """Make the former modules importable. The finder comes last, so it hides no real module."""
     sys.meta_path.append(_FormerModuleFinder())
 
 
 class _FormerModuleFinder:
-    """Finds and loads the modules of the table that no longer exist (see :mod:`importlib.abc`)."""
+    """Finds and loads the listed modules that no longer exist (see :mod:`importlib.abc`)."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        former = name.removeprefix(_PREFIX)
-        if former == name or not (former in FORMER_NAMES or former in MOVED_MODULES):
+        if not name.startswith(_PREFIX):
+            return None
+        if name.removeprefix(_PREFIX) not in FORMER_NAMES and not self._has_moved(name):
             return None
         return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python make an ordinary, empty module."""
+        """Let Python create an ordinary, empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        serve_former_names(module.__name__)
+        name = module.__name__
+        if name.removeprefix(_PREFIX) in FORMER_NAMES:
+            serve_former_names(name)
+        else:
+            _forward_attributes(module, importlib.import_module(_translate(name, MOVED_MODULES)))
+
+    def _has_moved(self, name: str) -> bool:
+        # This import is slow, and most processes never look for a former name.
+        from importlib.util import find_spec
+
+        current_name = _translate(name, MOVED_MODULES)
+        return current_name != name and find_spec(current_name) is not None
