@@ -24,9 +24,9 @@ from map_reduce._version import VERSION as __version__
 if TYPE_CHECKING:
     from map_reduce import maps, reducers
     from map_reduce.calls import Retry
-    from map_reduce.client.handle import JobHandle
-    from map_reduce.client.pipeline.collection import Pipeline
+    from map_reduce.client.jobs.handle import JobHandle
     from map_reduce.client.pipeline.handle import PipelineHandle
+    from map_reduce.client.pipeline.pipeline import Pipeline
     from map_reduce.client.pool import Pool as Pool
     from map_reduce.client.server_interface import ServerInterface
     from map_reduce.counters import counter, origin
@@ -76,19 +76,19 @@ _PUBLIC = [*__all__, "Pool"]
 
 _HOMES = {
     "calls": ("Retry",),
-    "client.handle": ("JobHandle",),
+    "client.jobs.handle": ("JobHandle",),
     "client.pool": ("Pool",),
     "client.server_interface": ("ServerInterface",),
     "counters": ("counter", "origin"),
     "job": ("Cache", "Job", "Options", "Skip"),
     "pickling.skipped_records": ("SkippedRecord",),
-    "client.pipeline.collection": ("Pipeline",),
+    "client.pipeline.pipeline": ("Pipeline",),
     "client.pipeline.handle": ("PipelineHandle",),
     "workers.per_worker": ("per_worker",),
 }
 """The modules of names that are not in :mod:`map_reduce.files`."""
 
-_MODULES = {"maps": "maps", "reducers": "reducers", "certs": "transport.certificates"}
+_MODULES = {"maps": "maps", "reducers": "reducers", "certs": "dht.transport.certificates"}
 """Names that are modules. ``certs`` is a former name, which programs import."""
 
 _legacy.install_finder()

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from map_reduce.ring.member import RingMember
-from map_reduce.ring.view import MEMBERS_MAX
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.ring.view import MEMBERS_MAX
 from simulation import command
 from simulation.command import Case
 from simulation.ring import mutants

@@ -21,9 +21,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from map_reduce.jobs.effects import FetchBlock, Steps
-from map_reduce.jobs.executor.output_store import INLINE_RESULT_BYTES_MAX
-from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.transport.effects import Sleep
 from map_reduce.messages import (
     Counts,
     InlineItems,
@@ -44,7 +43,9 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.records.record import Birth
+from map_reduce.scheduling.effects import FetchBlock, Steps
+from map_reduce.scheduling.jobs.stored_state import JobEnd
+from map_reduce.scheduling.runner.output_store import INLINE_RESULT_BYTES_MAX
 from map_reduce.testing.virtual_cluster.node import SimulatedFetcher
 from map_reduce.testing.virtual_cluster.plan import JobPlan
 from map_reduce.testing.virtual_cluster.work import make_job_spec
@@ -55,7 +56,6 @@ from map_reduce.testing.virtual_cluster.world import (
     VirtualProcess,
     silenced_log,
 )
-from map_reduce.transport.effects import Sleep
 from simulation import command
 from simulation.blocks.plan import BlockPlan
 from simulation.command import Case

@@ -23,9 +23,14 @@ from typing import Any, cast
 
 import msgspec
 
+from map_reduce.dht.records.lease import Lease
+from map_reduce.dht.records.paxos import Acceptor, Persist, Proposer, ReplicaEffect
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.records.repair import RecordRepair
+from map_reduce.dht.ring.lookup import lookup
+from map_reduce.dht.transport import Ask, Procedure, refusal, translated
+from map_reduce.dht.transport.effects import AskAll, Sleep
 from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
 from map_reduce.messages import (
     BlockRef,
     Done,
@@ -38,11 +43,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 from map_reduce.messages.records import GetReplica, Replica, ReplicaIs
-from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Acceptor, Persist, Proposer, ReplicaEffect
-from map_reduce.records.record import Birth
-from map_reduce.records.repair import RecordRepair
-from map_reduce.ring.lookup import lookup
+from map_reduce.scheduling.jobs.events import NodeSlots
+from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState, decode_parts
 from map_reduce.server.handlers import record_handlers
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 from map_reduce.testing.virtual_cluster.driver import VirtualDriver
@@ -56,8 +58,6 @@ from map_reduce.testing.virtual_cluster.world import (
     VirtualProcess,
     silenced_log,
 )
-from map_reduce.transport import Ask, Procedure, refusal, translated
-from map_reduce.transport.effects import AskAll, Sleep
 from simulation import command
 from simulation.blocks.mutants import UNMUTATED
 from simulation.blocks.plan import BlockKind, BlockPlan

@@ -25,9 +25,13 @@ import signal
 import subprocess
 import time
 
-from map_reduce.blocks.anti_entropy import answer_comparison, compare_arc
-from map_reduce.blocks.inventory import Arc, Inventory
 from map_reduce.client.cluster.status import cluster_status
+from map_reduce.dht.blocks.anti_entropy import answer_comparison, compare_arc
+from map_reduce.dht.blocks.inventory import Arc, Inventory
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.wire import encode_reply
 from map_reduce.messages import BlockRef, CompareArc, Message
 from map_reduce.messages.identifiers import (
     Address,
@@ -41,10 +45,6 @@ from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.session.node_process import program_command
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.wire import encode_reply
 
 REPLICAS = 5
 WAIT_S = 300.0

@@ -14,12 +14,12 @@ import statistics
 import time
 from collections import Counter
 
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address, distance, identifier_of
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.testing import ChaosCluster
-from map_reduce.transport.pyro import PyroTransport
 
 
 class CountingTransport(PyroTransport):

@@ -24,10 +24,7 @@ from collections import deque
 from collections.abc import Callable
 
 from map_reduce import ServerInterface
-from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Start
-from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots
-from map_reduce.jobs.scheduling.partitioning import partitions_for
-from map_reduce.jobs.scheduling.scheduler import JobScheduler, SchedulerLimits
+from map_reduce.dht.transport import wire
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -48,8 +45,11 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import map_output
+from map_reduce.scheduling.jobs.effects import Commit, Finish, SchedulerEffect, Start
+from map_reduce.scheduling.jobs.events import AttemptTaken, Committed, NodesKnown, NodeSlots
+from map_reduce.scheduling.jobs.partitioning import partitions_for
+from map_reduce.scheduling.jobs.scheduler import JobScheduler, SchedulerLimits
 from map_reduce.session.local_cluster import LocalCluster
-from map_reduce.transport import wire
 
 JOB_ID = "0" * 64
 ME = Member(Address("10.0.0.1", 9000), 1)

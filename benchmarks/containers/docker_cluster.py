@@ -14,12 +14,12 @@ from pathlib import Path
 
 from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport, collect_ring_report
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session, connect
 from map_reduce.session.node_process import program_command
-from map_reduce.transport.pyro import PyroTransport
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCKER = os.environ.get("DOCKER", "docker")

@@ -29,7 +29,7 @@ from pathlib import Path
 
 from containers.docker_cluster import ROOT, Cluster, docker, wait_until
 from lib import measure
-from map_reduce.client.handle import JobHandle
+from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.counters import counter
 from map_reduce.errors import MapReduceError

@@ -18,18 +18,18 @@ from typing import Any
 
 from faults import pausing_job
 from faults.pausing_job import PausePoints
-from map_reduce.blocks.anti_entropy import compare_arc
-from map_reduce.blocks.inventory import Arc, Inventory
-from map_reduce.blocks.spreading import SendParts
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.status import cluster_status
+from map_reduce.dht.blocks.anti_entropy import compare_arc
+from map_reduce.dht.blocks.inventory import Arc, Inventory
+from map_reduce.dht.blocks.upload_plan import SendParts
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import ClusterError, MapReduceError, NoNodeError
 from map_reduce.messages import names
 from map_reduce.messages.identifiers import Address, distance, identifier_of
 from map_reduce.session.cluster import Session
 from map_reduce.testing import ChaosCluster, ChaosNode
-from map_reduce.transport.peers import perform
 
 VICTIMS = (
     "worker",

@@ -34,9 +34,9 @@ from pathlib import Path
 from typing import Any
 
 from lib import measure
-from map_reduce.transport.certificates import CertificateAndKey, issue, new_authority, now
-from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
-from map_reduce.transport.roles import Role
+from map_reduce.dht.transport.certificates import CertificateAndKey, issue, new_authority, now
+from map_reduce.dht.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+from map_reduce.dht.transport.roles import Role
 
 ROOT = Path(__file__).resolve().parents[2]
 NODES = 5

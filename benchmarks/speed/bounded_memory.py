@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.handle import JobHandle
+from map_reduce.client.jobs.handle import JobHandle
 
 LINES_PER_KEY = 1.2
 """So every fifth key has two lines, which are far apart, and the others have one."""

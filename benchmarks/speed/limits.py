@@ -32,9 +32,9 @@ import psutil
 
 from lib import measure
 from map_reduce import Csv, JsonArray, ServerInterface, counter
+from map_reduce.dht.ring.member import RingMember
 from map_reduce.messages import FindSuccessor, Route, identifier_bytes
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.ring.member import RingMember
 from map_reduce.testing import ChaosCluster
 
 LINE = "a line of a long field\n"

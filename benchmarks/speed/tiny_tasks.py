@@ -23,7 +23,7 @@ from typing import NamedTuple
 import psutil
 
 from map_reduce import ServerInterface
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.session.local_cluster import LocalCluster
 
 SPLITS_PER_SLOT = 1_000_000  # no two files share one
@@ -90,7 +90,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=3, help="0: in the script itself")
     parser.add_argument("--slots", type=int, default=1, help="of each node of the ring")
     options = parser.parse_args()
-    cutting.SPLITS_PER_SLOT = SPLITS_PER_SLOT
+    text_splits.SPLITS_PER_SLOT = SPLITS_PER_SLOT
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         for number in range(options.tasks):

@@ -21,10 +21,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from map_reduce.blocks.disk_space import DiskSpace, measure
 from map_reduce.cache.delayed_sync import DelayedSync
 from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
-from map_reduce.cache.folder_space import (
+from map_reduce.cache.folder_eviction import (
     GONE_ERRORS,
     FolderSpace,
     StoredKey,
@@ -41,6 +40,7 @@ from map_reduce.cache.store import (
     short_label,
     sum_by_label,
 )
+from map_reduce.dht.blocks.disk_space import DiskSpace, measure
 from map_reduce.errors import ConfigError
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.system.files import (

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 
-from map_reduce.blocks.store import BlockStore
 from map_reduce.cache.store import LABEL_BYTES_MAX
+from map_reduce.dht.blocks.store import BlockStore
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
     CACHE_ROWS_MAX,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from map_reduce.blocks.service import Locate
 from map_reduce.cache.ring_requests import CacheRequests
+from map_reduce.dht.blocks.service import Locate
 from map_reduce.messages import CACHE_ROWS_MAX, PIECE_BYTES_MAX, CachedRanges, ReadCached
 from map_reduce.messages.identifiers import Member, identifier_of
 

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
+from map_reduce.dht.records.parallel import ParallelRequester
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.messages import (
     CACHE_GROUPS_MAX,
     CACHE_KEYS_MAX,
@@ -23,8 +25,6 @@ from map_reduce.messages import (
     Message,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.records.parallel import ParallelRequester
-from map_reduce.transport.peers import Peers
 
 Page = TypeVar("Page", CachedBlocks, CacheGroups)
 

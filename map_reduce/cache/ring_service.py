@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.blocks.store import BlockStore, list_blocks
 from map_reduce.cache.ring_eviction import list_units
 from map_reduce.cache.ring_index import CacheIndex
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import SHARE_AFTER_EVICTION
+from map_reduce.dht.blocks.store import BlockStore, list_blocks
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
     CACHE_ROWS_MAX,

@@ -18,8 +18,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from map_reduce.blocks.disk_store import digest_of_file
-from map_reduce.blocks.service import Locate, RingBlocks
 from map_reduce.cache.ring_ranges import BlockRanges, read_block_ranges
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import (
@@ -33,6 +31,8 @@ from map_reduce.cache.store import (
     short_label,
     sum_by_label,
 )
+from map_reduce.dht.blocks.disk_store import digest_of_file
+from map_reduce.dht.blocks.service import Locate, RingBlocks
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import BlockRef, CacheEntry, CacheState, names
 from map_reduce.messages.entry_names import EntryKind, entry_kind

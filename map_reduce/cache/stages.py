@@ -19,13 +19,13 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.blocks.service import RingBlocks
 from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.dht.blocks.service import RingBlocks
 from map_reduce.errors import ConfigError, MapReduceError
 from map_reduce.messages import OutputPart, parts_to_splits
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.cache import CachedStage, CacheEntry, StoredStage
-from map_reduce.readers.storage.stamps import is_unchanged
+from map_reduce.readers.storage.checksums import is_unchanged
 from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.secret_values import conceal_file, reveal
 

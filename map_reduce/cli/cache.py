@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from map_reduce.cache.store import CacheListing, ManagedStore, short_label
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.formatting import format_size, format_timestamp, printable
+from map_reduce.client.reporting.formatting import format_size, format_timestamp, printable
 from map_reduce.errors import ConfigError, NoNodeError, did_you_mean
 from map_reduce.server.cache import open_folder_cache
 from map_reduce.server.configs import NodeConfig

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from map_reduce.cli.flags import NETWORK_HOSTS_MAX
+from map_reduce.dht.transport.credentials import describe
+from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ConfigError
-from map_reduce.transport.credentials import describe
-from map_reduce.transport.roles import Role
 
 
 def init_authority(options: argparse.Namespace) -> int:
     """Make the certificate authority of a cluster."""
-    from map_reduce.transport import authority  # late: it needs an extra, but `show` does not
+    from map_reduce.dht.transport import authority  # late: it needs an extra, but `show` does not
 
     folder = _certs_folder(options)
     authority.make_authority(folder)
@@ -31,7 +31,7 @@ def init_authority(options: argparse.Namespace) -> int:
 
 def issue_certs(options: argparse.Namespace) -> int:
     """Make the certificates of a node or a client."""
-    from map_reduce.transport import authority
+    from map_reduce.dht.transport import authority
 
     if bool(options.name) == bool(options.client):
         raise ConfigError("specify either NODE or --client NAME")
@@ -58,7 +58,7 @@ def issue_certs(options: argparse.Namespace) -> int:
 
 def renew_certs(options: argparse.Namespace) -> int:
     """Renew the certificates that expire soon or have expired."""
-    from map_reduce.transport import authority
+    from map_reduce.dht.transport import authority
 
     if options.days < 1:
         raise ConfigError(f"--days must be at least 1, got {options.days}")
@@ -69,7 +69,7 @@ def renew_certs(options: argparse.Namespace) -> int:
 
 def roll_over_authority(options: argparse.Namespace) -> int:
     """Begin or finish the replacement of the authority."""
-    from map_reduce.transport import authority
+    from map_reduce.dht.transport import authority
 
     folder = _certs_folder(options)
     folders = authority.finish_roll_over(folder) if options.finish else authority.roll_over(folder)

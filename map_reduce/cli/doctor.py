@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON, describe_build, describe_this_build
-from map_reduce.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
 from map_reduce.client.cluster.connect import open_cluster
@@ -31,6 +30,9 @@ from map_reduce.client.cluster.packages import (
     list_nodes,
 )
 from map_reduce.client.cluster.ring_report import RingReport, ring_report
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.transport.credentials import Certificates, Credentials
+from map_reduce.dht.transport.roles import WARN_DAYS, Role
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
@@ -42,11 +44,9 @@ from map_reduce.server.tokens import credentials
 from map_reduce.system import IS_WINDOWS, LIMITATIONS
 from map_reduce.system.machine import memory_bytes
 from map_reduce.system.processes import open_files_limits
-from map_reduce.transport.credentials import Certificates, Credentials
-from map_reduce.transport.roles import WARN_DAYS, Role
 from map_reduce.util import native
-from map_reduce.util.advice import ClusterOrigin, upgrade_nodes
 from map_reduce.util.data_folder import choose_data_folder, make_private
+from map_reduce.util.hints import ClusterOrigin, upgrade_nodes
 
 OPEN_FILES_MIN = 1024
 

@@ -23,18 +23,18 @@ from map_reduce.cli.output import (
     write_summary,
 )
 from map_reduce.cli.tables import Layout
-from map_reduce.client.attached_dataset import attach_dataset
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import find_job
-from map_reduce.client.formatting import format_missing_nodes, printable, short_id
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.history.records import find_job_to_cancel
-from map_reduce.client.launch import find_submitted
+from map_reduce.client.jobs.attached_dataset import attach_dataset
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.launch import find_submitted
 from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.reporting.formatting import format_missing_nodes, printable, short_id
 from map_reduce.errors import ClusterError, ConfigError, JobError, JobLostError
-from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import ENDED, CancelJob, JobStatus, ReleaseJob
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
 
 CANCEL_S_MAX = 5.0

@@ -12,7 +12,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import WORKER_MEMORY_MB_MIN, ClusterConfig, NodeConfig
 from map_reduce.server.serve import serve
 from map_reduce.system.machine import NODE_MEMORY_VARIABLE
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 
 def run_node(options: argparse.Namespace) -> int:
@@ -23,9 +23,9 @@ def run_node(options: argparse.Namespace) -> int:
     )
     overrides = {name: value for name in names if (value := getattr(options, name)) is not None}
     with contextlib.ExitStack() as undo:
-        if advice.own_origin() == "embedded":  # neither `up` nor `cluster` has started this node
-            os.environ[advice.ORIGIN_VARIABLE] = "manual"
-            undo.callback(os.environ.pop, advice.ORIGIN_VARIABLE)  # the caller can go on
+        if hints.own_origin() == "embedded":  # neither `up` nor `cluster` has started this node
+            os.environ[hints.ORIGIN_VARIABLE] = "manual"
+            undo.callback(os.environ.pop, hints.ORIGIN_VARIABLE)  # the caller can go on
         if options.memory is not None:
             if options.memory < WORKER_MEMORY_MB_MIN:
                 raise ConfigError(
@@ -35,7 +35,9 @@ def run_node(options: argparse.Namespace) -> int:
             undo.callback(os.environ.pop, NODE_MEMORY_VARIABLE)
         show_output = None
         if options.show_output:
-            from map_reduce.client.task_output import LiveOutput  # late: most nodes show none
+            from map_reduce.client.reporting.task_output import (
+                LiveOutput,  # late: most nodes show none
+            )
 
             show_output = LiveOutput(None).show
         serve(

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from map_reduce.cli.tables import TABLE_STYLES, Layout, format_table, in_one_line
-from map_reduce.client.formatting import short_id
-from map_reduce.client.handle import JobHandle
-from map_reduce.client.job_control import JobControl
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.job_control import JobControl
+from map_reduce.client.reporting.formatting import short_id
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.fetch import ResultPairs
 from map_reduce.client.results.save_options import SaveOptions, check_save_options, choose_format

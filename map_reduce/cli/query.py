@@ -27,7 +27,7 @@ from map_reduce.readers.detection.names import format_of_name
 from map_reduce.reducers.quantiles import Quantile
 
 if TYPE_CHECKING:
-    from map_reduce.client.pipeline.collection import Pipeline
+    from map_reduce.client.pipeline.pipeline import Pipeline
 
 _COLUMN = r"\s*(?:-?\d+|\d+[-/]\d\d+|[^\W\d][\w .-]*)"
 _COLUMNS = re.compile(f"{_COLUMN}(?:,{_COLUMN})*")

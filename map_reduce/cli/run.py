@@ -27,7 +27,7 @@ from map_reduce.cli.output import (
 )
 from map_reduce.cli.query import Query
 from map_reduce.cli.run_input import choose_input, load_query, with_decimal_mark
-from map_reduce.client.handle import JobHandle
+from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
@@ -36,8 +36,8 @@ from map_reduce.util.schema import UNKNOWN, Column, Schema
 from map_reduce.writers.formats import format_by_ending, look_up_format
 
 if TYPE_CHECKING:
-    from map_reduce.client.pipeline.collection import Pipeline
     from map_reduce.client.pipeline.handle import PipelineHandle
+    from map_reduce.client.pipeline.pipeline import Pipeline
 
 KEYS_CHECKED = 1000
 """If this many keys of a sorted job are numerals, the command warns of their order."""
@@ -204,7 +204,7 @@ def _start_pipeline(
 
 def _find_columns(results: Pipeline[Any], query: Query) -> Schema:
     """Return the columns that the flags name, or else those of the input's rows."""
-    from map_reduce.client.pipeline.known_columns import find_schema
+    from map_reduce.client.pipeline.planning.known_columns import find_schema
 
     if query.layout.value_names is None and query.layout.names == ("line",):
         return find_schema(results._step)

@@ -14,8 +14,8 @@ from map_reduce.errors import ConfigError
 from map_reduce.files import INPUT_FORMATS
 from map_reduce.readers.detection.names import format_of_name
 from map_reduce.session.cluster import Session
+from map_reduce.util.number_parsing import UNKNOWN
 from map_reduce.util.user_warnings import no_warnings
-from map_reduce.util.written_numbers import UNKNOWN
 
 
 def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
@@ -33,7 +33,7 @@ def with_decimal_mark(
     """Return the query with the decimal mark that a sample shows for its numbers."""
     if options.decimal or not (columns := query.number_fields):
         return query
-    from map_reduce.client.inputs.recognition.samples import (
+    from map_reduce.client.inputs.inference.samples import (
         recognise_mark,  # late: few jobs need it
     )
 
@@ -50,7 +50,7 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
     flags = {name: getattr(options, name) for name in INPUT_FLAGS}
     format = options.input_format or ("lines" if options.types is None else "csv")
     if options.input_format is None and (query.names_columns or _shows_table(options, query)):
-        from map_reduce.client.inputs.recognition.tables import (
+        from map_reduce.client.inputs.inference.tables import (
             as_table,  # late: lines do not need it
         )
 

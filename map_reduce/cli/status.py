@@ -12,15 +12,6 @@ from map_reduce._version import describe_build
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.health import ClusterHealth, check_health, explaining_outage
 from map_reduce.client.cluster.status import ClusterStatus, collect_status, usage_fields
-from map_reduce.client.formatting import (
-    address_column_width,
-    format_cluster,
-    format_missing_nodes,
-    format_phase,
-    format_size,
-    printable,
-    short_id,
-)
 from map_reduce.client.progress import (
     WORKING,
     JobProgress,
@@ -28,6 +19,15 @@ from map_reduce.client.progress import (
     format_position,
     format_share_done,
     list_stages,
+)
+from map_reduce.client.reporting.formatting import (
+    address_column_width,
+    format_cluster,
+    format_missing_nodes,
+    format_phase,
+    format_size,
+    printable,
+    short_id,
 )
 from map_reduce.messages import JobLine, NodeStatus
 

@@ -13,18 +13,18 @@ from typing import Any
 from map_reduce._version import PYTHON
 from map_reduce.cli.exit_status import EXIT_FAILED
 from map_reduce.cli.ssh_flags import read_ssh_flags
+from map_reduce.cli.ssh_setup.down import take_down
+from map_reduce.cli.ssh_setup.hosts import SshHost, parse_host, parse_hosts_file
+from map_reduce.cli.ssh_setup.planning import apply_flags
+from map_reduce.cli.ssh_setup.state import lock_deployment
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.errors import ConfigError
-from map_reduce.ssh_setup.down import take_down
-from map_reduce.ssh_setup.hosts import SshHost, parse_host, parse_hosts_file
-from map_reduce.ssh_setup.planning import apply_flags
-from map_reduce.ssh_setup.state import lock_deployment
-from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 
 def run_up(options: argparse.Namespace) -> int:
     """Set up the cluster, or bring it up to date."""
-    from map_reduce.ssh_setup import up  # late: it needs an extra, but `down` does not
+    from map_reduce.cli.ssh_setup import up  # late: it needs an extra, but `down` does not
 
     given = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
     flags = options.python, options.init

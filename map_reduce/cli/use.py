@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.cli.ssh_flags import read_ssh_flags
+from map_reduce.cli.ssh_setup.hosts import parse_host
 from map_reduce.client.cluster.ring_report import collect_ring_report
+from map_reduce.dht.transport.credentials import Certificates, Credentials
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.discovery import ClusterFile, SshRoute, read_cluster_file, write_cluster_file
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session, connect
 from map_reduce.session.tunnel import Tunnel
-from map_reduce.ssh_setup.hosts import parse_host
-from map_reduce.transport.credentials import Certificates, Credentials
-from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.plurals import format_count
 from map_reduce.util.user_folders import cluster_file_path
 

@@ -34,7 +34,7 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
     """Find a cluster or start a node here; also return a description for people."""
     if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
         refuse_on_windows("running on Dask, Ray, Spark or another engine")
-        from map_reduce.engines.opening import open_engine  # few scripts need it
+        from map_reduce.engines.connect import open_engine  # few scripts need it
 
         return open_engine(address)
     if asks_for(INLINE, address):
@@ -95,7 +95,7 @@ def can_open_later(address: Any) -> bool:
 
 def _describe_other_python(found: ClusterLocation, python: str) -> str:
     from map_reduce.server.discovery import find_origin
-    from map_reduce.util.advice import upgrade_nodes
+    from map_reduce.util.hints import upgrade_nodes
 
     return (
         f"the cluster at {found.addresses[0]} ({found.source}) runs Python {python}, and this is "

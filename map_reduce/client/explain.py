@@ -15,14 +15,19 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.formatting import format_duration, format_size
 from map_reduce.client.progress import StageInfo, list_stages
-from map_reduce.client.stage_table import format_stage_lines
-from map_reduce.client.step_table import SAMPLED_S_MIN, StepInfo, format_step_lines, list_steps
-from map_reduce.jobs.scheduling.partitioning import reduce_tasks_max
-from map_reduce.jobs.scheduling.stats import count_copied
-from map_reduce.jobs.scheduling.tally import NO_TALLY
+from map_reduce.client.reporting.formatting import format_duration, format_size
+from map_reduce.client.reporting.stage_table import format_stage_lines
+from map_reduce.client.reporting.step_table import (
+    SAMPLED_S_MIN,
+    StepInfo,
+    format_step_lines,
+    list_steps,
+)
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread, Tally
+from map_reduce.scheduling.jobs.partitioning import reduce_tasks_max
+from map_reduce.scheduling.jobs.stats import count_copied
+from map_reduce.scheduling.jobs.tally import NO_TALLY
 from map_reduce.util.plurals import format_count
 
 TIME_SHARE_HIGH, ADVISED_CPU_S_MIN = 0.6, 5.0

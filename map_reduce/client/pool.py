@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.items.pool import ServerPool, check_standard_arguments
+from map_reduce.client.executors.pool import ServerPool, check_standard_arguments
+from map_reduce.client.reporting.tracebacks import ShortTraceback
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.tracebacks import ShortTraceback
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO, TypeVar, cast, overload
 
 from map_reduce.client.bootstrap import asks_for, can_open_later, is_import_in_worker, open_session
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
-from map_reduce.client.iteration import while_open
-from map_reduce.client.tracebacks import with_short_tracebacks
+from map_reduce.client.reporting.iteration_errors import while_open
+from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
 from map_reduce.util.user_folders import EMBEDDED as EMBEDDED
 from map_reduce.util.user_warnings import one_run, warn
@@ -31,20 +31,20 @@ if TYPE_CHECKING:
 
     from map_reduce import job as job_api
     from map_reduce.calls import Retry
-    from map_reduce.client import launch
     from map_reduce.client.cluster.health import ClusterHealth
     from map_reduce.client.cluster.jobs import JobInfo
     from map_reduce.client.dashboard.server import DashboardServer
+    from map_reduce.client.executors.executor import ClusterExecutor
+    from map_reduce.client.executors.pool import ServerPool
     from map_reduce.client.explain import Explanation
-    from map_reduce.client.handle import JobHandle
     from map_reduce.client.history.records import JobRecord
     from map_reduce.client.inputs.dataset import Dataset, StoredInput
-    from map_reduce.client.items.context import LoopContext
-    from map_reduce.client.items.executor import ClusterExecutor
-    from map_reduce.client.items.pool import ServerPool
-    from map_reduce.client.job_control import JobControl
+    from map_reduce.client.jobs import launch
+    from map_reduce.client.jobs.handle import JobHandle
+    from map_reduce.client.jobs.job_control import JobControl
+    from map_reduce.client.loops.context import LoopContext
     from map_reduce.client.pipeline import runner
-    from map_reduce.client.pipeline.collection import Pipeline
+    from map_reduce.client.pipeline.pipeline import Pipeline
     from map_reduce.client.signatures import (
         InKey,
         InValue,
@@ -75,7 +75,7 @@ def _advising_on_keywords(method: _Method) -> _Method:
     @wraps(method)
     def call(*arguments: Any, **keywords: Any) -> Any:
         for name in sorted(keywords.keys() - (method.__kwdefaults__ or {}).keys()):
-            from map_reduce.client.pipeline.foreign_names import advise_on_keyword
+            from map_reduce.client.pipeline.method_hints import advise_on_keyword
 
             if advice := advise_on_keyword(name, keywords[name]):
                 raise TypeError(f"{method.__qualname__}() has no argument {name!r}; {advice}")
@@ -167,18 +167,18 @@ class ServerInterface:
 
     def _announce(self) -> None:
         """Say where the work runs, and which problems the cluster has."""
-        from map_reduce.client.progress_bar import print_notice
+        from map_reduce.client.reporting.progress_bar import print_notice
 
         self._session.is_quiet = False
         print_notice(self.where)
         if not self._session.is_embedded:
-            from map_reduce.client import health_notice
+            from map_reduce.client.cluster import health_notice
 
             health_notice.tell_first_problems(self._session)
 
     def _adopt(self, session: Session, where: str) -> None:
         """Use this session, and see to it that it is closed in the end."""
-        from map_reduce.client import task_output
+        from map_reduce.client.reporting import task_output
 
         session.is_quiet = self._quiet
         session.listen(task_output.LiveOutput(self._prints, session.plain_loops).show)
@@ -199,7 +199,7 @@ class ServerInterface:
                     if self._open_later is not None:
                         self._adopt(*self._open_later())
                 return vars(self)[name]
-            from map_reduce.client.pipeline.foreign_names import SERVER_ADVICE
+            from map_reduce.client.pipeline.method_hints import SERVER_ADVICE
 
             advice = f"; write {SERVER_ADVICE[name]}" if name in SERVER_ADVICE else ""
             raise AttributeError(f"'ServerInterface' object has no attribute {name!r}{advice}")
@@ -310,7 +310,7 @@ class ServerInterface:
             ClusterError: the cluster does not answer, or did not start the job within 60 seconds.
         """
         from map_reduce import job as job_api
-        from map_reduce.client import launch
+        from map_reduce.client.jobs import launch
 
         options = options or job_api.Options()
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
@@ -373,9 +373,9 @@ class ServerInterface:
                 them. Any other input accepted by :meth:`startup` works too.
             options: settings for every run of the pipeline; see :class:`map_reduce.Options`.
         """
-        from map_reduce.client.pipeline import collection
+        from map_reduce.client.pipeline import pipeline
 
-        return collection.read(self._pipelines(), data, options)
+        return pipeline.read(self._pipelines(), data, options)
 
     @overload
     def map(
@@ -437,8 +437,8 @@ class ServerInterface:
                 loop fills. By default, items are read in the thread that iterates over the results,
                 which an SQLite cursor requires.
         """
-        from map_reduce.client.items import mapping
-        from map_reduce.client.items.results import present_results
+        from map_reduce.client.loops import server_map
+        from map_reduce.client.loops.results import present_results
 
         limits = {
             "concurrency": concurrency,
@@ -448,7 +448,7 @@ class ServerInterface:
             "dedupe": dedupe,
             "calls_max": calls_max,
         }
-        results = mapping.map_items(
+        results = server_map.map_items(
             self._loops(),
             function,
             iterables,
@@ -492,7 +492,7 @@ class ServerInterface:
             options: as for :meth:`map`, except that ``cache``, ``seed``, ``on_bad_record``,
                 ``concurrency``, ``rate``, ``retry`` and ``calls_max`` are not supported.
         """
-        from map_reduce.client.items import executor, pool_arguments
+        from map_reduce.client.executors import executor, pool_arguments
 
         pool = pool_arguments.check_pool_arguments(
             max_workers, mp_context, initializer, initargs, max_tasks_per_child
@@ -517,7 +517,7 @@ class ServerInterface:
         ...     pool.starmap(pow, [(2, 3), (3, 2)])
         [8, 9]
         """
-        from map_reduce.client.items import pool
+        from map_reduce.client.executors import pool
 
         arguments = pool.check_standard_arguments(
             processes, initializer, initargs, maxtasksperchild
@@ -542,11 +542,11 @@ class ServerInterface:
         Raises:
             ConfigError: joblib is not installed.
         """
-        from map_reduce.client.items import executor
+        from map_reduce.client.executors import executor
 
         options = executor.check_call_options(options, "server.joblib_backend")
         try:
-            from map_reduce.client.items.joblib_backend import JoblibBackend
+            from map_reduce.client.executors.joblib_backend import JoblibBackend
         except ImportError as error:
             raise ConfigError(
                 f"server.joblib_backend() needs joblib; run pip install joblib ({error})"
@@ -572,12 +572,12 @@ class ServerInterface:
             InputError: the data cannot be read; the message names the file or item.
             ClusterError: the cluster does not answer, or did not store it.
         """
-        from map_reduce.client import launch
+        from map_reduce.client.jobs import launch
 
         return self._store_dataset(launch.dataset_job(name, ttl_s), data)
 
     def _store_dataset(self, job: job_api.Job, data: Any) -> Dataset:
-        from map_reduce.client import launch
+        from map_reduce.client.jobs import launch
 
         self._session.check_usable()
         with one_run(), self._reporting_interrupt("the dataset was not stored"):
@@ -618,7 +618,7 @@ class ServerInterface:
             UserCodeError: see :meth:`JobHandle.result`.
         """
         from map_reduce import job as job_api
-        from map_reduce.client import launch
+        from map_reduce.client.jobs import launch
 
         if not 0 < sample <= 1:
             raise ConfigError(
@@ -650,8 +650,8 @@ class ServerInterface:
             JobLostError: no node knows the job: it was released, or its results have expired.
             ClusterError: the cluster does not answer.
         """
-        from map_reduce.client import attached_dataset, handle, launch
         from map_reduce.client.cluster import jobs as cluster_jobs
+        from map_reduce.client.jobs import attached_dataset, handle, launch
 
         session = self._settled()
         session.with_retries(session.members)
@@ -826,13 +826,13 @@ class ServerInterface:
 
     def _finish_executors(self, *, aborts: bool) -> bool:
         if self._has_executors:
-            from map_reduce.client.items import dispatch
+            from map_reduce.client.executors import dispatch
 
             return dispatch.finish_executors(self._session, aborts=aborts)
         return False
 
     def _loops(self) -> LoopContext:
-        from map_reduce.client.items.context import LoopContext
+        from map_reduce.client.loops.context import LoopContext
 
         return LoopContext(self._session, self._progress, self._pipelines)
 
@@ -849,7 +849,7 @@ class ServerInterface:
         )
 
     def _store_pipeline_input(self, data: Any, for_cache: bool) -> Dataset:
-        from map_reduce.client import launch
+        from map_reduce.client.jobs import launch
 
         job = launch.dataset_job("input of a pipeline", DATASET_TTL_S, for_cache=for_cache)
         dataset = self._store_dataset(job, data)
@@ -876,7 +876,7 @@ class ServerInterface:
         try:
             yield
         except KeyboardInterrupt as interrupt:
-            from map_reduce.client import interrupts
+            from map_reduce.client.jobs import interrupts
 
             interrupts.handle_interrupt(self._session, interrupt, [], f"interrupted; {undone}")
             raise
@@ -888,7 +888,7 @@ def _refuse_closed() -> NoReturn:
 
 def _choose_submit(job: job_api.Job) -> launch.Submit:
     if job.call_policy is None:
-        from map_reduce.client.submission import submit
+        from map_reduce.client.jobs.submission import submit
 
         return submit
     from map_reduce.client.pipeline.staged_jobs import submit_in_stages
@@ -923,7 +923,7 @@ def _on_interrupt(
     session: Session, interrupt: BaseException, started: Iterable[JobControl]
 ) -> None:
     """Handle Ctrl-C while the program was not waiting for a job."""
-    from map_reduce.client import interrupts
+    from map_reduce.client.jobs import interrupts
 
     # The user cannot wait for the other jobs, such as those of loops.
     with_handles = [job for job in list(started) if job._outlives]
@@ -938,7 +938,7 @@ def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None
         if not job._outlives:  # the user has no handle to wait for
             jobs.pop(job.id, None)
     if session.is_embedded and session.is_open and jobs:
-        from map_reduce.client import interrupts
+        from map_reduce.client.jobs import interrupts
 
         interrupts.warn_of_unfinished(session, jobs)
 
@@ -948,8 +948,8 @@ def _warn_of_unfinished_loops(session: Session, started: Iterable[JobControl]) -
     streams = [job for job in list(started) if job.is_running and not job._outlives]
     has_calls = any(loop.has_calls for loop in [*session.loops])
     if session.is_open and (has_calls or streams):
-        from map_reduce.client import interrupts
-        from map_reduce.client.progress_bar import print_notice
+        from map_reduce.client.jobs import interrupts
+        from map_reduce.client.reporting.progress_bar import print_notice
 
         if has_calls or interrupts.find_unfinished(streams):
             print_notice(

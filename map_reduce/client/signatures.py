@@ -12,8 +12,8 @@ from typing import Any, Protocol, TypeAlias, TypedDict
 from typing_extensions import TypeVar
 
 from map_reduce.calls import Retry
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
+from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.files import Files
 from map_reduce.job import Options
 

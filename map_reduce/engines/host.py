@@ -31,8 +31,8 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.engines.kept import is_intact, running_checksums
 from map_reduce.engines.stage_parts import part_lost
+from map_reduce.engines.stored_objects import is_intact, running_checksums
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     AttemptId,
@@ -52,7 +52,7 @@ from map_reduce.messages.local_files import BAD_RECORDS_FILE, LocalInput, LocalS
 from map_reduce.pickling.working_folder import current_folder
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, open_pool, start_workers_early
-from map_reduce.util.advice import ORIGIN_VARIABLE
+from map_reduce.util.hints import ORIGIN_VARIABLE
 from map_reduce.workers.interface import Assignment, OutputData
 
 IDLE_S = 60.0
@@ -68,7 +68,7 @@ EngineFuture = Future[tuple[Outcome, OutputData]]
 
 class HostedGap(msgspec.Struct, frozen=True, array_like=True):
     """The place of a part of a stage: at an offset in the side input with a number, or in the
-    split, which follows the side inputs. ``checksums``: see ``kept.py``."""
+    split, which follows the side inputs. ``checksums``: see ``stored_objects.py``."""
 
     file: int
     offset: int
@@ -80,9 +80,10 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
 
     The slices of its call, followed by ``passed``, are the bytes of the ``gaps``, of the
     functions, of the side inputs, of the split, and of ``LocalInput.sources``, if there are any.
-    ``tried``: the sites that decline it (``site_retries.py``). ``slots``: how many calls the engine
-    can run in one process. ``checksums``: of each source of a reduce task (``kept.py``).
-    ``keeps_part``: whether its part of the stage's output stays in the engine.
+    ``tried``: the sites that decline it (``worker_retries.py``). ``slots``: how many calls the
+    engine can run in one process. ``checksums``: of each source of a reduce task
+    (``stored_objects.py``). ``keeps_part``: whether its part of the stage's output stays in the
+    engine.
     """
 
     order: StartAttempt
@@ -100,8 +101,8 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
 class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     """The outcome of an attempt, and what it has printed. ``result`` is the output of a reduce task
     if it is too large for the outcome. ``site``: where it ran. ``bad_records``: the file with
-    those that it has left out. ``checksums``: of a map's output (``kept.py``), or of a part that
-    stays in the engine, which has ``part_bytes``."""
+    those that it has left out. ``checksums``: of a map's output (``stored_objects.py``), or of a
+    part that stays in the engine, which has ``part_bytes``."""
 
     outcome: Outcome
     lines: tuple[WrittenLine, ...]

@@ -32,8 +32,6 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
-from map_reduce.engines.kept import KeptBytes, probe
-from map_reduce.engines.site_retries import Sites, SiteSearch
 from map_reduce.engines.size import EngineSize
 from map_reduce.engines.stage_parts import (
     PartCopier,
@@ -42,6 +40,8 @@ from map_reduce.engines.stage_parts import (
     part_lost,
     with_part_named,
 )
+from map_reduce.engines.stored_objects import KeptBytes, probe
+from map_reduce.engines.worker_retries import Sites, SiteSearch
 from map_reduce.errors import BlockMissingError, ClusterError, Refused
 from map_reduce.messages import (
     AttemptId,

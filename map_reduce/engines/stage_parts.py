@@ -5,7 +5,7 @@
 A lost part cannot be made again alone. Its input can be deleted already, its functions can use
 random numbers, and later tasks can have read some of it. So each part gets a second copy if there
 is a second worker, and again whenever workers have come or gone. If an attempt needs a part that
-has no copy left, the job restarts (``jobs/scheduling/stages.py``).
+has no copy left, the job restarts (``scheduling/jobs/stages.py``).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.engines import Engine
-from map_reduce.engines.kept import KeptBytes
+from map_reduce.engines.stored_objects import KeptBytes
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
     Failed,

@@ -7,7 +7,7 @@ this code itself has a defect.
                            or, in a stage without a shuffle: read ─▶ map ─▶ results
                            with a cache: piece by piece (``cache/attempt.py``)
                            with limits for calls: these run ahead of map (``calls/attempt.py``)
-                           as a probe: read ─▶ map only the doubtful records (``map/probe.py``)
+                           as a probe: read ─▶ map only the doubtful records (``skipping/probe.py``)
           ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
                            before ``save``: ─▶ files (``pipeline/early_save.py``)
           ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
@@ -46,11 +46,9 @@ from map_reduce.errors import (
     MapReduceError,
     ReduceError,
 )
-from map_reduce.execution.bad_record_file import BadRecordFile
-from map_reduce.execution.bad_records import BadRecordFilter, Caution
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
-from map_reduce.execution.doubts import DoubtfulRecords, UnconfirmedRecords
+from map_reduce.execution.error_causes import Fault, SetUpAborted
 from map_reduce.execution.error_text import format_attempt, memory_advice
 from map_reduce.execution.failures import (
     ItemsEscaped,
@@ -61,7 +59,6 @@ from map_reduce.execution.failures import (
     to_failed_outcome,
     to_failure,
 )
-from map_reduce.execution.faults import Fault, SetUpAborted
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.lifecycle import prepare_functions
 from map_reduce.execution.map.output_writer import MapOutputWriter
@@ -77,6 +74,9 @@ from map_reduce.execution.shuffle.ranges import RangePartitioner, UnsortableKeys
 from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
 from map_reduce.execution.shuffle.sources import ShuffleReader, UnusableSources, source_names
 from map_reduce.execution.shuffle.spill import Spiller
+from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
+from map_reduce.execution.skipping.record_file import BadRecordFile
+from map_reduce.execution.skipping.unconfirmed_failures import DoubtfulRecords, UnconfirmedRecords
 from map_reduce.execution.stages import select_functions
 from map_reduce.execution.task_view import TaskView
 from map_reduce.execution.work_stealing import RecordWindow
@@ -186,7 +186,7 @@ def run_attempt(
             if functions.growth_bytes_max is not None:
                 gauge.limit_growth(functions.growth_bytes_max)
             if order.skipping is not None and order.skipping.probe:
-                from map_reduce.execution.map.probe import probe_records
+                from map_reduce.execution.skipping.probe import probe_records
 
                 assert isinstance(order.work, MapWork | WholeWork)
                 records = order.skipping.probe, order.work.split, local.split
@@ -350,9 +350,10 @@ class _Attempt:
         return output, path
 
     def _map_pieces(self, calls: call_attempt.AttemptCalls) -> tuple[MapOutput, Path | None]:
-        """Hand over the output piece by piece (``calls/pieces.py``), and return the last one."""
+        """Hand over the output piece by piece (``calls/partial_outputs.py``), and return the last
+        one."""
         from map_reduce.execution.cache import reader as cached_reader
-        from map_reduce.execution.calls.pieces import hand_over_piece
+        from map_reduce.execution.calls.partial_outputs import hand_over_piece
 
         assert isinstance(self._work, MapWork)
         tracker, doubts, bytes_in = self._tracker, self._doubts, 0

@@ -24,7 +24,7 @@ from map_reduce.errors import (
 )
 from map_reduce.messages.work import AttemptId
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.redaction import redact
 
@@ -106,7 +106,7 @@ def memory_advice(memory_mb_max: int) -> str:
             f"the worker process can use {memory_mb_max} MiB; the limit is "
             "Options(memory_mb_max=…) or the node's MR_WORKER_MEMORY_MB_MAX, whichever is lower"
         )
-    cure = advice.raise_memory() or "use a machine with more memory"
+    cure = hints.raise_memory() or "use a machine with more memory"
     return f"{cure}, or give the node fewer slots (MR_SLOTS)"
 
 

@@ -36,6 +36,14 @@ from map_reduce.errors import (
     ReduceError,
     shortened,
 )
+from map_reduce.execution.error_causes import (
+    Fault,
+    SetUpAborted,
+    can_report_failure,
+    classify,
+    interrupts_script,
+    is_rejection,
+)
 from map_reduce.execution.error_text import (
     call_hint,
     exception_chain,
@@ -48,14 +56,6 @@ from map_reduce.execution.error_text import (
     sanitize_text,
 )
 from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
-from map_reduce.execution.faults import (
-    Fault,
-    SetUpAborted,
-    can_report_failure,
-    classify,
-    interrupts_script,
-    is_rejection,
-)
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure

@@ -32,9 +32,9 @@ from map_reduce.util.environment import known_secrets, receive_secrets
 if TYPE_CHECKING:
     from map_reduce.execution.batches import Batch
     from map_reduce.execution.calls.function import ManagedFunction
-    from map_reduce.execution.record_steps import ItemSkipper
+    from map_reduce.execution.skipping.record_steps import ItemSkipper
     from map_reduce.readers.columns.cells import FigureFields
-    from map_reduce.util.text_traps import GroupKeys
+    from map_reduce.util.key_type_warnings import GroupKeys
 
 SEARCHED_BYTES_MAX = 16 << 20
 """If larger functions do not unpickle, there is no search for the variable that is the reason."""
@@ -144,9 +144,9 @@ def load_functions(
     if PROCESS.is_worker:
         PROCESS.script_classes |= find_lasting_classes().intersection(PROCESS.filled)
     if PROCESS.generator_notes:
-        from map_reduce.execution import draws
+        from map_reduce.execution import random_warnings
 
-        draws.watch_unseeded_job(loaded, PROCESS.generator_notes)
+        random_warnings.watch_unseeded_job(loaded, PROCESS.generator_notes)
     return assemble_functions(JobFunctions(*loaded))
 
 

@@ -9,7 +9,7 @@ In the script, an attempt differs from a worker's in these ways:
 
 - It leaves the garbage collector, the signals and the streams alone, and puts back the random
   generators that it has seeded.
-- Calls with limits are made one at a time, by the attempt's thread (``calls/in_script.py``).
+- Calls with limits are made one at a time, by the attempt's thread (``calls/inline.py``).
 - A record whose function has failed counts as bad at once, without a second try.
 - Ctrl-C and the debugger's ``quit`` end the attempt, even if it skips bad records.
 - The script has another hash seed, so cached pairs are partitioned again (``cache/attempt.py``).

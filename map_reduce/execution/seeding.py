@@ -6,8 +6,9 @@ The numbers of a call depend on three things, and on nothing that the scheduler 
     the step ────────┼─▶ digest ─▶ a seed for ``random``, one for ``numpy.random``, and one for
     the item's place ┘             each generator that the function carries
 
-The client wraps the functions (``client/seeding.py``, ``client/pipeline/placing.py``). So the loops
-that call them know nothing of seeds, and jobs without one pay nothing.
+The client wraps the functions (``client/inputs/seeding.py``,
+``client/pipeline/planning/seed_paths.py``). So the loops that call them know nothing of seeds, and
+jobs without one pay nothing.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from typing import Any
 import msgspec
 
 from map_reduce.counters import origin
-from map_reduce.execution.draws import DrawWatch
 from map_reduce.execution.places import InputPlaces, digest_text, place_of_key
+from map_reduce.execution.random_warnings import DrawWatch
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
 from map_reduce.pickling.import_hooks import when_imported

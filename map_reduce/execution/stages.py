@@ -27,7 +27,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import is_keyed
 from map_reduce.messages.work import CheckWork, MapWork, StartAttempt
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
@@ -128,7 +128,7 @@ def select_functions(
     if not order.attempt.stage:
         raise ProtocolError(
             f"the node {order.master} runs a version that has no pipelines; "
-            + advice.upgrade_nodes(advice.own_origin())
+            + hints.upgrade_nodes(hints.own_origin())
         )
     sides = list(zip(order.side_inputs, local.side_inputs, strict=True))
     task = StageTask(

@@ -31,7 +31,7 @@ BorderRule = Literal["open", "checked", "closed"]
 """What becomes of the other items of a bad item's record or key.
 
 - open: they stay.
-- checked: they stay if they pass a check (``pipeline/item_checks.py``).
+- checked: they stay if they pass a check (``skipping/item_checks.py``).
 - closed: they are skipped too, with a warning.
 """
 

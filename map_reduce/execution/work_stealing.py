@@ -1,7 +1,7 @@
 """Lets a map task give its remaining records to other workers.
 
 The mapping thread takes records from an iterator in C. If slots are idle or the records are slow
-(``jobs/scheduling/scheduler.py``), or another job needs the slot (``workers/pool/fair_queue.py``),
+(``scheduling/jobs/scheduler.py``), or another job needs the slot (``workers/pool/fair_queue.py``),
 the watching thread can *give back* those that have not begun: it takes all that are left from the
 same iterator, in one call into C code that nothing can interrupt. So each record is taken by
 exactly one of the two threads, and the records given back are the last ones. The mapping thread

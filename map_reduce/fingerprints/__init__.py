@@ -10,13 +10,13 @@ result.
 ``walk.py``        the user's functions and classes, and all that they refer to
 ``items.py``       the many items of one run, quickly
 ``stage_items.py`` the items of a call stage, regardless of its earlier calls
-``passed_on.py``   items in the form that they had in the workers of earlier releases
+``legacy_items.py``   items in the form that they had in the workers of earlier releases
 ``names.py``       the names of functions whose code a version stands for
 ``tokens.py``      the names by which runs recognise each other's classes and markers
 ``sources.py``     the syntax trees of the user's modules
 ``packages.py``    the versions of installed packages
 ``process.py``     settings, environment variables, and changes of installed packages
-``declared.py``    the files that ``Cache`` names
+``declared_files.py``    the files that ``Cache`` names
 ================== ===================================================================
 """
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from map_reduce._version import PYTHON
-from map_reduce.fingerprints import declared, process
+from map_reduce.fingerprints import declared_files, process
 from map_reduce.fingerprints.names import FOLDER_PART, Name, name_functions
 from map_reduce.fingerprints.packages import digest_packages
 from map_reduce.fingerprints.plain import digest_literal
@@ -79,7 +79,7 @@ def fingerprint_code(
         ConfigError: a file that ``cache`` names is missing or cannot be read.
     """
     parts = {"the version of Python": digest_literal(PYTHON)}
-    dependencies = declared.digest_files(cache.files) | _digest_values(cache.values)
+    dependencies = declared_files.digest_files(cache.files) | _digest_values(cache.values)
     if not is_of_step:
         parts |= dependencies
     walk = Walk()

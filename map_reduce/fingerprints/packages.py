@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from map_reduce.fingerprints.declared import digest_file, iter_files
+from map_reduce.fingerprints.declared_files import digest_file, iter_files
 from map_reduce.fingerprints.plain import digest_literal
 from map_reduce.pickling.ownership import (
     EXTENSION_SUFFIXES,

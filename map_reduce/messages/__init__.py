@@ -1,8 +1,9 @@
 """All messages between two nodes, or between a client and a node.
 
 Each message is a frozen value; its type is its tag on the wire, its fields are an array in this
-order. The transport encodes and strictly validates them (``transport/wire.py``); it never pickles.
-User functions, user data and user exceptions are opaque ``bytes`` that a daemon never opens.
+order. The transport encodes and strictly validates them (``dht/transport/wire.py``); it never
+pickles. User functions, user data and user exceptions are opaque ``bytes`` that a daemon never
+opens.
 
 Each request's docstring names its replies. Any request can also be answered with :class:`Busy`,
 :class:`No` or, by a node of another cluster, :class:`WrongCluster`.
@@ -20,9 +21,9 @@ if TYPE_CHECKING:
     from map_reduce.messages.requests import *  # noqa: F403
 else:
     MODULES = {
-        *("answers", "base", "blocks", "cache", "cache_blocks", "entry_names", "history"),
+        *("base", "blocks", "cache", "cache_blocks", "call_cache", "entry_names", "history"),
         "identifiers",
-        *("calls", "jobs", "lanes", "local_files", "loops", "names", "nodes", "orders"),
+        *("call_streams", "calls", "jobs", "local_files", "loops", "names", "nodes", "orders"),
         *("records", "requests", "ring"),
         *("splits", "stages", "tally", "timeline", "timeouts", "work"),
     }

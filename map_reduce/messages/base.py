@@ -52,7 +52,7 @@ class Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class ClientRequest(Message, frozen=True):
-    """A request that clients and nodes can send (``transport/roles.py``)."""
+    """A request that clients and nodes can send (``dht/transport/roles.py``)."""
 
 
 class NodeRequest(Message, frozen=True):

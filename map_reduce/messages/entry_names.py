@@ -73,7 +73,7 @@ def journal_records(name: str) -> tuple[int, int]:
 
 
 class AnswerFileName(NamedTuple):
-    """The parts of the name of a file with answers of calls (``cache/answers/``).
+    """The parts of the name of a file with answers of calls (``cache/call_results/``).
 
     Attributes:
         stored_at_us: when its oldest answer was stored, or the :func:`answer_age` of the journal

@@ -1,4 +1,4 @@
-"""Messages about ended jobs, which ``jobs/history/store.py`` keeps."""
+"""Messages about ended jobs, which ``scheduling/history/store.py`` keeps."""
 
 from typing import Annotated
 

@@ -54,7 +54,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True):
     """Metrics of the attempts whose outputs count, from the ledger, so over all masters.
 
     ``attempts`` are all that are known to have begun, and ``repeated`` those at tasks that had been
-    begun before (``jobs/scheduling/attempt_counts.py``).
+    begun before (``scheduling/jobs/attempt_counts.py``).
     """
 
     cpu_s: float = 0.0  # processor time of the worker processes
@@ -96,7 +96,7 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     """The complete description of a job. It is stored as a block at the place of the job's id."""
 
     job_id: str
-    birth: bytes  # the certificate whose hash is the id (``records/paxos.py``)
+    birth: bytes  # the certificate whose hash is the id (``dht/records/paxos.py``)
     name: str
     functions: Functions
     combines: bool
@@ -111,12 +111,14 @@ class JobSpec(msgspec.Struct, frozen=True, array_like=True):
     plan: StagePlan | None = None  # of a pipeline; ``splits`` are then those of all its sources
     cache: CachePlan | None = None
     owner: str = ""  # the name in the client's certificate, or its user; for people, not for access
-    title: str = ""  # the name with the input and the script (``client/titles.py``)
+    title: str = ""  # the name with the input and the script (``client/reporting/titles.py``)
     warnings: tuple[tuple[str, str], ...] = ()  # from the submission, as in ``Tally``
     dataset: tuple[Split, ...] | None = None  # of the dataset that the job owns; for clients
     input_ends: tuple[Count, ...] = ()  # of a job with a seed: the index after each input's splits
     uploaded_bytes: int = 0  # as in ``Figures``
-    work_key: str = ""  # equal for cached jobs that do the same work (``client/reruns.py``)
+    work_key: str = (
+        ""  # equal for cached jobs that do the same work (``client/jobs/duplicate_jobs.py``)
+    )
 
 
 class SubmitJob(ClientRequest, frozen=True):

@@ -68,5 +68,5 @@ BAD_RECORDS_FILE = "bad-records"
 with an entry for the cache."""
 
 PIECE_FILE, PIECE_RESULTS_FILE = "piece", "results"
-"""The same for the description of a piece (``execution/calls/pieces.py``), and for its results if
-they are large. The names of all files of a piece go on with its first record."""
+"""The same for the description of a piece (``execution/calls/partial_outputs.py``), and for its
+results if they are large. The names of all files of a piece go on with its first record."""

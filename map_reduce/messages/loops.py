@@ -10,9 +10,9 @@ from typing import Annotated
 import msgspec
 
 from map_reduce.messages.base import ClientRequest, Count, Response, Seconds
+from map_reduce.messages.call_streams import FeedLane, LaneAnswers
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.history import PastJob
-from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.timeline import JobTasks
 from map_reduce.messages.work import (
@@ -69,8 +69,9 @@ class OrderLoop(ClientRequest, frozen=True):
 
 
 class TakeLoopData(ClientRequest, frozen=True):
-    """Use the ``kept`` upload (``blocks/kept.py``) as the data with this name, in place of
-    :class:`PutData`. ``ordered`` is as in :class:`GetLoopEvents`. -> Done, No, LoopOver, NoJob"""
+    """Use the ``kept`` upload (``dht/blocks/upload_cache.py``) as the data with this name, in place
+    of :class:`PutData`. ``ordered`` is as in :class:`GetLoopEvents`. -> Done, No, LoopOver,
+    NoJob"""
 
     job_id: str
     link: Count

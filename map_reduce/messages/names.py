@@ -26,7 +26,7 @@ _CACHE_ENTRY = r"[0-9a-f]{64}/([0-9a-f]{32})/([0-9a-z][0-9a-z.-]{0,63})/([0-9a-f
 
 
 def is_job_id(text: str) -> bool:
-    """Whether the text can be a job's id (``records/paxos.py``). A job's data is deleted by its
+    """Whether the text can be a job's id (``dht/records/paxos.py``). A job's data is deleted by its
     id: any other text, such as "", could delete data of other jobs."""
     return _JOB_ID.fullmatch(text) is not None
 
@@ -102,7 +102,8 @@ def functions(job_id: str) -> str:
 
 
 def input_block(job_id: str, number: int, choice: int = 0) -> str:
-    """``choice`` selects one of the possible names of an input block (``ring/placement.py``)."""
+    """``choice`` selects one of the possible names of an input block
+    (``dht/ring/placement.py``)."""
     return _chosen(f"{job_id}/input/{number}", choice)
 
 
@@ -112,7 +113,8 @@ def loop_data(job_id: str, name: str) -> str:
 
 
 def kept(script_id: str, digest: bytes) -> str:
-    """A part of a script's upload (``blocks/kept.py``). Its id takes the place of a job's."""
+    """A part of a script's upload (``dht/blocks/upload_cache.py``). Its id takes the place of a
+    job's."""
     return f"{script_id}/kept/{digest[:20].hex()}"
 
 

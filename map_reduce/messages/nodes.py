@@ -10,7 +10,7 @@ from map_reduce.messages.splits import LineCount
 from map_reduce.messages.work import CountWork, Failure, Functions, Sampled, SampleWork
 
 CLAIM_PREFIX = "claim/"
-"""Starts the name under which a script claims a cached job (``client/reruns.py``)."""
+"""Starts the name under which a script claims a cached job (``client/jobs/duplicate_jobs.py``)."""
 
 
 class GetCluster(ClientRequest, frozen=True):
@@ -60,7 +60,7 @@ class NodePackages(Response, frozen=True):
     borrowed: tuple[str, ...]  # not installed, but the node sees the script's files
     distributions: dict[str, str]  # with ``lists_all``: the version of every project
     absent: tuple[str, ...] = ()  # those of ``needed`` that its workers cannot find
-    origin: str = ""  # how its cluster was made (``util/advice.py``)
+    origin: str = ""  # how its cluster was made (``util/hints.py``)
 
 
 class CheckFunctions(ClientRequest, frozen=True):

@@ -11,11 +11,11 @@ from map_reduce.messages.blocks import *
 from map_reduce.messages.cache import *
 from map_reduce.messages.cache_blocks import *
 from map_reduce.messages.cache_blocks import ReadCached
+from map_reduce.messages.call_streams import *
 from map_reduce.messages.calls import *
 from map_reduce.messages.history import *
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import *
-from map_reduce.messages.lanes import *
 from map_reduce.messages.loops import *
 from map_reduce.messages.nodes import *
 from map_reduce.messages.orders import *

@@ -31,7 +31,7 @@ class GetPlace(ClientRequest, frozen=True):
 
 class Place(Response, frozen=True):
     member: Member
-    standing: str  # "outside", "member" or "left": see ring/member.py
+    standing: str  # "outside", "member" or "left": see dht/ring/member.py
     cut_off: bool
     predecessor: Member | None
     successors: tuple[Member, ...]
@@ -94,7 +94,7 @@ class Accounts(Response, frozen=True):
 class Sighting(msgspec.Struct, frozen=True, array_like=True):
     """A gossiped statement that a member is alive or gone.
 
-    ``ring/view.py`` says which of two statements counts.
+    ``dht/ring/view.py`` says which of two statements counts.
     """
 
     member: Member

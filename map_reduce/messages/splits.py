@@ -319,7 +319,7 @@ SingleSplit = InlineItems | BlockItems | FileText | FileTexts | BlockText | Part
 
 class SplitGroup(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Neighbouring splits whose output is in the cache, and which share a task. Only masters make
-    it (``jobs/scheduling/split_groups.py``). A node joins their blocks in one file."""
+    it (``scheduling/jobs/split_groups.py``). A node joins their blocks in one file."""
 
     splits: tuple[SingleSplit, ...]
 

@@ -106,7 +106,8 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
             it shuffles nothing.
         reserved: never read. It keeps the next field at its position in stored specifications.
         has_loop: whether it is certain that a client reads these parts.
-        begins_small: whether small work begins with few tasks (``client/pipeline/small_start.py``).
+        begins_small: whether small work begins with few tasks
+            (``client/pipeline/planning/small_start.py``).
         had_gpus: whether an earlier job of the same loop has run on a GPU node.
     """
 

@@ -123,10 +123,11 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
 
     ``left``: how many the attempt can skip; negative: any number. ``known``: those that ended
     earlier attempts; they are skipped without a try. ``confirmed``: doubtful records that are
-    skipped if they fail again (``jobs/scheduling/evidence.py``). ``has_other_nodes``: whether other
-    nodes could run the task. ``lists_positions``: fill ``Tally.left_out``. ``keeps_output``: the
-    attempt can return an output that is ``unconfirmed``. ``probe``: the numbers in the split of the
-    only records to map; the attempt then makes no output (``execution/map/probe.py``).
+    skipped if they fail again (``scheduling/jobs/bad_record_evidence.py``). ``has_other_nodes``:
+    whether other nodes could run the task. ``lists_positions``: fill ``Tally.left_out``.
+    ``keeps_output``: the attempt can return an output that is ``unconfirmed``. ``probe``: the
+    numbers in the split of the only records to map; the attempt then makes no output
+    (``execution/skipping/probe.py``).
     """
 
     left: int = -1
@@ -158,7 +159,8 @@ OTHER_STEPS = StepFigures("other", 0, "other steps")
 
 
 class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
-    """Stored answers that items received, and their step (``execution/calls/used_answers.py``)."""
+    """Stored answers that items received, and their step
+    (``execution/calls/shared_results.py``)."""
 
     step: str
     ids: tuple[int, ...]

@@ -27,8 +27,8 @@ the longer it waits, and different nodes can decide differently:
 These times hold for nodes that are not overloaded. A wrong decision adds work, which could cause
 the next one, so leases and the patience with silent nodes grow when they have proved too short.
 
-``ring/detector.py`` explains how the times of the ring work together. Four of the times are
-defaults of settings in ``server/configs.py``.
+``dht/ring/failure_detector.py`` explains how the times of the ring work together. Four of the times
+are defaults of settings in ``server/configs.py``.
 """
 
 from __future__ import annotations
@@ -111,15 +111,16 @@ LEASE_TIMES_MAX = 20
 """Longest lease of a node that has many masters or runs late, as a multiple of ``LEASE_S``."""
 
 STRETCHED_LEASE_TIMES_MAX = 200
-"""The same for a job whose masters have shown that they need longer (``jobs/master/leases.py``).
-With the defaults that is half of ``SLOW_S_MAX``, so its client outwaits a frozen master."""
+"""The same for a job whose masters have shown that they need longer
+(``scheduling/master/leases.py``). With the defaults that is half of ``SLOW_S_MAX``, so its client
+outwaits a frozen master."""
 
 RENEWALS_PER_LEASE = 3
 """Two of them can be late or lost."""
 
 RENEWALS_PER_S_MAX = 20.0
 """Limit for all masters of a node together; with more masters, leases are longer
-(``jobs/effects.py``)."""
+(``scheduling/effects.py``)."""
 
 TAKEOVER_STAGGER_S = 0.3
 """Pause between the attempts of two watchers to take over: longer than a takeover's first write

@@ -246,7 +246,7 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Make the calls for the items that a loop sends while this runs (``lanes.py``).
+    """Make the calls for the items that a loop sends while this runs (``call_streams.py``).
 
     Attributes:
         has_answers: whether the cache had answers of its function when the loop began.
@@ -309,7 +309,7 @@ class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """Map a split and reduce it at once: the only task of a small job.
 
     If records take longer than ``patience_s`` on average, the attempt gives back those that it has
-    not begun (``jobs/scheduling/scheduler.py``). It then makes a map output with the given number
+    not begun (``scheduling/jobs/scheduler.py``). It then makes a map output with the given number
     of ``partitions``.
     """
 
@@ -476,9 +476,10 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
     ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
     ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
-    must confirm (``jobs/scheduling/evidence.py``). ``rest``: the records that were given back, and
-    so not checked for such errors. ``record``: the number in its split of the record at which a map
-    task has failed, if known. ``calls_started``: the managed calls that it has begun, if known."""
+    must confirm (``scheduling/jobs/bad_record_evidence.py``). ``rest``: the records that were given
+    back, and so not checked for such errors. ``record``: the number in its split of the record at
+    which a map task has failed, if known. ``calls_started``: the managed calls that it has begun,
+    if known."""
 
     failure: Failure
     retry: bool

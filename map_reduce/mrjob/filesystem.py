@@ -10,7 +10,7 @@ import shutil
 from collections.abc import Iterator
 from typing import IO, Any
 
-from map_reduce.client.inputs.finding.listing import local_path
+from map_reduce.client.inputs.discovery.listing import local_path
 from map_reduce.messages.splits import Storage
 from map_reduce.mrjob.cat import decompress, to_chunks
 from map_reduce.readers.storage.local import is_address

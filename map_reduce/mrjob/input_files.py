@@ -8,8 +8,8 @@ import stat
 import zlib
 from typing import NamedTuple
 
-from map_reduce.client.inputs.finding.listing import local_path
-from map_reduce.client.inputs.finding.local_search import find_local_files, unique_files
+from map_reduce.client.inputs.discovery.listing import local_path
+from map_reduce.client.inputs.discovery.local_search import find_local_files, unique_files
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import Storage
 from map_reduce.mrjob.cat import is_compressed
@@ -72,7 +72,7 @@ def _local_size(path: str) -> int | None:
 
 
 def _stored_sizes(address: str) -> dict[str, int | None]:
-    from map_reduce.client.inputs.finding.addresses import find_files  # few programs need them
+    from map_reduce.client.inputs.discovery.urls import find_files  # few programs need them
     from map_reduce.readers.storage.store_errors import FolderError
 
     below = f"{address.rstrip('/')}/**"

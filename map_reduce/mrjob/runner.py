@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce._legacy import serve_former_names
-from map_reduce.client.inputs.finding.listing import local_path
+from map_reduce.client.inputs.discovery.listing import local_path
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapReduceError, with_type_of
@@ -57,7 +57,7 @@ from map_reduce.system.files import open_for_writing
 from map_reduce.util.redaction import public_name, redact_address, redact_argument
 
 if TYPE_CHECKING:
-    from map_reduce.client.handle import JobHandle
+    from map_reduce.client.jobs.handle import JobHandle
     from map_reduce.client.results.publishing import Destination
 
 log = logging.getLogger(__name__)

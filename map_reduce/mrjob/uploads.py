@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce.client.inputs.finding.listing import local_path
+from map_reduce.client.inputs.discovery.listing import local_path
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob.setup_commands import SetupCommands
 from map_reduce.readers.storage.local import is_address

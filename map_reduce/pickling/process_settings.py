@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.pickling.import_hooks import when_imported
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
 
@@ -288,7 +288,7 @@ def _set_locale(setting: str) -> None:
     except locale.Error:
         warn(
             f"a node does not have the script's locale, {setting}. Install it "
-            + advice.on_machines(),
+            + hints.on_machines(),
             of_process=True,
         )
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from map_reduce.pickling.working_folder import as_relative_path, current_folder
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.job_local import JobLocal, is_in_script
 
 _DELETED = "a folder that was deleted"
@@ -91,7 +91,8 @@ class ProcessState:
         self.kept_alive: list[Any] = []
         """Objects that the script keeps alive, to which its functions have weak references."""
         self.generator_notes: Sequence[str] = ()
-        """What the random generators of the script have lost on their way (``draws.py``)."""
+        """What the random generators of the script have lost on their way
+        (``random_warnings.py``)."""
         self.new_generators: list[Any] = []
         """The generators that were made here with new seeds, for global variables."""
         self.lost_seeds: list[Any] = []
@@ -180,7 +181,7 @@ class ProcessState:
             return (
                 f"the workers of this node have no environment variable {error.args[0]}. They get "
                 "the node's environment, without variables whose names look secret: "
-                f"{advice.set_variable(error.args[0])}; or read it in the script, and use its "
+                f"{hints.set_variable(error.args[0])}; or read it in the script, and use its "
                 "value in the function"
             )
         if self.problems and isinstance(error, NameError | AttributeError | ImportError):
@@ -189,8 +190,8 @@ class ProcessState:
                 "some modules of the script could not be imported completely on this node: "
                 f"{failures}"
             )
-        if isinstance(error, ModuleNotFoundError) and advice.own_origin() != "embedded":
-            return f"if your script has this package, {advice.match_packages(advice.own_origin())}"
+        if isinstance(error, ModuleNotFoundError) and hints.own_origin() != "embedded":
+            return f"if your script has this package, {hints.match_packages(hints.own_origin())}"
         return self.explain_folder(error)
 
     def describe(self, error: BaseException) -> str:

@@ -1,7 +1,7 @@
 """Reads the records of files, both for clients that cut files and for workers that read them.
 
 A reader gets the path or address of one file. It searches for none: the client has done that
-(``client/inputs/finding/``).
+(``client/inputs/discovery/``).
 
 One value describes how a file is read: :class:`~map_reduce.messages.TextFormat`. The user's
 ``Files(…)`` provides a part of it. The rest is detected once from the file's first bytes::

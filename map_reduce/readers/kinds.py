@@ -18,7 +18,7 @@ from map_reduce.readers.json.rows import ArrayItems, JsonItem, JsonLine
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.encoding import detect_encoding
 from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 
 def get_record_kind(format: TextFormat) -> RecordKind:
@@ -157,6 +157,6 @@ def _create_kind(rows: Rows) -> RecordKind:
         raise ClusterError(
             f"this version of map-reduce cannot read records of the kind {rows.kind!r}; a newer "
             "client requested them. Update the nodes to the client's version: "
-            + advice.upgrade_nodes(advice.own_origin())
+            + hints.upgrade_nodes(hints.own_origin())
         )
     return _KINDS[rows.kind](rows)

@@ -11,7 +11,7 @@ from datetime import datetime, time, timedelta
 from functools import cache
 from typing import Any, NoReturn
 
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 _COARSE_ATTRIBUTES = frozenset(
     {"year", "month", "day", "hour", "minute", "second", "microsecond", "tzinfo", "utcoffset"}
@@ -93,7 +93,7 @@ class PandasValue(CellPlaceholder):
     def _error(self) -> Exception:
         return ModuleNotFoundError(
             f"column {self._column!r} has nanoseconds, periods or intervals, which need pandas; "
-            + advice.install("pandas"),
+            + hints.install("pandas"),
             name="pandas",
         )
 

@@ -19,10 +19,14 @@ from map_reduce.errors import InputChangedError, InputUnreadableError, blames_no
 from map_reduce.messages.splits import FileText, FileTexts, TextFormat
 from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.storage.archives import ARCHIVE_READERS
+from map_reduce.readers.storage.compressed_files import (
+    decompress,
+    detect_archive_packing,
+    detect_packing,
+)
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
 from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
-from map_reduce.readers.storage.unpacking import decompress, detect_archive_packing, detect_packing
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import LineEnds, line_ends
 from map_reduce.readers.text.lines import Lines, PieceAt
@@ -220,7 +224,7 @@ def _unpack_texts(
             text = decompress(packed, packing, path)
             yield from _unpack_texts(text, path, format, source, piece_bytes, depth + 1, is_member)
             return
-        from map_reduce.readers.members import choose_members  # late: few jobs need it
+        from map_reduce.readers.archive_members import choose_members  # late: few jobs need it
 
         pattern = "" if is_member else format.rows.members
         for own_name, member in choose_members(packed, packing, path, format, pattern):

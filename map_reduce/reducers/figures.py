@@ -37,7 +37,7 @@ from map_reduce.reducers.ready_made import (
     SeveralValues,
     _CountPart,
 )
-from map_reduce.util import text_traps
+from map_reduce.util import key_type_warnings
 from map_reduce.util.native import kinds_of
 
 ROWS_PER_PART_MIN, ROWS_PER_PART_MAX = 8, 128
@@ -214,11 +214,11 @@ class FiguresReducer(Reducer):
 
     def check_ranking(self, number: int, values: list[Any]) -> None:
         """Warn if an aggregate ranks numerals as text."""
-        figure, some = self.figures[number], text_traps.spread(values)
+        figure, some = self.figures[number], key_type_warnings.spread(values)
         self._unchecked[number] -= len(some)
         cells = (value for value in some if not isinstance(value, Part))
         where = f"the aggregate {figure.name!r}"
-        text_traps.tell(text_traps.check_ranking(cells, figure.column or None, where))
+        key_type_warnings.tell(key_type_warnings.check_ranking(cells, figure.column or None, where))
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         if len(values) < ROWS_PER_PART_MIN and kinds_of(values) == _ROWS:

@@ -9,19 +9,19 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from map_reduce.blocks.service import Locate, RingBlocks
+from map_reduce.dht.blocks.service import Locate, RingBlocks
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ConfigError
 from map_reduce.server.configs import NodeConfig
-from map_reduce.transport.peers import Peers
 from map_reduce.util.user_folders import cache_folder
 
 if TYPE_CHECKING:
     from map_reduce.cache.ring_requests import CacheRequests
     from map_reduce.cache.store import CacheStore, EntryOwner, EntryRanges, ManagedStore
-    from map_reduce.jobs.executor.call_journals import CallJournals
-    from map_reduce.jobs.master.context import EndedStage
     from map_reduce.messages import BlockRef
     from map_reduce.messages.cache import CacheEntry
+    from map_reduce.scheduling.master.context import EndedStage
+    from map_reduce.scheduling.runner.call_journals import CallJournals
 
 GROUPS_MIN = 16
 """At least this many groups of entries fit into a node's limit."""
@@ -89,7 +89,7 @@ def lazy_journals(
 
     @functools.cache
     def open_journals() -> CallJournals:
-        from map_reduce.jobs.executor.call_journals import CallJournals  # late: as above
+        from map_reduce.scheduling.runner.call_journals import CallJournals  # late: as above
 
         return CallJournals(blocks, list_blocks, cache, scratch)
 

@@ -13,31 +13,31 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 
-from map_reduce.blocks.building import BlockBuilder
-from map_reduce.blocks.client_transfer import BULK_TIMEOUT_S
-from map_reduce.blocks.disk_space import DiskSpaceMonitor
-from map_reduce.blocks.effects import UseDisk
-from map_reduce.blocks.ended_jobs import DiskEndedJobs
-from map_reduce.blocks.repair import BlockRepair, RepairPace
-from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.writer import BlockWriter
+from map_reduce.dht.blocks.assembly import BlockBuilder
+from map_reduce.dht.blocks.client_transfer import BULK_TIMEOUT_S
+from map_reduce.dht.blocks.deletion_log import DiskEndedJobs
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.effects import UseDisk
+from map_reduce.dht.blocks.repair import BlockRepair, RepairPace
+from map_reduce.dht.blocks.store import BlockStore
+from map_reduce.dht.blocks.writer import BlockWriter
+from map_reduce.dht.records.effects import execute_record_effect
+from map_reduce.dht.records.repair import RecordRepair
+from map_reduce.dht.records.replica import LocalReplica
+from map_reduce.dht.records.service import Records
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.ring.service import RingService
+from map_reduce.dht.transport import Ask, Clock
+from map_reduce.dht.transport.peers import Peers, perform
+from map_reduce.dht.transport.threads import DaemonThreadPool, PeriodicThread
 from map_reduce.errors import ClusterError, NotTrusted, Unreachable
-from map_reduce.jobs.master.directory import NodeDirectory
 from map_reduce.messages import Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import pause_s_max
-from map_reduce.records.effects import execute_record_effect
-from map_reduce.records.repair import RecordRepair
-from map_reduce.records.replica import LocalReplica
-from map_reduce.records.service import Records
-from map_reduce.ring.member import RingMember
-from map_reduce.ring.service import RingService
+from map_reduce.scheduling.master.node_directory import NodeDirectory
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.health import NodeHealth, Probe
 from map_reduce.server.node_count import NodeCounter
-from map_reduce.transport import Ask, Clock
-from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import DaemonThreadPool, PeriodicThread
 
 SETTLE_ROUNDS = 3
 """Rounds of ring maintenance with the same neighbours before blocks move."""
@@ -105,7 +105,7 @@ class ClusterServices:
     constructor starts no thread.
 
     Args:
-        end_job, changed: see :class:`~map_reduce.blocks.repair.BlockRepair`.
+        end_job, changed: see :class:`~map_reduce.dht.blocks.repair.BlockRepair`.
         expires_at_s, loops: see :class:`~map_reduce.server.health.NodeHealth`.
         alone: whether no other node can ever join.
     """

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, NoNodeError, NotTrusted, Unreachable
 from map_reduce.messages import Cluster, GetCluster
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S
-from map_reduce.transport.peers import Peers
 
 CONNECT_TIMEOUT_S = 3.0
 

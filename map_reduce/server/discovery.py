@@ -19,7 +19,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.base import NOT_DECODABLE, json_decoder
 from map_reduce.messages.identifiers import Address
 from map_reduce.system.files import is_open_to_others, replace_file, user_id
-from map_reduce.util.advice import ClusterOrigin
+from map_reduce.util.hints import ClusterOrigin
 from map_reduce.util.user_folders import (
     ADDRESS_VARIABLE,
     CERTS_VARIABLE,

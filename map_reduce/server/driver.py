@@ -1,4 +1,5 @@
-"""Executes the effects of steps (``jobs/effects.py``) with the threads and transport of a node."""
+"""Executes the effects of steps (``scheduling/effects.py``) with the threads and transport of a
+node."""
 
 from __future__ import annotations
 
@@ -6,8 +7,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from map_reduce.blocks.service import RingBlocks
-from map_reduce.jobs.effects import (
+from map_reduce.dht.blocks.service import RingBlocks
+from map_reduce.dht.records.effects import execute_record_effect
+from map_reduce.dht.records.parallel import ParallelRequester
+from map_reduce.dht.records.service import Records
+from map_reduce.dht.transport.effects import Ask, AskAll
+from map_reduce.dht.transport.peers import Peers, perform
+from map_reduce.dht.transport.threads import DaemonThreadPool
+from map_reduce.scheduling.effects import (
     AcquireLock,
     FetchBlock,
     PutFile,
@@ -16,12 +23,6 @@ from map_reduce.jobs.effects import (
     StoreBlock,
     ThreadGroup,
 )
-from map_reduce.records.effects import execute_record_effect
-from map_reduce.records.parallel import ParallelRequester
-from map_reduce.records.service import Records
-from map_reduce.transport.effects import Ask, AskAll
-from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import DaemonThreadPool
 
 T = TypeVar("T")
 

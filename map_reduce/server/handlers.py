@@ -6,9 +6,9 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.blocks.deletions import DeletedJobs
-from map_reduce.blocks.effects import UseDisk
-from map_reduce.blocks.writer import BlockWriter
+from map_reduce.dht.blocks.deletions import DeletedJobs
+from map_reduce.dht.blocks.effects import UseDisk
+from map_reduce.dht.blocks.writer import BlockWriter
 from map_reduce.errors import BlockMissingError, Refused
 from map_reduce.messages import (
     BlockRef,
@@ -38,7 +38,7 @@ from map_reduce.messages.records import (
 from map_reduce.server.job_handlers import RequestTable
 
 if TYPE_CHECKING:  # a node imports only one of the two
-    from map_reduce.blocks.repair import BlockRepair
+    from map_reduce.dht.blocks.repair import BlockRepair
     from map_reduce.server.standalone import StandaloneRepair
 
 

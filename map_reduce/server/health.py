@@ -12,15 +12,15 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from map_reduce.blocks.disk_space import DiskSpaceMonitor
-from map_reduce.blocks.repair import BlockRepair
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.repair import BlockRepair
+from map_reduce.dht.records.replica import LocalReplica
+from map_reduce.dht.transport.roles import WARN_DAYS
+from map_reduce.dht.transport.threads import PeriodicThread
 from map_reduce.messages import HealthProblem, MissingNode
 from map_reduce.messages.identifiers import Address
-from map_reduce.records.replica import LocalReplica
 from map_reduce.server.node_count import NodeCount, NodeCounter
-from map_reduce.transport.roles import WARN_DAYS
-from map_reduce.transport.threads import PeriodicThread
-from map_reduce.util.advice import own_origin
+from map_reduce.util.hints import own_origin
 
 log = logging.getLogger(__name__)
 INTERVAL_S = 2.0
@@ -71,7 +71,7 @@ class NodeHealth:
     """Checks a node for problems, and logs when they begin and end.
 
     Args:
-        why_cut_off: see :class:`~map_reduce.ring.service.RingService`.
+        why_cut_off: see :class:`~map_reduce.dht.ring.service.RingService`.
         expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
         now_s: monotonic seconds.
         loops: the node's loops, none of which should stop.

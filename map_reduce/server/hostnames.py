@@ -13,9 +13,9 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
 
+from map_reduce.dht.transport.resolver import Resolver, is_ip_address, is_own_address
 from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.resolver import Resolver, is_ip_address, is_own_address
 
 log = logging.getLogger(__name__)
 

@@ -9,10 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from map_reduce.jobs.effects import Steps, as_steps
-from map_reduce.jobs.executor.executor import Executor
-from map_reduce.jobs.master.master import reported_job_id
-from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.dht.transport.batching import answer_each
 from map_reduce.messages import (
     AdoptJob,
     Answer,
@@ -34,8 +31,11 @@ from map_reduce.messages import (
     WatchJobs,
 )
 from map_reduce.messages.timeouts import INQUIRE_S
+from map_reduce.scheduling.effects import Steps, as_steps
+from map_reduce.scheduling.master.master import reported_job_id
+from map_reduce.scheduling.master.registry import MasterRegistry
+from map_reduce.scheduling.runner.runner import Executor
 from map_reduce.system.names import user_name
-from map_reduce.transport.batching import answer_each
 
 RequestTable = dict[type[Message], Callable[[Any], Any]]
 """The handler for each kind of request. It returns the answer; in the simulators, a handler that

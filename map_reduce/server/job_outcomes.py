@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 
+from map_reduce.dht.records.replica import LocalReplica
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.history.entries import entry_from_record
-from map_reduce.jobs.history.store import History
-from map_reduce.records.replica import LocalReplica
+from map_reduce.scheduling.history.entries import entry_from_record
+from map_reduce.scheduling.history.store import History
 
 log = logging.getLogger(__name__)
 

@@ -11,16 +11,16 @@ import uuid
 from collections.abc import Callable, Sequence
 
 from map_reduce._version import PYTHON
+from map_reduce.dht.ring.service import RingService
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Refused
 from map_reduce.messages import Cluster, GetCluster
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.service import RingService
 from map_reduce.server.bootstrap import join_or_create
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.contact import contact_cluster
 from map_reduce.server.node_count import LastRing
-from map_reduce.transport.peers import Peers
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ class RingJoiner:
             seed, remote = contact_cluster(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:
             if error.other_protocol:
-                cure = advice.upgrade_nodes(advice.own_origin(), at_once=True)
+                cure = hints.upgrade_nodes(hints.own_origin(), at_once=True)
                 raise Refused(
                     f"cannot join {error}. To run the same version everywhere, {cure}"
                 ) from None

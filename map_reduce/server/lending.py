@@ -6,13 +6,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from map_reduce.jobs.executor.printed_lines import PrintedLines
-from map_reduce.jobs.executor.work_totals import WorkCounter
-from map_reduce.jobs.history.store import History
-from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.loops.lender import Lender, LenderHooks
 from map_reduce.messages.calls import CallWork
 from map_reduce.messages.history import PastJob
+from map_reduce.scheduling.history.store import History
+from map_reduce.scheduling.loops.lender import Lender, LenderHooks
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.runner.task_output import PrintedLines
+from map_reduce.scheduling.runner.work_totals import WorkCounter
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.status_file import current_command
 from map_reduce.server.worker_pool import NodeWorkers
@@ -21,8 +21,8 @@ from map_reduce.util.scratch import ScratchFolder
 from map_reduce.util.user_folders import history_folder
 
 if TYPE_CHECKING:
-    from map_reduce.cache.answers.reader import AnswerReader
-    from map_reduce.cache.answers.writer import AnswerWriter
+    from map_reduce.cache.call_results.reader import AnswerReader
+    from map_reduce.cache.call_results.writer import AnswerWriter
     from map_reduce.cache.store import CacheStore
 
 
@@ -68,14 +68,16 @@ def open_lending(
             ring.announce(job.job_id, line)
 
     def open_writer(job_id: str, calls: CallWork) -> AnswerWriter:
-        from map_reduce.cache.answers.writer import AnswerWriter  # late: few loops have a cache
+        from map_reduce.cache.call_results.writer import (
+            AnswerWriter,  # late: few loops have a cache
+        )
         from map_reduce.cache.store import EntryOwner
 
         owner = EntryOwner(job_id, calls.label)
         return AnswerWriter(get_cache(), calls.limits.cache_key, owner, workers.scratch.path)
 
     def open_reader(key: str) -> AnswerReader:
-        from map_reduce.cache.answers.reader import AnswerReader  # late: as above
+        from map_reduce.cache.call_results.reader import AnswerReader  # late: as above
 
         return AnswerReader(get_cache(), key)
 

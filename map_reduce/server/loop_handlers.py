@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from map_reduce.jobs.master.registry import RELEASED
-from map_reduce.jobs.scheduling.job_failures import CANCELLED
-from map_reduce.loops.lender import Lender
 from map_reduce.messages import CancelJob, Done, GetJob, GetTasks, Message, ReleaseJob
 from map_reduce.messages.identifiers import Member
+from map_reduce.scheduling.jobs.job_failures import CANCELLED
+from map_reduce.scheduling.loops.lender import Lender
+from map_reduce.scheduling.master.registry import RELEASED
 from map_reduce.server.job_handlers import RequestTable
 from map_reduce.system.names import user_name
 

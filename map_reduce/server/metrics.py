@@ -14,7 +14,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.server.vitals import Vitals
+from map_reduce.server.snapshot import Vitals
 
 JOB_STATES = ("waiting", "map", "reduce", "done", "failed", "cancelled")
 PHASES = ("map", "reduce", "whole")

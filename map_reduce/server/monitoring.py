@@ -24,11 +24,11 @@ from http.server import BaseHTTPRequestHandler
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
+from map_reduce.dht.transport.threads import DaemonThreadPool
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.vitals import Vitals
-from map_reduce.transport.threads import DaemonThreadPool
-from map_reduce.util import advice
+from map_reduce.server.snapshot import Vitals
+from map_reduce.util import hints
 from map_reduce.util.web_server import WebServer
 
 log = logging.getLogger(__name__)
@@ -153,7 +153,7 @@ class MonitoringServer:
 
 
 def _describe_missing_client() -> str:
-    return f"/metrics needs the package prometheus-client: {advice.install('prometheus-client')}"
+    return f"/metrics needs the package prometheus-client: {hints.install('prometheus-client')}"
 
 
 def _metrics(vitals: Vitals | None, accept: str) -> MonitoringResponse:

@@ -1,4 +1,4 @@
-"""Runs a node, the member of a ring that stores data and runs jobs. ``parts.py`` assembles it.
+"""Runs a node, the member of a ring that stores data and runs jobs. ``components.py`` assembles it.
 
     requests ──▶ Node.handle ──▶ Ring        (neighbours, lookups)
                      │       ──▶ BlockStore  (pieces)
@@ -18,7 +18,7 @@ Simulated nodes have the same tables of what answers each request, and of what i
 
 Handlers answer from local state and never wait. All waiting happens in the loops, and in the
 threads of Masters and Attempts. If a client wants its answer held until there is news, the
-transport waits (``jobs/master/long_poll.py``).
+transport waits (``scheduling/master/long_poll.py``).
 """
 
 from __future__ import annotations
@@ -34,12 +34,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from map_reduce._version import PYTHON, VERSION, digest_code
-from map_reduce.blocks.writer import BlockWriter
+from map_reduce.dht.blocks.writer import BlockWriter
+from map_reduce.dht.records.paxos import FORGET_INTERVAL_S
+from map_reduce.dht.transport import Transport
+from map_reduce.dht.transport.clock import MonotonicClock
+from map_reduce.dht.transport.deadlines import LoadAllowance
+from map_reduce.dht.transport.peers import perform
+from map_reduce.dht.transport.threads import LoopTask, PeriodicThread
 from map_reduce.errors import ClusterError
-from map_reduce.jobs.effects import Steps
-from map_reduce.jobs.executor.links import ShuffleLinks
-from map_reduce.jobs.executor.shuffle_service import shuffle_handlers
-from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import (
     CLAIM_PREFIX,
     AcceptNodes,
@@ -71,26 +73,24 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.nodes import Usage
 from map_reduce.messages.timeouts import ITSELF_S_MAX
-from map_reduce.records.paxos import FORGET_INTERVAL_S
+from map_reduce.scheduling.effects import Steps
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
+from map_reduce.scheduling.runner.shuffle_service import shuffle_handlers
+from map_reduce.server.components import NodeBase, build_parts
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.handlers import block_handlers, record_handlers
 from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, RequestTable
 from map_reduce.server.lending import LendingParts
 from map_reduce.server.loop_handlers import with_loops
-from map_reduce.server.parts import NodeBase, build_parts
 from map_reduce.server.stores import resolve_data_folder
 from map_reduce.server.worker_pool import NodeWorkers
 from map_reduce.system.machine_load import LoadMeter
-from map_reduce.transport import Transport
-from map_reduce.transport.clock import MonotonicClock
-from map_reduce.transport.deadlines import LoadAllowance
-from map_reduce.transport.peers import perform
-from map_reduce.transport.threads import LoopTask, PeriodicThread
 
-if TYPE_CHECKING:  # a node imports what it needs of these: see ``parts.py``
-    from map_reduce.jobs.master.long_poll import LongPolls
+if TYPE_CHECKING:  # a node imports what it needs of these: see ``components.py``
+    from map_reduce.scheduling.master.long_poll import LongPolls
     from map_reduce.server.clustered import ClusterServices
-    from map_reduce.server.vitals import Vitals
+    from map_reduce.server.snapshot import Vitals
 
 log = logging.getLogger(__name__)
 
@@ -199,7 +199,7 @@ class Node:
             self._start_standalone()
             return
         # Late: a script's node needs none of these.
-        from map_reduce.jobs.master.long_poll import LongPolls, holds_max
+        from map_reduce.scheduling.master.long_poll import LongPolls, holds_max
         from map_reduce.server.clustered import start_builder
         from map_reduce.server.joining import RingJoiner
 
@@ -265,7 +265,7 @@ class Node:
             )
         )
         if self.history.jobs_max:
-            from map_reduce.jobs.history.gossip import HistoryGossip
+            from map_reduce.scheduling.history.gossip import HistoryGossip
 
             gossip = HistoryGossip(
                 self.history, self.peers, lambda: self._parts.ring.directory.nodes
@@ -428,7 +428,7 @@ class Node:
             ClusterError: the node does not answer, although its certificates are valid.
         """
         from map_reduce.server.health import have_expired  # late: scripts' nodes are not asked
-        from map_reduce.server.vitals import Vitals  # late: scripts' nodes are not asked
+        from map_reduce.server.snapshot import Vitals  # late: scripts' nodes are not asked
 
         me = identifier_bytes(self.peers.member.identifier)
         request = Request(self.peers.cluster_id, None, FindSuccessor(me))

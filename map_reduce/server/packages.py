@@ -10,8 +10,8 @@ from importlib.machinery import PathFinder
 from map_reduce.fingerprints.packages import find_paths, find_versions, list_distributions
 from map_reduce.messages import GetPackages, NodePackages
 from map_reduce.server.shared_files import sees_file
-from map_reduce.util.advice import own_origin
 from map_reduce.util.environment import import_path
+from map_reduce.util.hints import own_origin
 
 
 def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:

@@ -12,15 +12,15 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from map_reduce.dht.transport.standalone import StandaloneTransport
+from map_reduce.dht.transport.threads import PeriodicThread
 from map_reduce.errors import ClusterError
-from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import Message, Request
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.lending import open_lending
 from map_reduce.server.status_file import STATUS_INTERVAL_S, StatusFileWriter
 from map_reduce.server.worker_pool import NodeWorkers
-from map_reduce.transport.standalone import StandaloneTransport
-from map_reduce.transport.threads import PeriodicThread
 from map_reduce.util.gc_pause import gc_paused
 
 if TYPE_CHECKING:

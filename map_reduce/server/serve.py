@@ -15,6 +15,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from map_reduce.dht.transport.credentials import Certificates, Credentials
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.messages import WrittenLine
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.allocator import Allocator
@@ -29,9 +31,7 @@ from map_reduce.system.processes.posix import (
     raise_open_files_limit,
     signal_on_close,
 )
-from map_reduce.transport.credentials import Certificates, Credentials
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.advice import own_origin
+from map_reduce.util.hints import own_origin
 
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer

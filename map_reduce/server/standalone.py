@@ -12,9 +12,12 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from map_reduce.blocks.deletions import DeletedJobs
-from map_reduce.blocks.disk_space import DiskSpaceMonitor
-from map_reduce.blocks.store import BlockStore
+from map_reduce.dht.blocks.deletions import DeletedJobs
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.store import BlockStore
+from map_reduce.dht.records.replica import LocalReplica
+from map_reduce.dht.transport import Clock
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.messages import (
     BlockRef,
     EndedJob,
@@ -25,17 +28,14 @@ from map_reduce.messages import (
     Route,
 )
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.records.replica import LocalReplica
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.transport import Clock
-from map_reduce.transport.peers import Peers
 
 if TYPE_CHECKING:
-    from map_reduce.ring.service import RingService
+    from map_reduce.dht.ring.service import RingService
 
 
 class StandaloneRing:
-    """A ring of one node (the methods of :class:`~map_reduce.ring.service.RingService` that it
+    """A ring of one node (the methods of :class:`~map_reduce.dht.ring.service.RingService` that it
     needs)."""
 
     def __init__(self, peers: Peers, clock: Clock, cluster: ClusterConfig) -> None:
@@ -70,7 +70,7 @@ class StandaloneRing:
 
 class StandaloneRepair:
     """Deletes the blocks of ended jobs (the methods of
-    :class:`~map_reduce.blocks.repair.BlockRepair` that this needs). There are no copies to
+    :class:`~map_reduce.dht.blocks.repair.BlockRepair` that this needs). There are no copies to
     repair."""
 
     def __init__(
@@ -110,7 +110,8 @@ class StandaloneRepair:
 
 
 class StandaloneRecords:
-    """Forgets records of deleted jobs (for :class:`~map_reduce.records.repair.RecordRepair`)."""
+    """Forgets records of deleted jobs (for
+    :class:`~map_reduce.dht.records.repair.RecordRepair`)."""
 
     def __init__(self, own: LocalReplica, config: NodeConfig) -> None:
         self._own = own
@@ -120,7 +121,7 @@ class StandaloneRecords:
     def step(self) -> None:
         """Forget old records, except at the first call, when there are none."""
         if self._has_begun:
-            from map_reduce.records.repair import (
+            from map_reduce.dht.records.repair import (
                 forget_expired_names,  # late: short scripts do not need it
             )
 

@@ -24,7 +24,6 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.messages import (
     GetJob,
     GetNode,
@@ -38,6 +37,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.timeouts import SHOWN_S_MAX
+from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.system.files import replace_file
 from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_arguments

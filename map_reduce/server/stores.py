@@ -11,18 +11,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from map_reduce.blocks.disk_space import DiskSpaceMonitor
-from map_reduce.blocks.disk_store import KEPT, DiskBlockStore, delete_leftovers
-from map_reduce.blocks.store import BlockStore
-from map_reduce.blocks.tiered_store import TieredBlockStore
-from map_reduce.records.store import MemoryRecordStore, RecordStore
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.disk_store import KEPT, DiskBlockStore, delete_leftovers
+from map_reduce.dht.blocks.store import BlockStore
+from map_reduce.dht.blocks.tiered_store import TieredBlockStore
+from map_reduce.dht.records.store import MemoryRecordStore, RecordStore
 from map_reduce.server.configs import NodeConfig
 from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:
-    from map_reduce.blocks.kept import KeptParts
-    from map_reduce.jobs.executor.restored import RestoredJobs
+    from map_reduce.dht.blocks.upload_cache import KeptParts
+    from map_reduce.scheduling.runner.restart_state import RestoredJobs
 
 
 def resolve_data_folder(config: NodeConfig) -> NodeConfig:
@@ -48,7 +48,7 @@ def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> B
 
 def open_kept_parts(folder: Path, room: DiskSpaceMonitor, now_s: Callable[[], float]) -> KeptParts:
     """Open a store for the uploads of scripts. ``folder`` is on the disk of the node's blocks."""
-    from map_reduce.blocks.kept import KeptParts
+    from map_reduce.dht.blocks.upload_cache import KeptParts
 
     kept = KeptParts(DiskBlockStore(folder / KEPT, temporary=True), room.spare_bytes, now_s)
     room.make_room = kept.make_room
@@ -65,7 +65,7 @@ def open_restored_jobs(
     """
     if data_folder is None:
         return None
-    from map_reduce.jobs.executor.restored import DiskAttemptLog, RestoredJobs
+    from map_reduce.scheduling.runner.restart_state import DiskAttemptLog, RestoredJobs
 
     assert isinstance(store, DiskBlockStore)
     return RestoredJobs(store, store.map_outputs(), DiskAttemptLog(data_folder / "attempts"), now_s)
@@ -79,7 +79,7 @@ def open_records(data_folder: Path | None) -> RecordStore:
     """
     if data_folder is None:
         return MemoryRecordStore()
-    from map_reduce.records import disk_store
+    from map_reduce.dht.records import disk_store
 
     make_private(data_folder)
     # What a full disk holds can be useless after a restart, and records need a little room.

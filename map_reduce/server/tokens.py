@@ -15,9 +15,9 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from map_reduce.dht.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
 from map_reduce.errors import ConfigError
 from map_reduce.system.files import is_open_to_others, open_unfollowed, user_id
-from map_reduce.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
 from map_reduce.util.user_folders import CERTS_VARIABLE, state_folder
 
 TOKEN_VARIABLE = "MAP_REDUCE_TOKEN_FILE"

@@ -1,4 +1,4 @@
-"""Shows the cluster that a cached job still has its script (``client/reruns.py``)."""
+"""Shows the cluster that a cached job still has its script (``client/jobs/duplicate_jobs.py``)."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import threading
 import time
 from collections.abc import Sequence
 
+from map_reduce.dht.transport import Posted
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError
 from map_reduce.messages import CLAIM_PREFIX, AttendParts, Ping
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
-from map_reduce.session.attendance import ATTEND_S, SEND_S_MAX
-from map_reduce.transport import Posted
-from map_reduce.transport.peers import Peers
+from map_reduce.session.heartbeat import ATTEND_S, SEND_S_MAX
 
 log = logging.getLogger(__name__)
 

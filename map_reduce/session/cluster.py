@@ -19,6 +19,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from map_reduce._version import PYTHON
+from map_reduce.dht.transport import Ask, Posted, Transport
+from map_reduce.dht.transport.clock import MonotonicClock
+from map_reduce.dht.transport.deadlines import ResponseTimeAllowance
+from map_reduce.dht.transport.peers import Peers, perform
+from map_reduce.dht.transport.threads import map_at_once
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -42,18 +47,13 @@ from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.system import refuse_on_windows, require_module
-from map_reduce.transport import Ask, Posted, Transport
-from map_reduce.transport.clock import MonotonicClock
-from map_reduce.transport.deadlines import ResponseTimeAllowance
-from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import map_at_once
 
 if TYPE_CHECKING:  # half of what a client of a ring would import
-    from map_reduce.blocks.service import RingBlocks
     from map_reduce.cache.store import CacheStore, ManagedStore
-    from map_reduce.jobs.master.changes import ChangeListeners
+    from map_reduce.dht.blocks.service import RingBlocks
+    from map_reduce.dht.records.service import Records
     from map_reduce.messages import WrittenLine
-    from map_reduce.records.service import Records
+    from map_reduce.scheduling.master.change_notifier import ChangeListeners
     from map_reduce.server.discovery import ClusterLocation
     from map_reduce.server.script_node import ScriptNode
     from map_reduce.session.claims import Claim
@@ -274,8 +274,8 @@ class Session:
         import random  # late, like the others: an embedded node needs none of them for a loop
         import secrets
 
-        from map_reduce.blocks.service import RingBlocks
-        from map_reduce.records.service import Records
+        from map_reduce.dht.blocks.service import RingBlocks
+        from map_reduce.dht.records.service import Records
 
         incarnation = secrets.randbits(63)  # a new number, as a node takes from its clock
         records = Records(
@@ -350,7 +350,7 @@ class Session:
         Of the known nodes, the one nearest to the place is asked first, and silent ones last. If
         all nodes are known, as after :meth:`members`, this takes one request.
         """
-        from map_reduce.ring.lookup import lookup
+        from map_reduce.dht.ring.lookup import lookup
 
         def rank(entry: Address) -> tuple[bool, int]:
             return self.peers.is_silent(entry), distance(target, entry.identifier)
@@ -374,7 +374,7 @@ class Session:
     def members(self) -> tuple[Member, ...]:
         """Return all members, in ring order; later lookups can start at any of them. Raises
         Unreachable."""
-        from map_reduce.ring.survey import successors_request, survey
+        from map_reduce.dht.ring.survey import successors_request, survey
 
         def try_asking(peer: Address) -> Message | ClusterError:
             try:
@@ -656,10 +656,10 @@ def connect_to_location(
     """
     refuse_on_windows(f"the cluster at {location.addresses[0]} ({location.source})")
     require_module("ssl", "a cluster")
+    from map_reduce.dht.transport.credentials import Certificates
+    from map_reduce.dht.transport.pyro import PyroTransport
     from map_reduce.server.discovery import certs_in_use
     from map_reduce.server.tokens import credentials
-    from map_reduce.transport.credentials import Certificates
-    from map_reduce.transport.pyro import PyroTransport
     from map_reduce.util.compression import is_wanted
     from map_reduce.util.user_folders import CERTS_VARIABLE
 
@@ -695,9 +695,9 @@ def connect_to_location(
 
 def _advise_upgrade(protocol: int, addresses: Sequence[Address]) -> str:
     """Say how to upgrade the older side, if the nodes at ``addresses`` speak another protocol."""
+    from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
     from map_reduce.server.discovery import find_origin
-    from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
-    from map_reduce.util.advice import UPGRADE_CLIENT, upgrade_nodes
+    from map_reduce.util.hints import UPGRADE_CLIENT, upgrade_nodes
 
     if protocol > PROTOCOL_NUMBER:
         return f"To upgrade this machine, {UPGRADE_CLIENT}"
@@ -744,7 +744,7 @@ def connect(
 def _canonical_address(peers: Peers, address: Address) -> Address:
     """Return the address by which the ring knows a node; a client may have used another name. If
     the node does not answer in time, return the given one."""
-    from map_reduce.transport.resolver import is_ip_address
+    from map_reduce.dht.transport.resolver import is_ip_address
 
     if is_ip_address(address.host):
         return address

@@ -11,6 +11,7 @@ import threading
 import time
 from pathlib import Path
 
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import (
@@ -23,7 +24,6 @@ from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.session.node_process import START_S_MAX, program_command
-from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.user_folders import FILE_VARIABLE, cluster_file_path
 
 log = logging.getLogger(__name__)

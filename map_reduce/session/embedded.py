@@ -92,11 +92,11 @@ def embed_with(workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig)
 
 
 def _open_session(cluster: ClusterConfig, config: NodeConfig, workers: NodeWorkers) -> Session:
+    from map_reduce.dht.transport.peers import Peers
+    from map_reduce.dht.transport.standalone import StandaloneTransport
     from map_reduce.messages.identifiers import Address
     from map_reduce.server.script_node import ScriptNode
     from map_reduce.session.cluster import Session  # late: for a quick start
-    from map_reduce.transport.peers import Peers
-    from map_reduce.transport.standalone import StandaloneTransport
 
     node, here = ScriptNode(workers, cluster, config), Address(HOST, PORT)
     timeout_s = cluster.request_timeout_s

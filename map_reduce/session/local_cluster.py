@@ -6,11 +6,13 @@ import os
 import subprocess
 import time
 
+from map_reduce.dht.ring.census import census
+from map_reduce.dht.ring.invariants import is_ideal
+from map_reduce.dht.transport.peers import perform
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import NoNodeError, Unreachable
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.census import census
-from map_reduce.ring.invariants import is_ideal
 from map_reduce.server.configs import parse_metrics_address, processors
 from map_reduce.server.discovery import ClusterFile
 from map_reduce.server.tokens import credentials, token_path
@@ -22,9 +24,7 @@ from map_reduce.session.node_process import (
     Output,
     terminate_all,
 )
-from map_reduce.transport.peers import perform
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.util.advice import ORIGIN_VARIABLE
+from map_reduce.util.hints import ORIGIN_VARIABLE
 from map_reduce.util.scratch import remove_abandoned
 from map_reduce.util.user_folders import CERTS_VARIABLE
 

@@ -28,6 +28,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeAlias, TypeVar
 
+from map_reduce.dht.transport.channel import ConnectionLost
+from map_reduce.dht.transport.connection_pool import DirectDialer, NotConnected
 from map_reduce.errors import NoNodeError, NotTrusted
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import SshRoute
@@ -39,8 +41,6 @@ from map_reduce.session.ssh_master import (
     TunnelError,
 )
 from map_reduce.session.user_master import UserMaster
-from map_reduce.transport.channel import ConnectionLost
-from map_reduce.transport.connection_pool import DirectDialer, NotConnected
 from map_reduce.util.ssh import make_printable
 from map_reduce.util.ssh_config import HostConfig
 

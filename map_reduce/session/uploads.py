@@ -1,4 +1,4 @@
-"""Sends a script's large data to a cluster once. ``blocks/spreading.py`` decides how."""
+"""Sends a script's large data to a cluster once. ``dht/blocks/upload_plan.py`` decides how."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 
-from map_reduce.blocks.client_transfer import BULK_TIMEOUT_S, OutgoingBlock, Upload
-from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.spreading import SendParts, Spreader, SpreadResult
+from map_reduce.dht.blocks.client_transfer import BULK_TIMEOUT_S, OutgoingBlock, Upload
+from map_reduce.dht.blocks.service import RingBlocks
+from map_reduce.dht.blocks.upload_plan import SendParts, Spreader, SpreadResult
+from map_reduce.dht.transport.effects import AskAll
+from map_reduce.dht.transport.peers import Peers, perform
+from map_reduce.dht.transport.threads import map_at_once, try_start_thread
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import LARGE_BYTES_MIN, AttendParts, BlockRef, Message, Ping, names
 from map_reduce.messages.identifiers import DIGEST_BYTES, Member, digest_of
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.pickling.buffers import locate_buffers
-from map_reduce.session.attendance import ATTEND_S, Attendance
-from map_reduce.transport.effects import AskAll
-from map_reduce.transport.peers import Peers, perform
-from map_reduce.transport.threads import map_at_once, try_start_thread
+from map_reduce.session.heartbeat import ATTEND_S, Attendance
 
 log = logging.getLogger(__name__)
 

@@ -654,7 +654,7 @@ class BundleBuilder:
         return DeferredCall(rebuild.note_lost_seed, (new,))
 
     def describe_generators(self) -> list[str]:
-        """Return what workers have to watch, as ``execution/draws.py`` takes it."""
+        """Return what workers have to watch, as ``execution/random_warnings.py`` takes it."""
         uses_random = "random" in self.named_modules or "random" in self._sources.others
         names = {"random"} if uses_random else set()
         if self.packages and "numpy.random" in sys.modules:  # many packages draw from it

@@ -1,8 +1,8 @@
 """Separates large values from the code bundles of a ``Pool``, so that its functions can share them.
 
 A pool has one bundle for each function, and sends identical buffers only once
-(``client/items/pool_packing.py``). The memory of an array is a buffer already. A large global of
-the script that consists of built-in types becomes one by being pickled separately.
+(``client/executors/pool_pickling.py``). The memory of an array is a buffer already. A large global
+of the script that consists of built-in types becomes one by being pickled separately.
 
 Separate pickles cannot refer to the same object. If such a global shares an object with anything
 else in the bundle, the bundle is therefore built again as a single pickle.

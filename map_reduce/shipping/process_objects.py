@@ -118,7 +118,7 @@ def _reduce_own_pool(pool: Any) -> Any:
 
 _POOLS = {
     ("map_reduce.client.pool", "Pool"): _reduce_own_pool,
-    ("map_reduce.client.items.pool", "ServerPool"): _reduce_own_pool,
+    ("map_reduce.client.executors.pool", "ServerPool"): _reduce_own_pool,
     ("concurrent.futures.thread", "ThreadPoolExecutor"): _reduce_thread_pool,
     ("concurrent.futures.process", "ProcessPoolExecutor"): _reduce_process_pool,
     ("sqlalchemy.pool.impl", "QueuePool"): _reduce_connection_pool,

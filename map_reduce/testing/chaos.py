@@ -5,7 +5,7 @@ cluster's seed decides, while a client stores blocks. The faults stay within the
 docs/internals/blocks.md: before a third node loses its blocks, the missing copies are made again.
 Afterwards, when all nodes run again:
 
-- the ring is ideal (R1 to R5 of ``ring/invariants.py``, all lists and predecessors);
+- the ring is ideal (R1 to R5 of ``dht/ring/invariants.py``, all lists and predecessors);
 - every acknowledged block can be read, and has all its copies;
 - a lookup through any node finds the owner.
 """
@@ -21,13 +21,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from map_reduce.client.cluster.ring_report import RingReport
+from map_reduce.dht.ring.lookup import lookup
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import ClusterError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of
-from map_reduce.ring.lookup import lookup
 from map_reduce.session.cluster import Session
 from map_reduce.testing.cluster import ChaosCluster
-from map_reduce.transport.peers import perform
 
 log = logging.getLogger(__name__)
 

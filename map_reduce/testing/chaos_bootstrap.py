@@ -13,10 +13,10 @@ import time
 from typing import NamedTuple
 
 from map_reduce.client.cluster.ring_formatting import format_ring_report
+from map_reduce.dht.ring.census import Census
+from map_reduce.dht.ring.invariants import is_ideal
 from map_reduce.errors import ClusterError
 from map_reduce.messages import GetPlace, Place
-from map_reduce.ring.census import Census
-from map_reduce.ring.invariants import is_ideal
 from map_reduce.testing.cluster import ChaosCluster
 
 POLL_S = 0.002

@@ -22,10 +22,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from map_reduce.dht.records.paxos import ChangeOutcome
+from map_reduce.dht.records.record import Birth, Record
 from map_reduce.errors import ClusterError, NoNodeError, Undecided, Unreachable
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.paxos import ChangeOutcome
-from map_reduce.records.record import Birth, Record
 from map_reduce.session.cluster import Session
 from map_reduce.testing.chaos import AWAY_MAX
 from map_reduce.testing.cluster import ChaosCluster

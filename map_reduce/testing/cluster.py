@@ -23,13 +23,13 @@ from pathlib import Path
 from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport, collect_ring_report
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session, connect
 from map_reduce.session.node_process import NodeLaunch, NodeProcess, terminate_all
 from map_reduce.system import refuse_on_windows
-from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.scratch import remove_abandoned
 
 FOLDER_PREFIX = "map-reduce-chaos-"

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.inputs.describe import describe_input, list_inputs, pin_inputs
-from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files.text_splits import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.inference import recognise_inputs
+from map_reduce.client.inputs.inference.table_warnings import warn_of_non_data_rows
 from map_reduce.client.inputs.items.chunking import stable_items
 from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.kinds import Converters, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.recognition import recognise_inputs
-from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
 from map_reduce.counters import Origin
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import record_origin

@@ -21,8 +21,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from map_reduce.client.inputs.describe import describe_input, list_inputs
+from map_reduce.client.inputs.inference import with_columns
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.recognition import with_columns
 from map_reduce.counters import Origin, providing_origins
 from map_reduce.errors import MapReduceError
 from map_reduce.files import Files

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from typing import Any
 
-from map_reduce.client.inputs.recognition import with_columns
+from map_reduce.client.inputs.inference import with_columns
 from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.maps import column_names

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from map_reduce.calls import is_async
-from map_reduce.client.inputs.recognition import with_columns
+from map_reduce.client.inputs.inference import with_columns
 from map_reduce.counters import counting
 from map_reduce.job import Job, MapFunction, ReduceFunction
 from map_reduce.maps import column_names

@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.util import bytecode
 from map_reduce.util.column_names import AnySpellingRow
-from map_reduce.util.function_needs import OBJECTS_MAX, FunctionNeeds, read_cells
+from map_reduce.util.column_usage import OBJECTS_MAX, FunctionNeeds, read_cells
 
 FLAT_LENGTH_MAX = 200
 """To look at a longer item would take about as long as to seed its call."""

@@ -1,8 +1,8 @@
 """The one value that says which columns a pipeline has, and the types that are known.
 
-``client/pipeline/known_columns.py`` finds it. It is what the steps and the files promise, but a
-function can change a row in place, and files can differ. So it never changes a value or hides a
-column: a type holds only if the values fit it, and the names are for a result without rows.
+``client/pipeline/planning/known_columns.py`` finds it. It is what the steps and the files promise,
+but a function can change a row in place, and files can differ. So it never changes a value or hides
+a column: a type holds only if the values fit it, and the names are for a result without rows.
 
 Pickled plans name these classes, so their names and the order of their fields are a format.
 """
@@ -24,7 +24,7 @@ class Column(msgspec.Struct, frozen=True):
         has_zone: whether its timestamps are known to have a time zone.
         is_unseen: whether it is text only because the sample for ``"infer"`` had no value of it.
         saved: the serialized field of the file that it comes from, if a note there gives it another
-            type in frames (``writers/type_notes.py``).
+            type in frames (``writers/type_metadata.py``).
     """
 
     name: Any

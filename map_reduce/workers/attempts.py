@@ -12,8 +12,8 @@ from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge
+from map_reduce.messages.call_streams import LaneAnswers
 from map_reduce.messages.calls import CallStatus
-from map_reduce.messages.lanes import LaneAnswers
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.names import checked_job
 from map_reduce.messages.work import Failed, LaneWork, MapOutput, MapWork, Outcome, StartAttempt
@@ -34,7 +34,7 @@ def run_order(
     """Run a task or a lane, with the arguments of ``run_attempt`` and ``run_lane``."""
     arguments = order, local, output, tracker, functions, node
     if isinstance(order.work, LaneWork):
-        from map_reduce.execution.loops.lane import run_lane  # late: jobs do not need it
+        from map_reduce.execution.loops.call_stream import run_lane  # late: jobs do not need it
 
         return run_lane(*arguments, answer), None
     small = bytearray()

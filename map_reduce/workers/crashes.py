@@ -14,6 +14,7 @@ from map_reduce.errors import (
     UserCodeError,
     WorkerDiedError,
 )
+from map_reduce.execution.error_causes import Fault, classify
 from map_reduce.execution.error_text import (
     explain_limit,
     format_attempt,
@@ -22,7 +23,6 @@ from map_reduce.execution.error_text import (
     sanitize_text,
 )
 from map_reduce.execution.failures import release_frames, to_failed_outcome
-from map_reduce.execution.faults import Fault, classify
 from map_reduce.execution.progress import BATCH_PHASE
 from map_reduce.messages.splits import BlockItems, InlineItems, PartItems, is_keyed
 from map_reduce.messages.tally import BadRecord, Suspect

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from map_reduce.system.processes import describe_status
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 EXIT_CONNECTION_CLOSED = 113
 """A worker process exits so if user code has closed its connection."""
@@ -17,7 +17,7 @@ EXIT_START_FAILED = 115
 
 def describe_oom_kill(used_mb: int, limit_mb: int) -> str:
     """Say why a process was ended before memory ran out, and what to do."""
-    if cure := advice.raise_memory():
+    if cure := hints.raise_memory():
         return (
             f"it used {used_mb} MiB, more than the others, when the {limit_mb} MiB that this node "
             f"and its workers share were nearly full; {cure}, or run fewer workers at once with "

@@ -19,8 +19,8 @@ import msgspec
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
 from map_reduce.messages.cache import EntryName
+from map_reduce.messages.call_streams import FeedLane, LaneAnswers
 from map_reduce.messages.calls import Allowance, CallStatus
-from map_reduce.messages.lanes import FeedLane, LaneAnswers
 from map_reduce.messages.local_files import SMALL_BYTES_MAX, LocalInput
 from map_reduce.messages.tally import Failures
 from map_reduce.messages.work import BatchProgressed, Outcome, Rest, StartAttempt
@@ -98,7 +98,7 @@ class FeedItems(_Frame, frozen=True):
 
 
 class LookupReply(_Frame, frozen=True):
-    """A part of the reply to LookUp (``execution/calls/answer_channel.py``)."""
+    """A part of the reply to LookUp (``execution/calls/lookup_channel.py``)."""
 
     number: int
     data: bytes

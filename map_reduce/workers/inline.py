@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from map_reduce.errors import FunctionError, Refused
 from map_reduce.execution import inline
-from map_reduce.execution.faults import is_interruption
+from map_reduce.execution.error_causes import is_interruption
 from map_reduce.execution.functions import assemble_functions
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.job import Cache
@@ -40,7 +40,7 @@ from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.pickling.own_objects import TOKEN_BYTES, using_own_objects
 from map_reduce.system.files import remove_tree, replace_file
 from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
-from map_reduce.workers.call_link import CallLink, LaneLink
+from map_reduce.workers.call_channel import CallLink, LaneLink
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import (

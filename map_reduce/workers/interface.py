@@ -33,7 +33,7 @@ from map_reduce.messages.work import (
 )
 
 if TYPE_CHECKING:
-    from map_reduce.workers.call_link import CallLink
+    from map_reduce.workers.call_channel import CallLink
 
 OutputData = Path | bytes | None
 """An attempt's output: a file, which then belongs to the receiver; the bytes of a small map output;

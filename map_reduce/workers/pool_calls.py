@@ -1,9 +1,10 @@
 """Makes the calls of a ``Pool`` in a worker, which serves all functions of that pool.
 
-The worker loads the code bundle of a function at its first call (``client/items/pool_packing.py``).
-That only adds the globals and modules that are missing, so the work of the initializer and of
-earlier calls stays. *Later* globals, to which the script has assigned after it made the pool,
-belong to their bundle. They are in ``__main__`` only during its calls.
+The worker loads the code bundle of a function at its first call
+(``client/executors/pool_pickling.py``). That only adds the globals and modules that are missing, so
+the work of the initializer and of earlier calls stays. *Later* globals, to which the script has
+assigned after it made the pool, belong to their bundle. They are in ``__main__`` only during its
+calls.
 """
 
 from __future__ import annotations

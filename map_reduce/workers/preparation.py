@@ -13,7 +13,7 @@ from map_reduce.execution.error_text import explain_limit
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import THREAD_VARIABLES
 from map_reduce.util.user_warnings import warn
-from map_reduce.workers.child.leftovers import Leftovers
+from map_reduce.workers.child.reuse_check import Leftovers
 from map_reduce.workers.per_worker import TIMEOUT_S_MAX, PerWorker
 
 

@@ -23,6 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.errors import FunctionError
+from map_reduce.execution.error_causes import SetUpAborted, classify, interrupts_script
 from map_reduce.execution.error_text import (
     explain_limit,
     format_causes,
@@ -30,7 +31,6 @@ from map_reduce.execution.error_text import (
     format_frames,
     sanitize_text,
 )
-from map_reduce.execution.faults import SetUpAborted, classify, interrupts_script
 from map_reduce.pickling import PROCESS
 from map_reduce.system import processes
 from map_reduce.util.environment import PACKAGE_FOLDER

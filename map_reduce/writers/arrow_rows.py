@@ -87,7 +87,7 @@ def _for_file(
 ) -> tuple[Any, Any]:
     """Return a frame's column as it is saved, and a field that notes its own type."""
     from map_reduce.writers.column_types import EMPTY_DECIMALS, with_room, with_saved_type
-    from map_reduce.writers.type_notes import restored_type, with_note
+    from map_reduce.writers.type_metadata import restored_type, with_note
 
     own, saved = array.type, known and known.saved_field()
     if own == EMPTY_DECIMALS and array.null_count == len(array):

@@ -8,7 +8,7 @@ from datetime import date
 from typing import Any, NamedTuple
 
 from map_reduce.errors import ConfigError, OutputError, shortened
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.plurals import format_count
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB_TABLE, TableUse, name_columns, split_all
@@ -34,7 +34,7 @@ def require_pyarrow() -> Any:
         import pyarrow as pa
     except ImportError as error:
         raise ConfigError(
-            f"to get results as a table, {advice.install('pyarrow')} ({error})"
+            f"to get results as a table, {hints.install('pyarrow')} ({error})"
         ) from error
     return pa
 
@@ -93,7 +93,7 @@ def table_of_columns(
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.column_types import with_known_type
-    from map_reduce.writers.type_notes import with_note
+    from map_reduce.writers.type_metadata import with_note
 
     known = [*map(types.schema.by_name.get, columns)]
     if names is not None:

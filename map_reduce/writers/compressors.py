@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from map_reduce.errors import ConfigError
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 _GZIP_WBITS = 16 + 15
 """The header of gzip, and the largest window."""
@@ -28,7 +28,7 @@ def make_compressor(packing: str) -> Compressor:
         compressor: Compressor = import_zstd().ZstdCompressor()
     except ImportError:
         raise ConfigError(
-            f"to save results compressed with Zstandard, {advice.install('backports.zstd')}; gz "
+            f"to save results compressed with Zstandard, {hints.install('backports.zstd')}; gz "
             "needs no extra package"
         ) from None
     return compressor

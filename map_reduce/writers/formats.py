@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from map_reduce.errors import ConfigError, did_you_mean, shortened, shown
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.plurals import format_count
 from map_reduce.writers import text
 from map_reduce.writers.compressors import make_compressor
@@ -160,7 +160,7 @@ def check_format(format: str, allowed: tuple[str, ...] = tuple(FORMATS)) -> None
         from importlib.util import find_spec  # late: few jobs need it
 
         if find_spec(row.package) is None:
-            raise ConfigError(f"to save {base.title()} files, {advice.install(row.package)}")
+            raise ConfigError(f"to save {base.title()} files, {hints.install(row.package)}")
 
 
 def check_header(header: Header, format: str) -> None:

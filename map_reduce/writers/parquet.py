@@ -3,7 +3,7 @@
 The type of a column is only known after all results were read. So a file is written with the
 columns of its first results, and written again if later results have other columns. In the end
 all files of a folder get the same columns, as readers expect, and the same notes of their own types
-(``type_notes.py``).
+(``type_metadata.py``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def write_parquet(
         OSError: the file cannot be written.
     """
     require_pyarrow()
-    from map_reduce.writers.type_notes import OwnTypes, are_read_alike
+    from map_reduce.writers.type_metadata import OwnTypes, are_read_alike
 
     own_types = OwnTypes()
 
@@ -80,7 +80,7 @@ def align_schemas(
     pa = require_pyarrow()
     from pyarrow import parquet
 
-    from map_reduce.writers.type_notes import OwnTypes, are_read_alike
+    from map_reduce.writers.type_metadata import OwnTypes, are_read_alike
 
     def renamed(table: Any, path: Path) -> Any:
         if names is None:
@@ -118,7 +118,7 @@ def _empty_table(schema: Any) -> Any:
 def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
     """Give a file these columns, if it has others. Its own types can only become wider. See
     :func:`align_schemas`."""
-    from map_reduce.writers.type_notes import OwnTypes, are_read_alike
+    from map_reduce.writers.type_metadata import OwnTypes, are_read_alike
 
     written = read_schema(path)
     schema = OwnTypes([schema, written]).note_in(schema)
@@ -312,7 +312,7 @@ def _write(
     incomplete."""
     import pyarrow as pa
 
-    from map_reduce.writers.type_notes import to_stored_field
+    from map_reduce.writers.type_metadata import to_stored_field
 
     stored, file = pa.schema(map(to_stored_field, schema), metadata or schema.metadata), None
     with ExitStack() as opened:

@@ -203,9 +203,9 @@ issue_certificates() {
 import shutil, sys
 from pathlib import Path
 
-from map_reduce.transport.certificates import AUTHORITY_DAYS
-from map_reduce.transport.authority import issue_to, make_authority
-from map_reduce.transport.roles import Role
+from map_reduce.dht.transport.certificates import AUTHORITY_DAYS
+from map_reduce.dht.transport.authority import issue_to, make_authority
+from map_reduce.dht.transport.roles import Role
 
 folder, name, *wanted = sys.argv[1:]
 folder = Path(folder)

@@ -1,7 +1,7 @@
 """Simulate rings with blocks under faults, on one thread and in virtual time, from one seed.
 
 The ring is that of ``simulation.ring``; its nodes have disks, and run the repair of a real node
-(``map_reduce/blocks/repair.py``). Read it in this order::
+(``map_reduce/dht/blocks/repair.py``). Read it in this order::
 
     plan.py      the events of a run, as data: puts, reads, ends of jobs, faults
     disk.py      a disk, and the store that a process opens on it

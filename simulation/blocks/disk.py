@@ -1,7 +1,7 @@
 """Simulate a disk, and the store of blocks that a process opens on it.
 
 The disk outlives the process; half-received blocks do not. The store behaves like the one over a
-real folder (``blocks/store.py``), and a test compares the two.
+real folder (``dht/blocks/store.py``), and a test compares the two.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from map_reduce.blocks.pieces import ReceivedRanges
-from map_reduce.blocks.store import ignore_change
+from map_reduce.dht.blocks.received_ranges import ReceivedRanges
+from map_reduce.dht.blocks.store import ignore_change
+from map_reduce.dht.records.paxos import Held
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.records.paxos import Held
 
 
 class StoredBlock(NamedTuple):

@@ -25,11 +25,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from map_reduce.blocks.transfer import StoreResult
+from map_reduce.dht.blocks.transfer import StoreResult
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.ring.placement import majority
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, distance, identifier_of
-from map_reduce.ring.member import RingMember
-from map_reduce.ring.placement import majority
 from simulation.blocks.disk import Disk
 from simulation.verdict import Violation
 

@@ -10,11 +10,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from map_reduce.blocks.anti_entropy import ArcPlan
-from map_reduce.blocks.effects import BlockProcedure, StorePiece
-from map_reduce.blocks.handoff import HandoffPlan, plan_strays
-from map_reduce.blocks.repair_plan import RepairPlanner, RepairReport
-from map_reduce.blocks.transfer import StoreResult, read, request, send, store
+from map_reduce.dht.blocks.anti_entropy import ArcPlan
+from map_reduce.dht.blocks.effects import BlockProcedure, StorePiece
+from map_reduce.dht.blocks.handoff import HandoffPlan, plan_strays
+from map_reduce.dht.blocks.repair_plan import RepairPlanner, RepairReport
+from map_reduce.dht.blocks.transfer import StoreResult, read, request, send, store
+from map_reduce.dht.ring.lookup import lookup
+from map_reduce.dht.ring.placement import majority, replica_group
+from map_reduce.dht.transport import Ask
 from map_reduce.errors import BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -31,9 +34,6 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Member, identifier_of
-from map_reduce.ring.lookup import lookup
-from map_reduce.ring.placement import majority, replica_group
-from map_reduce.transport import Ask
 
 
 def store_once(

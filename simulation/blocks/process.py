@@ -7,13 +7,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
-from map_reduce.blocks.building import BlockBuilder
-from map_reduce.blocks.effects import UseDisk
-from map_reduce.blocks.kept import KeptParts
-from map_reduce.blocks.repair import BlockRepair, RepairPace
-from map_reduce.blocks.repair_plan import RepairPlanner
-from map_reduce.blocks.store import BlockStore, MemoryBlockStore
-from map_reduce.blocks.writer import BlockWriter
+from map_reduce.dht.blocks.assembly import BlockBuilder
+from map_reduce.dht.blocks.effects import UseDisk
+from map_reduce.dht.blocks.repair import BlockRepair, RepairPace
+from map_reduce.dht.blocks.repair_plan import RepairPlanner
+from map_reduce.dht.blocks.store import BlockStore, MemoryBlockStore
+from map_reduce.dht.blocks.upload_cache import KeptParts
+from map_reduce.dht.blocks.writer import BlockWriter
+from map_reduce.dht.transport import Ask, translated
+from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import Refused
 from map_reduce.messages import (
     BlockRef,
@@ -27,8 +29,6 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.handlers import block_handlers
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream, VirtualProcess
-from map_reduce.transport import Ask, translated
-from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk, Store
 from simulation.blocks.judge import BlockJudge
 from simulation.blocks.mutants import BlockMutant

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from map_reduce.blocks.effects import BlockProcedure
-from map_reduce.blocks.transfer import StoreResult, request
+from map_reduce.dht.blocks.effects import BlockProcedure
+from map_reduce.dht.blocks.transfer import StoreResult, request
+from map_reduce.dht.ring.lookup import lookup
+from map_reduce.dht.ring.survey import survey
+from map_reduce.dht.transport import Ask, Procedure, translated
 from map_reduce.errors import ClusterError
 from map_reduce.messages import AttemptId, BlockRef, Done, EndJob, names
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
-from map_reduce.ring.lookup import lookup
-from map_reduce.ring.survey import survey
 from map_reduce.testing.virtual_cluster.plan import PlanEvent
 from map_reduce.testing.virtual_cluster.world import (
     ACTED,
@@ -21,7 +22,6 @@ from map_reduce.testing.virtual_cluster.world import (
     RandomStream,
     silenced_log,
 )
-from map_reduce.transport import Ask, Procedure, translated
 from simulation.blocks.disk import StoredBlock
 from simulation.blocks.mutants import UNMUTATED, BlockMutant
 from simulation.blocks.plan import BLOCK_BYTES_MAX, FIRST_UPLOAD, JOBS, BlockKind, BlockPlan

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from map_reduce.blocks.spreading import HOLD_S, SendParts, Spreader
-from map_reduce.blocks.transfer import StoreResult, is_acknowledged, send, too_few_copies
+from map_reduce.dht.blocks.transfer import StoreResult, is_acknowledged, send, too_few_copies
+from map_reduce.dht.blocks.upload_plan import HOLD_S, SendParts, Spreader
+from map_reduce.dht.ring.placement import replica_group
+from map_reduce.dht.transport import Procedure, translated
+from map_reduce.dht.transport.effects import AskAll
 from map_reduce.errors import ClusterError
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, digest_of
-from map_reduce.ring.placement import replica_group
 from map_reduce.testing.virtual_cluster.world import VirtualProcess
-from map_reduce.transport import Procedure, translated
-from map_reduce.transport.effects import AskAll
 from simulation.blocks.user import PIECE_TIMEOUT_S, BlockUser, TransferRules
 
 SCRIPT_ID = "script"

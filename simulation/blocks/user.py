@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from map_reduce.blocks.effects import (
+from map_reduce.dht.blocks.effects import (
     AdoptBlock,
     BlockProcedure,
     LoadPiece,
@@ -16,13 +16,13 @@ from map_reduce.blocks.effects import (
     TransferEffect,
     UseLocalCopy,
 )
-from map_reduce.blocks.transfer import StoreResult, read_local_copy
+from map_reduce.dht.blocks.transfer import StoreResult, read_local_copy
+from map_reduce.dht.transport import Ask, Procedure
+from map_reduce.dht.transport.effects import AskAll
 from map_reduce.errors import BlockCorruptError, BlockMissingError, Unreachable
 from map_reduce.messages import BULK, BlockRef, Message
 from map_reduce.messages.identifiers import Member, digest_of
 from map_reduce.testing.virtual_cluster.world import VirtualProcess
-from map_reduce.transport import Ask, Procedure
-from map_reduce.transport.effects import AskAll
 from simulation.blocks.disk import Store
 from simulation.blocks.mutants import BlockMutant
 
@@ -90,7 +90,7 @@ class BlockUser:
         self._process = process
 
     def grant(self, effect: TransferEffect) -> VirtualProcess[Any]:
-        """Carry out a request of a procedure of ``blocks/transfer.py``."""
+        """Carry out a request of a procedure of ``dht/blocks/transfer.py``."""
         match effect:
             case Ask():
                 return (yield from await_reply(effect))

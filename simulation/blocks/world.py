@@ -6,8 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
-from map_reduce.blocks.repair import RepairPace
-from map_reduce.blocks.service import STORE_RETRY_S, STORE_S_MAX
+from map_reduce.dht.blocks.repair import RepairPace
+from map_reduce.dht.blocks.service import STORE_RETRY_S, STORE_S_MAX
+from map_reduce.dht.transport import Procedure, translated
+from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Address, Identifier, Member, digest_of, identifier_of
@@ -17,8 +19,6 @@ from map_reduce.testing.virtual_cluster.world import (
     RandomStream,
     VirtualProcess,
 )
-from map_reduce.transport import Procedure, translated
-from map_reduce.transport.effects import Sleep
 from simulation.blocks.disk import Disk
 from simulation.blocks.judge import BlockJudge
 from simulation.blocks.mutants import BlockMutant
@@ -71,7 +71,8 @@ class BlockWorld(DiskWorld):
     def store_block(
         self, name: str, data: bytes, look_up: Callable[[Identifier], Procedure[tuple[Member, ...]]]
     ) -> VirtualProcess[BlockRef]:
-        """Store a block, with retries for a while, as a real node does (``blocks/service.py``)."""
+        """Store a block, with retries for a while, as a real node does
+        (``dht/blocks/service.py``)."""
         ref = BlockRef(name, len(data), digest_of(data))
         self.blocks.history(ref, data)
         give_up_us = self.now_us + int(STORE_S_MAX * SECOND_US)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from map_reduce.ring.view import MEMBERS_MAX
+from map_reduce.dht.ring.view import MEMBERS_MAX
 from simulation.figures.churn import Setup, churn
 from simulation.figures.failures import healing, lookups_after, lost_keys
 from simulation.figures.load import load

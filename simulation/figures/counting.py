@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from map_reduce.dht.transport import Ask, Procedure, T, translated
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import Ask, Procedure, T, translated
 
 
 @dataclass

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import sqrt
 
+from map_reduce.dht.ring.placement import replica_group
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.placement import replica_group
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import StaticRing, address_of, key_of
 from simulation.figures.table import Table

@@ -2,7 +2,7 @@
 
 Hashing alone gives one of n nodes about log n times its share. The paper's solution is virtual
 nodes: each node has many places on the ring. Instead, this library gives each block the best of d
-names, by the load of their owners (``ring/placement.py``).
+names, by the load of their owners (``dht/ring/placement.py``).
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
+from map_reduce.dht.ring.placement import BlockPlacement
 from map_reduce.messages.identifiers import Member, identifier_of
-from map_reduce.ring.placement import BlockPlacement
 from simulation.figures.static_ring import address_of, key_of
 from simulation.figures.table import Table
 

@@ -6,12 +6,12 @@ needs no time and no queue: the production code answers each request at once.
 
 from __future__ import annotations
 
+from map_reduce.dht.ring.lookup import lookup
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
-from map_reduce.ring.lookup import lookup
-from map_reduce.ring.member import RingMember
 from map_reduce.testing.virtual_cluster.world import RandomStream
-from map_reduce.transport.peers import perform
 from simulation.figures.counting import Cost, count_cost
 from simulation.ring.settled import Circle, direct_transport, settle
 

@@ -2,8 +2,8 @@
 
 A member's lists, probes and candidates cost the same in every ring. Only the fingers beyond its
 list grow, with log2(N / L). The figures are what a member sends, as requests and replies, encoded
-as on the wire (msgpack; ``transport/wire.py``). They exclude Pyro4's header of about 40 bytes, and
-TCP's.
+as on the wire (msgpack; ``dht/transport/wire.py``). They exclude Pyro4's header of about 40 bytes,
+and TCP's.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 
-from map_reduce.ring.member import RingMember
+from map_reduce.dht.ring.member import RingMember
 from map_reduce.testing.virtual_cluster.world import RandomStream
 from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table

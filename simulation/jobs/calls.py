@@ -6,16 +6,16 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+from map_reduce.dht.transport.effects import Sleep
 from map_reduce.messages import CallStatus, Outcome, StartAttempt
 from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt
 from map_reduce.testing.virtual_cluster.pool import SimulatedPool
 from map_reduce.testing.virtual_cluster.world import RandomStream, VirtualProcess
-from map_reduce.transport.effects import Sleep
 from map_reduce.workers.interface import Assignment
 from simulation.jobs.pieces import SimulatedPieces
 
 if TYPE_CHECKING:
-    from map_reduce.workers.call_link import CallLink
+    from map_reduce.workers.call_channel import CallLink
 
 CALL_MS = (50, 600)
 

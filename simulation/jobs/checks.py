@@ -15,17 +15,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.jobs.scheduling.effects import Commit, Finish, SchedulerEffect, Share, Start, Stop
-from map_reduce.jobs.scheduling.events import Committed, Event, TakenOver
-from map_reduce.jobs.scheduling.scheduler import JobScheduler
-from map_reduce.jobs.scheduling.speculation import backups_max
-from map_reduce.jobs.scheduling.states import JobPhase, TaskState
-from map_reduce.jobs.scheduling.stored import FailureHistory, FinalWin, JobEnd, MapWin
-from map_reduce.jobs.scheduling.streaming import PartStream
-from map_reduce.jobs.scheduling.task_queue import NodeConstraints
-from map_reduce.jobs.scheduling.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.messages import AttemptId, JobSpec, MapWork, OutputPart, Progress, ReduceWork
 from map_reduce.messages.identifiers import Member
+from map_reduce.scheduling.jobs.effects import Commit, Finish, SchedulerEffect, Share, Start, Stop
+from map_reduce.scheduling.jobs.events import Committed, Event, TakenOver
+from map_reduce.scheduling.jobs.scheduler import JobScheduler
+from map_reduce.scheduling.jobs.speculation import backups_max
+from map_reduce.scheduling.jobs.states import JobPhase, TaskState
+from map_reduce.scheduling.jobs.stored_state import FailureHistory, FinalWin, JobEnd, MapWin
+from map_reduce.scheduling.jobs.streaming import PartStream
+from map_reduce.scheduling.jobs.task_queue import NodeConstraints
+from map_reduce.scheduling.jobs.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.testing.virtual_cluster.cluster import ObservedScheduler, SimulatedCluster
 from simulation.jobs.calls import CallingPool
 

@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce.jobs.executor import kept_outcomes, state
-from map_reduce.jobs.master import job_watch, journal, watcher
-from map_reduce.jobs.scheduling import commits, ledger, recovery, scheduler, stages, streaming
-from map_reduce.jobs.scheduling.effects import Finish
+from map_reduce.dht.records import lease
+from map_reduce.dht.transport import batching
 from map_reduce.messages import AttemptId, MapWork
-from map_reduce.records import lease
-from map_reduce.transport import batching
+from map_reduce.scheduling.jobs import commits, ledger, recovery, scheduler, stages, streaming
+from map_reduce.scheduling.jobs.effects import Finish
+from map_reduce.scheduling.master import job_watch, journal, watcher
+from map_reduce.scheduling.runner import retained_outcomes, state
 
 
 class JobMutant(NamedTuple):
@@ -107,7 +107,7 @@ MUTANTS: dict[str, JobMutant] = {
     ),
     "a-cancel-is-not-passed-on": JobMutant(watcher.Watcher, "cancel", lambda *given, **how: True),
     "outcomes-are-not-kept": JobMutant(
-        kept_outcomes.KeptOutcomes, "keep", lambda self, *given: None
+        retained_outcomes.KeptOutcomes, "keep", lambda self, *given: None
     ),
     "nothing-is-adopted": JobMutant(recovery, "adopt", lambda *args: ()),
     "any-master-may-take-a-report": JobMutant(

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import Done, names
+from map_reduce.scheduling.jobs.stored_state import JobEnd
 from map_reduce.testing.virtual_cluster.node import SimulatedNode
 from map_reduce.testing.virtual_cluster.plan import JobFault, JobPlan
 from map_reduce.testing.virtual_cluster.run import JobRun, JobVerdict

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from map_reduce.errors import ClusterError
 from map_reduce.execution.failures import to_failed_outcome
-from map_reduce.jobs.scheduling.stored import StageEnd
 from map_reduce.messages import (
     MapWork,
     Outcome,
@@ -17,6 +16,7 @@ from map_reduce.messages import (
     get_split_pieces,
 )
 from map_reduce.messages.local_files import LocalInput
+from map_reduce.scheduling.jobs.stored_state import StageEnd
 from map_reduce.testing.virtual_cluster.work import UserWork
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from itertools import pairwise
 
-from map_reduce.jobs.scheduling.stored import JobEnd
+from map_reduce.dht.records.record import Birth
 from map_reduce.messages import (
     BlockRef,
     BlockText,
@@ -32,7 +32,7 @@ from map_reduce.messages import (
     WholeWork,
     names,
 )
-from map_reduce.records.record import Birth
+from map_reduce.scheduling.jobs.stored_state import JobEnd
 from map_reduce.testing.virtual_cluster.plan import JobPlan
 from map_reduce.testing.virtual_cluster.run import JobVerdict
 from map_reduce.testing.virtual_cluster.work import make_job_spec

@@ -21,13 +21,13 @@ import math
 from collections.abc import Iterator, Sequence
 
 from map_reduce.errors import CallLimitError
-from map_reduce.loops.ledger import ItemOutcomes
-from map_reduce.messages.lanes import FeedLane
+from map_reduce.messages.call_streams import FeedLane
 from map_reduce.messages.loops import LoopOrder
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S, ALLOWANCE_TRANSIT_S
 from map_reduce.messages.work import Failure, MapWork, StartAttempt
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.loops.plan import CRASHES, CUT_OFF, DIES, EXHAUSTS, KILLS, ItemsPlan
 from simulation.loops.workers import LoopWorker, SimulatedLane

@@ -7,8 +7,6 @@ from itertools import count
 from pathlib import Path
 from typing import NoReturn, cast
 
-from map_reduce.loops.lender import Lender, LenderHooks
-from map_reduce.loops.scheduler import NO_MASTER
 from map_reduce.messages.base import Message
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.loops import GetLoopEvents
@@ -22,6 +20,8 @@ from map_reduce.messages.work import (
     StartAttempt,
     TaskRules,
 )
+from map_reduce.scheduling.loops.lender import Lender, LenderHooks
+from map_reduce.scheduling.loops.scheduler import NO_MASTER
 from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S
 from map_reduce.testing.virtual_cluster.world import VirtualTime
 from map_reduce.workers.interface import Assignment, WorkerPool, matches

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from map_reduce.loops import lender, lent_loop
+from map_reduce.scheduling.loops import lender, lent_loop
 from map_reduce.testing.virtual_cluster.plan import PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.loops.judge import HELD_S_MAX, LoopJudge

@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import count
 
-from map_reduce.client.items.driver import TICK_S
-from map_reduce.client.items.needs import CodeBytes, ItemNeeds
-from map_reduce.loops.batches import BatchScheduler
-from map_reduce.loops.lanes import LaneScheduler
-from map_reduce.loops.ledger import ItemOutcomes, LoopBatch
-from map_reduce.loops.scheduler import LoopScheduler, LoopSettings
+from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds
+from map_reduce.client.loops.driver import TICK_S
 from map_reduce.messages.base import Message
+from map_reduce.messages.call_streams import FeedLane
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.lanes import FeedLane
 from map_reduce.messages.loops import (
     EndLoop,
     GetLoopEvents,
@@ -29,6 +25,10 @@ from map_reduce.messages.loops import (
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
 from map_reduce.messages.work import StartAttempt, TaskRules
+from map_reduce.scheduling.loops.batches import BatchScheduler
+from map_reduce.scheduling.loops.call_streams import LaneScheduler
+from map_reduce.scheduling.loops.ledger import ItemOutcomes, LoopBatch
+from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.loops.judge import LARGE_ITEM_BYTES, UNTAKEN_BYTES_MAX, LoopJudge, list_items
 from simulation.loops.node import LendingNode
@@ -79,7 +79,7 @@ class SimulatedScript:
 
 
 class SimulatedLoop:
-    """The real scheduler of a loop, fed and read as by ``client/items/map_loop.py``."""
+    """The real scheduler of a loop, fed and read as by ``client/loops/map_loop.py``."""
 
     def __init__(self, script: SimulatedScript, judge: LoopJudge) -> None:
         self.script, self.judge, self.world = script, judge, script.world

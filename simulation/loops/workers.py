@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from map_reduce.errors import BadPairError, MapError, WorkerDiedError
-from map_reduce.execution.loops.lane import IDLE_S_MAX
+from map_reduce.execution.loops.call_stream import IDLE_S_MAX
+from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswers
 from map_reduce.messages.calls import CallStatus
-from map_reduce.messages.lanes import ItemAnswer, ItemOutcome, LaneAnswers
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect, Tally
 from map_reduce.messages.work import (
@@ -25,7 +25,7 @@ from map_reduce.messages.work import (
     Rest,
 )
 from map_reduce.testing.virtual_cluster.world import SECOND_US, VirtualTime
-from map_reduce.workers.call_link import LaneLink
+from map_reduce.workers.call_channel import LaneLink
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.fair_queue import FairQueue
@@ -175,7 +175,7 @@ class SimulatedBatch(LoopWorker):
 
 
 class SimulatedLane(LoopWorker):
-    """A lane as in ``execution/loops/lane.py``, together with the thread of its slot."""
+    """A lane as in ``execution/loops/call_stream.py``, together with the thread of its slot."""
 
     def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
         super().__init__(pool, task, judge)

@@ -13,9 +13,9 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from map_reduce.dht.ring.failure_detector import FailureDetector
+from map_reduce.dht.ring.member import RingMember
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.detector import FailureDetector
-from map_reduce.ring.member import RingMember
 from map_reduce.testing.virtual_cluster.plan import PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.figures.static_ring import address_of

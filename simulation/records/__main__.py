@@ -6,7 +6,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from map_reduce.records.paxos import Proposer
+from map_reduce.dht.records.paxos import Proposer
 from simulation import command
 from simulation.command import Case
 from simulation.records.explore import SCENARIOS, Explorer

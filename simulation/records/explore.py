@@ -22,6 +22,18 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from map_reduce.dht.records.paxos import (
+    Acceptor,
+    Held,
+    MembersHint,
+    Proposer,
+    RecordProcedure,
+    Replies,
+    Reply,
+)
+from map_reduce.dht.records.quorums import is_quorum
+from map_reduce.dht.records.record import Birth, Record
+from map_reduce.dht.transport.effects import AskAll
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
@@ -33,18 +45,6 @@ from map_reduce.messages.records import (
     RecordState,
     Replica,
 )
-from map_reduce.records.paxos import (
-    Acceptor,
-    Held,
-    MembersHint,
-    Proposer,
-    RecordProcedure,
-    Replies,
-    Reply,
-)
-from map_reduce.records.quorums import is_quorum
-from map_reduce.records.record import Birth, Record
-from map_reduce.transport.effects import AskAll
 from simulation.records.judge import builds_on
 
 Call = Callable[[Proposer, Record], RecordProcedure[Any]]

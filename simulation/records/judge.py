@@ -18,6 +18,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from map_reduce.dht.records.lease import Lease
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.records.quorums import distinct_members, is_quorum
+from map_reduce.dht.records.record import Record
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.records import (
@@ -31,10 +35,6 @@ from map_reduce.messages.records import (
     RecordState,
     Replica,
 )
-from map_reduce.records.lease import Lease
-from map_reduce.records.paxos import Held
-from map_reduce.records.quorums import distinct_members, is_quorum
-from map_reduce.records.record import Record
 from simulation.verdict import Violation
 
 

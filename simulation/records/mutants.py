@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from map_reduce.dht.records.paxos import HeldAnswers, Proposer, RecordProcedure
+from map_reduce.dht.records.quorums import distinct_members, is_quorum
+from map_reduce.dht.records.record import Record
 from map_reduce.errors import Unreachable
 from map_reduce.messages.records import Ballot, Config, RecordState, Replica
-from map_reduce.records.paxos import HeldAnswers, Proposer, RecordProcedure
-from map_reduce.records.quorums import distinct_members, is_quorum
-from map_reduce.records.record import Record
 
 
 class SkipsIdentityWrite(Proposer):

@@ -7,12 +7,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from map_reduce.dht.records.health import round_down_to_odd
+from map_reduce.dht.records.lease import Lease, fenced, take_over_lease
+from map_reduce.dht.records.paxos import ChangeOutcome, RecordProcedure
+from map_reduce.dht.records.record import Record
 from map_reduce.errors import ClusterError, Refused, Undecided
 from map_reduce.messages.records import RecordState
-from map_reduce.records.health import round_down_to_odd
-from map_reduce.records.lease import Lease, fenced, take_over_lease
-from map_reduce.records.paxos import ChangeOutcome, RecordProcedure
-from map_reduce.records.record import Record
 from map_reduce.testing.linearizability import NEVER, Operation, find_violation
 from map_reduce.testing.virtual_cluster.world import ACTED, SECOND_US, VirtualProcess, silenced_log
 from simulation.network import inject_fault
@@ -158,7 +158,7 @@ class RecordRun:
         )
 
     def _run_repair(self, number: int) -> None:
-        """Run one round of a node's care for the record (``records/repair.py``)."""
+        """Run one round of a node's care for the record (``dht/records/repair.py``)."""
         world, process = self._world, self._world.process(number)
         if world.now_us < REPAIR_UNTIL_US and not self._quiet:
             world.at(REPAIR_INTERVAL_US, None, self._run_repair, number)

@@ -6,12 +6,8 @@ import random
 from collections.abc import Iterable
 from typing import NamedTuple, TypeVar, cast
 
-from map_reduce.errors import Unreachable
-from map_reduce.messages import BlockRef, Message, No
-from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.messages.records import AcceptRecord, Ballot, Config, GetReplica, Replica, ReplicaIs
-from map_reduce.records.effects import RecordEffect
-from map_reduce.records.paxos import (
+from map_reduce.dht.records.effects import RecordEffect
+from map_reduce.dht.records.paxos import (
     Acceptor,
     Held,
     Persist,
@@ -20,8 +16,13 @@ from map_reduce.records.paxos import (
     ReplicaEffect,
     Reply,
 )
-from map_reduce.records.record import Birth
-from map_reduce.records.repair import RecordRepair
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.records.repair import RecordRepair
+from map_reduce.dht.transport.effects import AskAll, Sleep
+from map_reduce.errors import Unreachable
+from map_reduce.messages import BlockRef, Message, No
+from map_reduce.messages.identifiers import Address, Identifier, Member
+from map_reduce.messages.records import AcceptRecord, Ballot, Config, GetReplica, Replica, ReplicaIs
 from map_reduce.testing.virtual_cluster.driver import VirtualDriver
 from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
@@ -31,7 +32,6 @@ from map_reduce.testing.virtual_cluster.world import (
     VirtualProcess,
     World,
 )
-from map_reduce.transport.effects import AskAll, Sleep
 from simulation.network import StormyNetwork
 from simulation.records.judge import RecordJudge
 from simulation.records.mutants import UNMUTATED, RecordMutant

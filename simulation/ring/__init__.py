@@ -1,6 +1,6 @@
 """Simulate a ring under faults, on one thread and in virtual time; one seed decides everything.
 
-The simulator runs the procedures of ``map_reduce.ring`` unchanged. Read it in this order::
+The simulator runs the procedures of ``map_reduce.dht.ring`` unchanged. Read it in this order::
 
     plan.py        the events of a run, as data: joins, lookups, faults
     judge.py       checks the invariants after every step, and after quiet

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
+from map_reduce.dht.ring.failure_detector import FailureDetector
 from map_reduce.messages import Account
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.detector import FailureDetector
 
 
 class PerfectDetector(FailureDetector):

@@ -1,10 +1,10 @@
 """Check whether a simulated ring is as it must be.
 
-With accurate detectors, the invariants R1 to R6 of ``ring/invariants.py`` are checked after every
-atomic step that changed a member's place. In rings of more than ``SMALL_MEMBERS``, those that need
-all members (R1, R3, R4, R5) are checked at intervals. The assumptions of the published proof are
-ensured: a member crashes or leaves only if every other one keeps a live successor, in its list and
-in the lists on their way to it, and if a principal remains.
+With accurate detectors, the invariants R1 to R6 of ``dht/ring/invariants.py`` are checked after
+every atomic step that changed a member's place. In rings of more than ``SMALL_MEMBERS``, those that
+need all members (R1, R3, R4, R5) are checked at intervals. The assumptions of the published proof
+are ensured: a member crashes or leaves only if every other one keeps a live successor, in its list
+and in the lists on their way to it, and if a principal remains.
 
 With the production detector, nothing is ensured, and the ring must be ideal again after quiet.
 """
@@ -15,10 +15,8 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import NamedTuple, Protocol
 
-from map_reduce.messages import Neighbours, Notify
-from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.fingers import FingerTable
-from map_reduce.ring.invariants import (
+from map_reduce.dht.ring.fingers import FingerTable
+from map_reduce.dht.ring.invariants import (
     RingStates,
     compare_with_ideal,
     disordered_lists,
@@ -27,7 +25,9 @@ from map_reduce.ring.invariants import (
     index_by_member,
     principals,
 )
-from map_reduce.ring.member import RingMember
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.messages import Neighbours, Notify
+from map_reduce.messages.identifiers import Address, Member
 from simulation.ring.plan import RingRunSettings
 from simulation.ring.settled import Circle, fill_fingers, has_fingers
 from simulation.verdict import Violation

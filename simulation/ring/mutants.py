@@ -10,11 +10,11 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from map_reduce.dht.ring.failure_detector import FailureDetector
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.transport import Procedure
 from map_reduce.messages import Done, Message, Sighting
 from map_reduce.messages.identifiers import Member, between
-from map_reduce.ring.detector import FailureDetector
-from map_reduce.ring.member import RingMember
-from map_reduce.transport import Procedure
 
 
 class UntruncatedLists(RingMember):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from map_reduce.ring.view import MEMBERS_MAX
+from map_reduce.dht.ring.view import MEMBERS_MAX
 from map_reduce.testing.virtual_cluster.plan import EventPlan, PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 

@@ -7,12 +7,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from map_reduce.dht.ring.failure_detector import FailureDetector
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import pause_s_max
-from map_reduce.ring.detector import FailureDetector
-from map_reduce.ring.member import RingMember
 from map_reduce.testing.virtual_cluster.world import (
     SECOND_US,
     Host,
@@ -20,7 +21,6 @@ from map_reduce.testing.virtual_cluster.world import (
     VirtualProcess,
     World,
 )
-from map_reduce.transport.effects import Sleep
 from simulation.ring.detectors import OracleDetector
 from simulation.ring.judge import RingJudge
 from simulation.ring.plan import RingRunSettings

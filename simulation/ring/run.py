@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 
+from map_reduce.dht.ring.lookup import lookup
+from map_reduce.dht.ring.member import RingMember
 from map_reduce.errors import ClusterError
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.ring.lookup import lookup
-from map_reduce.ring.member import RingMember
 from map_reduce.testing.virtual_cluster.plan import PlanEvent
 from map_reduce.testing.virtual_cluster.world import ACTED, SECOND_US, Host
 from simulation.network import inject_fault

@@ -13,13 +13,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from map_reduce.dht.ring.fingers import FingerTable
+from map_reduce.dht.ring.member import MemberStatus, RingMember
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import NotListening
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.ring.fingers import FingerTable
-from map_reduce.ring.member import MemberStatus, RingMember
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 
 ROUNDS = 2
 """Rounds of stabilize; the second changes nothing."""

@@ -11,11 +11,11 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any
 
+from map_reduce.dht.ring.member import MemberStatus, RingMember
+from map_reduce.dht.transport import Ask
 from map_reduce.errors import Unreachable
 from map_reduce.messages import Message, Neighbours
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.member import MemberStatus, RingMember
-from map_reduce.transport import Ask
 from simulation.ring.detectors import OracleDetector, PerfectDetector
 from simulation.ring.judge import neighbours_snapshot
 

@@ -27,19 +27,19 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Generic, TypeVar
 
-from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import Done, Message, Neighbours, Notify
-from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.invariants import (
+from map_reduce.dht.ring.invariants import (
     RingStates,
     find_violations,
     index_by_member,
     is_ideal,
     principals,
 )
-from map_reduce.ring.member import RingMember
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import Done, Message, Neighbours, Notify
+from map_reduce.messages.identifiers import Address, Member
 from simulation.ring.judge import has_live_successor
 from simulation.ring.small_member import MemberEvent, MemberReplayer, MemberValue, at_rest
 

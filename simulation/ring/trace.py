@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from map_reduce.dht.ring.member import RingState
 from map_reduce.messages import FindSuccessor, Leaving, Neighbours, Notify, Pong, Route
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.member import RingState
 
 
 def in_words(message: object) -> str:

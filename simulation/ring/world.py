@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from itertools import count
 from typing import cast
 
+from map_reduce.dht.ring.member import MemberStatus, RingMember
 from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member
-from map_reduce.ring.member import MemberStatus, RingMember
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 from simulation.network import StormyNetwork
 from simulation.ring.judge import RingJudge

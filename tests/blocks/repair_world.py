@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from map_reduce.blocks.anti_entropy import answer_comparison, plan_arc
-from map_reduce.blocks.deletions import DeletedJobs
-from map_reduce.blocks.handoff import answer_missing, plan_leave, plan_strays, query_missing
-from map_reduce.blocks.health import answer_summaries
-from map_reduce.blocks.inventory import Inventory
+from map_reduce.dht.blocks.anti_entropy import answer_comparison, plan_arc
+from map_reduce.dht.blocks.deletions import DeletedJobs
+from map_reduce.dht.blocks.handoff import answer_missing, plan_leave, plan_strays, query_missing
+from map_reduce.dht.blocks.health import answer_summaries
+from map_reduce.dht.blocks.inventory import Inventory
+from map_reduce.dht.transport import Ask, Procedure, T
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -29,8 +31,6 @@ from map_reduce.messages.identifiers import (
     distance,
     identifier_of,
 )
-from map_reduce.transport import Ask, Procedure, T
-from map_reduce.transport.peers import perform
 
 
 def block(name: str, content: bytes | None = None) -> BlockRef:

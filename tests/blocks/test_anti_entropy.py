@@ -7,13 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
-from map_reduce.blocks.anti_entropy import LISTED_MAX, answer_comparison, compare_arc
-from map_reduce.blocks.handoff import query_missing
-from map_reduce.blocks.inventory import Arc, Inventory
+from map_reduce.dht.blocks.anti_entropy import LISTED_MAX, answer_comparison, compare_arc
+from map_reduce.dht.blocks.handoff import query_missing
+from map_reduce.dht.blocks.inventory import Arc, Inventory
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import ProtocolError, Refused
 from map_reduce.messages import ArcBlocks, ArcParts, BlockRef, CompareArc, Done, MissingBlocks
 from map_reduce.messages.identifiers import RING_SIZE, Identifier, identifier_of, in_arc
-from map_reduce.transport.peers import perform
 
 places = st.one_of(
     st.integers(0, RING_SIZE - 1),
@@ -161,7 +161,7 @@ def test_answers_that_make_no_sense_are_errors(reply, error):
 
 
 def test_a_peer_that_always_differs_is_given_up(monkeypatch):
-    monkeypatch.setattr("map_reduce.blocks.anti_entropy.ASKS_MAX", 50)
+    monkeypatch.setattr("map_reduce.dht.blocks.anti_entropy.ASKS_MAX", 50)
     with pytest.raises(ProtocolError, match="did not finish"):
         perform(compare_arc(PEER, EVERYTHING, Inventory(MANY)), lambda ask: ArcParts((b"a",) * 2))
 

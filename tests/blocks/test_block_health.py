@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
-from map_reduce.blocks import health as blocks_health
-from map_reduce.blocks.health import answer_summaries, count_block_copies
-from map_reduce.blocks.inventory import Inventory
+from map_reduce.dht.blocks import health as blocks_health
+from map_reduce.dht.blocks.health import answer_summaries, count_block_copies
+from map_reduce.dht.blocks.inventory import Inventory
+from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import ArcEnds, CompareArc, GetArcs, No, identifier_bytes
 from map_reduce.messages.base import ClientRequest
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.transport.peers import perform
 
 
 def world_with(size: int, replicas: int, blocks: int, draw: random.Random) -> World:

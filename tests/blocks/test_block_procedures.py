@@ -5,8 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.blocks.effects import AdoptBlock, LoadPiece, StorePiece, Throttle, UseLocalCopy
-from map_reduce.blocks.transfer import LocalDiskFull, fetch, read, read_local_copy, store
+from map_reduce.dht.blocks.effects import AdoptBlock, LoadPiece, StorePiece, Throttle, UseLocalCopy
+from map_reduce.dht.blocks.transfer import LocalDiskFull, fetch, read, read_local_copy, store
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import (
     BlockCorruptError,
     BlockMissingError,
@@ -29,8 +31,6 @@ from map_reduce.messages import (
     PutPiece,
 )
 from map_reduce.messages.identifiers import Address, Member, digest_of
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 
 PIECE_BYTES = 4
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 8)]

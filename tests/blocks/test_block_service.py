@@ -7,10 +7,11 @@ import threading
 import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.blocks.tiered_store import TieredBlockStore
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
+from map_reduce.dht.blocks.service import RingBlocks
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.tiered_store import TieredBlockStore
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -25,7 +26,6 @@ from map_reduce.messages import (
     Request,
 )
 from map_reduce.messages.identifiers import PIECE_BYTES, UNCHECKED, Address, Member, digest_of
-from map_reduce.transport.peers import Peers
 
 MEMBERS = tuple(Member(Address("n", port), 1) for port in range(1, 8))
 
@@ -101,7 +101,7 @@ def some_blocks(count, size=10):
 
 
 def test_a_client_sends_a_large_block_in_series_of_limited_length(replicas, monkeypatch):
-    monkeypatch.setattr("map_reduce.blocks.client_transfer.SERIES_BYTES_MAX", 3 * PIECE_BYTES)
+    monkeypatch.setattr("map_reduce.dht.blocks.client_transfer.SERIES_BYTES_MAX", 3 * PIECE_BYTES)
     blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=1)
     data = bytes(4 * PIECE_BYTES) + b"end"
     assert blocks.get(blocks.put("job/x", data)) == data
@@ -124,7 +124,7 @@ def test_all_copies_of_many_blocks_are_under_way_at_once(blocks, replicas, monke
 
 
 def test_nodes_that_are_too_slow_together_are_served_one_at_a_time(replicas, monkeypatch):
-    monkeypatch.setattr("map_reduce.blocks.service.STORE_RETRY_S", 0.01)
+    monkeypatch.setattr("map_reduce.dht.blocks.service.STORE_RETRY_S", 0.01)
     gate, call_series, threads = threading.Barrier(5, timeout=60), replicas.call_series, []
 
     def fail_at_first(*ask):
@@ -217,7 +217,7 @@ class ClosingRing:
 def test_storing_is_tried_again_until_the_ring_has_closed_over_the_dead(
     replicas, tmp_path, monkeypatch, by_file
 ):
-    monkeypatch.setattr("map_reduce.blocks.service.STORE_RETRY_S", 0.01)
+    monkeypatch.setattr("map_reduce.dht.blocks.service.STORE_RETRY_S", 0.01)
     replicas.dead = {member.address for member in MEMBERS[1:4]}
     locate = ClosingRing(replicas, 4)
     store = replicas.stores[MEMBERS[0].address]

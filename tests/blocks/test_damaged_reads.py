@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.service import RingBlocks
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
+from map_reduce.dht.blocks.service import RingBlocks
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import BlockRef, DamagedBlock, Done, GetPiece, NoBlock, Piece
 from map_reduce.messages.identifiers import Address, Member, digest_of
-from map_reduce.transport.peers import Peers
 
 MEMBERS = tuple(Member(Address("n", port), 1) for port in range(1, 9))
 ME = MEMBERS[1]

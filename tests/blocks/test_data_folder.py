@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.blocks import disk_space, disk_store
-from map_reduce.blocks.disk_space import DiskSpace, DiskSpaceMonitor
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.ended_jobs import DiskEndedJobs
+from map_reduce.dht.blocks import disk_space, disk_store
+from map_reduce.dht.blocks.deletion_log import DiskEndedJobs
+from map_reduce.dht.blocks.disk_space import DiskSpace, DiskSpaceMonitor
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
 from map_reduce.errors import ConfigError
 from map_reduce.messages import BlockRef
 from map_reduce.server.stores import open_records

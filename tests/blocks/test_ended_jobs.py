@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.blocks.deletions import DELETION_KEPT_S
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.ended_jobs import FILE_NAME, DiskEndedJobs
+from map_reduce.dht.blocks.deletion_log import FILE_NAME, DiskEndedJobs
+from map_reduce.dht.blocks.deletions import DELETION_KEPT_S
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
 from map_reduce.errors import ConfigError
 from map_reduce.messages import EndedJob
 

@@ -2,19 +2,19 @@
 
 import pytest
 
-from map_reduce.blocks.anti_entropy import (
+from map_reduce.dht.blocks.anti_entropy import (
     ArcPlan,
     PlannedFetch,
     PlannedSend,
     _limit_intermediate,
 )
-from map_reduce.blocks.effects import AdoptBlock, LoadPiece
-from map_reduce.blocks.transfer import store
+from map_reduce.dht.blocks.effects import AdoptBlock, LoadPiece
+from map_reduce.dht.blocks.transfer import store
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Refused, Unreachable
 from map_reduce.messages import AttemptId, BlockRef, No, PieceStored, names
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 
 LINE = [Member(Address(f"n{number}", 1), 1) for number in range(7)]
 ATTEMPT = AttemptId("0" * 64, "map", 3, 0, stage=1)

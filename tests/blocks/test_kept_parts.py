@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.blocks.disk_space import DiskSpace, DiskSpaceMonitor
-from map_reduce.blocks.disk_store import KEPT, DiskBlockStore
+from map_reduce.dht.blocks.disk_space import DiskSpace, DiskSpaceMonitor
+from map_reduce.dht.blocks.disk_store import KEPT, DiskBlockStore
 from map_reduce.errors import Refused
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import digest_of
@@ -75,7 +75,7 @@ def test_a_part_that_could_not_stay_is_refused(node):
 
 
 def test_the_number_of_parts_is_bounded(node, monkeypatch):
-    monkeypatch.setattr("map_reduce.blocks.kept.PARTS_MAX", 1)
+    monkeypatch.setattr("map_reduce.dht.blocks.upload_cache.PARTS_MAX", 1)
     node.kept.make_room()
     assert node.sizes() == [200]
 

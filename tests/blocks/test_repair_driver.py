@@ -7,9 +7,11 @@ import itertools
 import msgspec
 import pytest
 
-from map_reduce.blocks.repair import LATE_INTERVALS, BlockRepair, RateLimit, RepairPace
-from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.blocks.transfer import fetch
+from map_reduce.dht.blocks.repair import LATE_INTERVALS, BlockRepair, RateLimit, RepairPace
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.transfer import fetch
+from map_reduce.dht.transport.effects import Sleep
+from map_reduce.dht.transport.peers import Peers, perform
 from map_reduce.errors import BlockMissingError, MapReduceError, Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -38,8 +40,6 @@ from map_reduce.messages.identifiers import (
     distance,
     identifier_of,
 )
-from map_reduce.transport.effects import Sleep
-from map_reduce.transport.peers import Peers, perform
 
 MEMBERS = sorted(
     (Member(Address("n", port), 1) for port in range(1, 4)), key=lambda m: m.identifier

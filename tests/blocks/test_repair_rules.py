@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from repair_world import World, block, members
 
-from map_reduce.blocks.anti_entropy import plan_arc
-from map_reduce.blocks.deletions import DELETION_KEPT_S, DeletedJobs
-from map_reduce.blocks.handoff import answer_missing, plan_leave, plan_strays
-from map_reduce.blocks.inventory import Arc, Inventory
+from map_reduce.dht.blocks.anti_entropy import plan_arc
+from map_reduce.dht.blocks.deletions import DELETION_KEPT_S, DeletedJobs
+from map_reduce.dht.blocks.handoff import answer_missing, plan_leave, plan_strays
+from map_reduce.dht.blocks.inventory import Arc, Inventory
+from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import EndedJob, MissingBlocks, WhichMissing
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.transport.peers import perform
 
 BLOCKS = [block(f"job/input/{number}") for number in range(30)]
 

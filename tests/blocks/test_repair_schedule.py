@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.blocks.repair_schedule import UNSETTLED_MAX, RepairSchedule
-from map_reduce.blocks.scrubbing import SUSPECTS_MAX, ScrubQueue
+from map_reduce.dht.blocks.repair_schedule import UNSETTLED_MAX, RepairSchedule
+from map_reduce.dht.blocks.scrubbing import SUSPECTS_MAX, ScrubQueue
 
 PLACES = [(None, (number,)) for number in range(3)]
 SETTLE_S, INTERVAL_S = 1.0, 30.0

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from guards import guard_calls
 
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.ended_jobs import DiskEndedJobs
-from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.blocks.tiered_store import TieredBlockStore
+from map_reduce.dht.blocks.deletion_log import DiskEndedJobs
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.tiered_store import TieredBlockStore
 from map_reduce.messages import BlockRef, EndedJob
 from map_reduce.messages.identifiers import PIECE_BYTES, digest_of
 

@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import block, members
 
-from map_reduce.blocks.deletions import DeletedJobs
-from map_reduce.blocks.handoff import answer_missing, plan_strays
-from map_reduce.blocks.inventory import Inventory
+from map_reduce.dht.blocks.deletions import DeletedJobs
+from map_reduce.dht.blocks.handoff import answer_missing, plan_strays
+from map_reduce.dht.blocks.inventory import Inventory
 from map_reduce.messages import FindSuccessor, Route, WhichMissing
 from map_reduce.messages.identifiers import Identifier, distance, identifier_of
 

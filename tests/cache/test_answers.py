@@ -12,18 +12,18 @@ import msgspec
 import pytest
 
 from map_reduce.cache import delayed_sync, eviction_order, folder_store
-from map_reduce.cache.answers import files, merging, reader
-from map_reduce.cache.answers.file_format import encode_index
-from map_reduce.cache.answers.merging import Merger
-from map_reduce.cache.answers.reader import AnswerReader
-from map_reduce.cache.answers.writer import AnswerWriter
+from map_reduce.cache.call_results import files, merging, reader
+from map_reduce.cache.call_results.file_format import encode_index
+from map_reduce.cache.call_results.merging import Merger
+from map_reduce.cache.call_results.reader import AnswerReader
+from map_reduce.cache.call_results.writer import AnswerWriter
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_answer_id
-from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.cache import CacheEntry, derive_key
+from map_reduce.messages.call_cache import AnswerKey
 from map_reduce.messages.entry_names import has_answers_of_0_3
 from map_reduce.messages.identifiers import digest_of
 

@@ -6,10 +6,10 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce import Options, ServerInterface
-from map_reduce.blocks import disk_space
 from map_reduce.cache import ring_store
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache import evictions
+from map_reduce.dht.blocks import disk_space
 from map_reduce.messages.cache import derive_key
 
 pytestmark = pytest.mark.long

@@ -3,8 +3,8 @@
 from pathlib import Path
 from types import SimpleNamespace
 
-from map_reduce.jobs.effects import as_steps
-from map_reduce.jobs.executor.entry_uploads import EntryUploads
+from map_reduce.scheduling.effects import as_steps
+from map_reduce.scheduling.runner.entry_uploads import EntryUploads
 
 
 def test_a_piece_waits_for_earlier_journals_but_not_for_later_ones():

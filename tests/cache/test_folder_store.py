@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.blocks.disk_space import DiskSpace
-from map_reduce.cache import delayed_sync, folder_space
+from map_reduce.cache import delayed_sync, folder_eviction
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli import run
 from map_reduce.cli.entry_point import main
 from map_reduce.cli.parser import build_parser
+from map_reduce.dht.blocks.disk_space import DiskSpace
 from map_reduce.errors import ConfigError
 from map_reduce.job import Cache
 from map_reduce.messages.cache import derive_key
@@ -123,15 +123,15 @@ def test_it_stores_and_evicts_on_a_file_system_without_locks(folder, monkeypatch
     def lock_file(_):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
-    monkeypatch.setattr(folder_space, "lock_file", lock_file)
+    monkeypatch.setattr(folder_eviction, "lock_file", lock_file)
     store = FolderStore(folder, 1)
     assert all(put(store, folder, key, bytes(600_000)) for key in (A, B))
     assert [*store.find([A, B])] == [B]
 
 
 def test_tiny_entries_count_as_disk_blocks_and_cause_few_scans(folder, monkeypatch):
-    scans, scan = [], folder_space.stored_keys
-    monkeypatch.setattr(folder_space, "stored_keys", lambda keys: scans.append(1) or scan(keys))
+    scans, scan = [], folder_eviction.stored_keys
+    monkeypatch.setattr(folder_eviction, "stored_keys", lambda keys: scans.append(1) or scan(keys))
     store = FolderStore(folder, 1)
     assert all(put(store, folder, derive_key(number)) for number in range(300))
     assert disk_bytes(folder) <= 1 << 20
@@ -159,8 +159,8 @@ def test_it_leaves_room_on_its_disk_and_deletes_nothing_for_that(folder, caplog)
 def test_an_eviction_spares_what_another_run_stores_meanwhile(folder, monkeypatch):
     store = FolderStore(folder, 1)
     put(store, folder, A, bytes(600_000))
-    listed = [*folder_space.stored_keys(folder / "entries-1/keys")]
-    monkeypatch.setattr(folder_space, "stored_keys", lambda _: listed)
+    listed = [*folder_eviction.stored_keys(folder / "entries-1/keys")]
+    monkeypatch.setattr(folder_eviction, "stored_keys", lambda _: listed)
     Path(listed[0].path, "later").touch()
     assert put(store, folder, B, bytes(600_000))
     assert os.listdir(listed[0].path) == ["later"]

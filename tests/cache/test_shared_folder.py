@@ -10,7 +10,7 @@ import pytest
 from waiting import eventually
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.inputs.files import growing
+from map_reduce.client.inputs.files import growing_files
 from map_reduce.errors import ConfigError
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.testing import ChaosCluster
@@ -40,7 +40,9 @@ def test_a_ring_and_a_script_go_on_with_each_others_answers(tmp_path, monkeypatc
 
         assert paid_calls.run(script, "no limits", early) == paid_calls.TOTAL
         with monkeypatch.context() as patch:  # each host has its own number for a shared device
-            patch.setattr(growing, "file_identity", lambda file: (file.st_dev + 1, file.st_ino))
+            patch.setattr(
+                growing_files, "file_identity", lambda file: (file.st_dev + 1, file.st_ino)
+            )
             assert paid_calls.run(client, "no limits", early) == paid_calls.TOTAL
         assert paid_calls.list_answers(early) == paid_calls.ITEMS
 

@@ -6,17 +6,17 @@ import msgspec
 import pytest
 from waiting import eventually
 
-from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.cache import delayed_sync, ring_index, ring_ranges
-from map_reduce.cache.answers.reader import AnswerReader
-from map_reduce.cache.answers.writer import AnswerWriter
+from map_reduce.cache.call_results.reader import AnswerReader
+from map_reduce.cache.call_results.writer import AnswerWriter
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli.entry_point import main
+from map_reduce.dht.blocks.store import MemoryBlockStore
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.messages import BlockRef, FindCached, names
-from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.cache import derive_key
+from map_reduce.messages.call_cache import AnswerKey
 from map_reduce.messages.identifiers import digest_of, identifier_of
 from map_reduce.testing.cluster import ChaosCluster
 

@@ -13,11 +13,11 @@ from certificate_folders import write_folder
 from cryptography.x509 import load_pem_x509_certificate
 
 from map_reduce.cli.entry_point import main
+from map_reduce.dht.transport.authority import issue_to
+from map_reduce.dht.transport.certificates import CertificateAndKey, issue, now
+from map_reduce.dht.transport.credentials import Certificates
+from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ConfigError
-from map_reduce.transport.authority import issue_to
-from map_reduce.transport.certificates import CertificateAndKey, issue, now
-from map_reduce.transport.credentials import Certificates
-from map_reduce.transport.roles import Role
 
 Run = Callable[..., str]
 
@@ -201,8 +201,8 @@ def test_without_the_cryptography_package(
 ) -> None:
     run("init")
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    monkeypatch.delattr("map_reduce.transport.authority")
-    monkeypatch.delitem(sys.modules, "map_reduce.transport.authority")
-    monkeypatch.delitem(sys.modules, "map_reduce.transport.certificates")
+    monkeypatch.delattr("map_reduce.dht.transport.authority")
+    monkeypatch.delitem(sys.modules, "map_reduce.dht.transport.authority")
+    monkeypatch.delitem(sys.modules, "map_reduce.dht.transport.certificates")
     assert "pip install cryptography" in run("issue", "n1", "--host", "::1", status=2)
     assert "authority" in run("show")

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from map_reduce.cli import use
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ClusterError
 from map_reduce.messages import GetPlace, Message, Request
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
-from map_reduce.transport.pyro import PyroTransport
 from map_reduce.util.user_folders import FILE_VARIABLE
 
 pytestmark = pytest.mark.long

@@ -14,10 +14,10 @@ from map_reduce import _version
 from map_reduce._version import VERSION, digest_code
 from map_reduce.cli import doctor
 from map_reduce.cli.parser import build_parser
+from map_reduce.cli.ssh_setup import wheels
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server import node
-from map_reduce.ssh_setup import release
 
 
 def digest_in(package: Path) -> str:
@@ -32,9 +32,7 @@ def test_the_command_prints_the_version_and_the_digest(capsys: pytest.CaptureFix
 
 @pytest.mark.long
 def test_what_up_installs_has_the_digest_of_the_clone(tmp_path: Path) -> None:
-    with zipfile.ZipFile(
-        release._write_wheel(tmp_path / "a.whl", release._list_library())
-    ) as wheel:
+    with zipfile.ZipFile(wheels._write_wheel(tmp_path / "a.whl", wheels._list_library())) as wheel:
         wheel.extractall(tmp_path)
     assert digest_in(tmp_path / "map_reduce") == digest_code()
 

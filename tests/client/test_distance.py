@@ -32,7 +32,9 @@ def server():
 
 @pytest.fixture(autouse=True)
 def many_splits(monkeypatch):
-    monkeypatch.setattr("map_reduce.client.pipeline.division.can_begin_small", lambda *job: False)
+    monkeypatch.setattr(
+        "map_reduce.client.pipeline.planning.task_division.can_begin_small", lambda *job: False
+    )
 
 
 @pytest.fixture
@@ -149,7 +151,7 @@ class LoadsOnlyHere:
 
 @pytest.mark.parametrize("ending", ["well", "badly", "never"])
 def test_the_error_of_the_check_comes_first(server, ending, monkeypatch):
-    monkeypatch.setattr("map_reduce.client.function_check.CHECK_S_MAX", PATIENCE_S)
+    monkeypatch.setattr("map_reduce.client.checks.function_check.CHECK_S_MAX", PATIENCE_S)
 
     def items():
         yield from ITEMS

@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from map_reduce import Csv, Options, ServerInterface
-from map_reduce.client.function_check import FunctionCheck
+from map_reduce.client.checks.function_check import FunctionCheck
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting, growing, sending
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files import growing_files, text_splits, upload_policy
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.inputs.splitter import FileReaders, InputSplitter
 from map_reduce.errors import ConfigError, InputMissingError, Unreachable
 from map_reduce.messages import BlockRef, BlockText, FileText, FileTexts, get_split_bytes
@@ -95,7 +95,7 @@ def test_a_majority_reads_but_the_cache_keeps_its_keys(path, hosts, readers, wit
 
 
 def test_a_mounted_file_is_cut_as_if_it_was_sent(path, monkeypatch):
-    monkeypatch.setattr(cutting, "BLOCK_BYTES_MIN", 100)
+    monkeypatch.setattr(text_splits, "BLOCK_BYTES_MIN", 100)
     path.write_bytes(b"id,text\n" + b'1,"two\nlines"\n' * 100)
 
     def cut(hosts):
@@ -117,7 +117,7 @@ def test_a_file_is_sent_if_the_nodes_cannot_unpack_it(path, monkeypatch):
     def refuse(session, needs):
         raise ConfigError("no node has lz4")
 
-    monkeypatch.setattr(sending, "require_modules", refuse)
+    monkeypatch.setattr(upload_policy, "require_modules", refuse)
     assert not Hosts("MMM").readers_of(path)
 
 
@@ -125,7 +125,7 @@ def test_sending_a_large_file_is_told_once(path, monkeypatch, capsys):
     hosts = Hosts("DLL")
     hosts.readers_of(path)
     assert not capsys.readouterr().err
-    monkeypatch.setattr(sending, "TOLD_BYTES_MIN", 700)
+    monkeypatch.setattr(upload_policy, "TOLD_BYTES_MIN", 700)
     hosts.readers_of(path)
     hosts.readers_of(path)
     [line] = capsys.readouterr().err.splitlines()
@@ -165,7 +165,9 @@ def test_a_node_that_was_not_asked_reads_only_the_same_file(
         InputSplitter, "_find_readers", lambda *given: FileReaders(find(*given).nodes[:1], True)
     )
     if not is_same_file:
-        monkeypatch.setattr("map_reduce.client.inputs.files.growing.file_fingerprint", lambda *_: 1)
+        monkeypatch.setattr(
+            "map_reduce.client.inputs.files.growing_files.file_fingerprint", lambda *_: 1
+        )
     lines = on_two_nodes.read([path] * 4, options=Options(backups=False))
     parents = lines.map(lambda line: os.getppid()).collect()
     assert len(parents) == 400
@@ -175,8 +177,8 @@ def test_a_node_that_was_not_asked_reads_only_the_same_file(
 @pytest.mark.long
 def test_a_mounted_file_is_sent_only_if_the_script_can_delete_it(on_two_nodes, path, monkeypatch):
     sent = []
-    monkeypatch.setattr(growing, "file_identity", lambda status: (0, status.st_ino))
-    monkeypatch.setattr(sending, "tell_of_sending", lambda *given: sent.append(given))
+    monkeypatch.setattr(growing_files, "file_identity", lambda status: (0, status.st_ino))
+    monkeypatch.setattr(upload_policy, "tell_of_sending", lambda *given: sent.append(given))
     lines = on_two_nodes.read(path)
     assert lines.count() == 100
     lines.save(path.with_name("saved.txt"))

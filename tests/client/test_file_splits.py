@@ -15,8 +15,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting, line_boundaries
-from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import line_boundaries, text_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError, InputEncodingError, InputUnreadableError
 from map_reduce.files import Files
 from map_reduce.messages import FileTexts
@@ -68,7 +68,7 @@ def small(monkeypatch):
 
 def shrink(patch, piece_bytes, read_bytes):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        patch.setattr(cutting, name, piece_bytes)
+        patch.setattr(text_splits, name, piece_bytes)
     patch.setattr(line_counts, "READ_BYTES", read_bytes)
     patch.setattr(line_counts, "BYTES_PER_THREAD_MIN", piece_bytes)
 
@@ -157,14 +157,14 @@ def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
     ("slots", "shares"), [(2, [4, 4, 4, 4, 4, 4, 2, 2, 1, 1]), (3, [4] * 9 + [2, 2, 2, 1, 1, 1])]
 )
 def test_the_last_splits_of_each_slot_are_shorter(tmp_path, monkeypatch, slots, shares, numbered):
-    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 10)
     files = describe_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
     splits = plan_file_splits(files, slots, numbered=numbered).splits
     assert [split.end - split.start for split in splits] == [500 * share for share in shares]
 
 
 def test_only_the_last_file_has_shorter_splits(tmp_path, monkeypatch):
-    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 10)
+    monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 10)
     files = describe_input([write(tmp_path, name, b"word\n" * 280) for name in "ab"])
     sizes = [split.end - split.start for split in plan_file_splits(files, 2).splits]
     assert sizes == [350] * 4 + [400, 400, 200, 200, 100, 100]

@@ -12,11 +12,11 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from map_reduce.client import monitor
 from map_reduce.client.cluster import outage
 from map_reduce.client.cluster.outage import MISSING_S_MAX
-from map_reduce.client.handle import JobHandle
-from map_reduce.client.submission import SubmittedJob
+from map_reduce.client.jobs import monitor
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.errors import JobLostError, NotListening, Unreachable
 from map_reduce.messages import HOLD_S_MAX, JobStatus, Progress
 from map_reduce.messages.identifiers import Address

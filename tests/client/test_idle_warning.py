@@ -8,9 +8,14 @@ from msgspec.structs import replace
 from waiting import take_time
 
 from map_reduce import Job, Options, ServerInterface, reducers
-from map_reduce.client import idle_slots
-from map_reduce.client.idle_slots import IdleWatch, Reason, find_job_reason, watch_idle_slots
-from map_reduce.client.pipeline.division import STORED_PARTS
+from map_reduce.client.pipeline.planning.task_division import STORED_PARTS
+from map_reduce.client.reporting import idle_slots
+from map_reduce.client.reporting.idle_slots import (
+    IdleWatch,
+    Reason,
+    find_job_reason,
+    watch_idle_slots,
+)
 from map_reduce.messages import CallProgress, Progress, StageProgress, TimeLeft
 
 REASON = Reason("of a rule", "Lift it")

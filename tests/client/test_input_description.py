@@ -125,7 +125,7 @@ def test_a_failing_stat_is_an_input_error(folder, monkeypatch):
     def denied(path):
         raise PermissionError(13, "Permission denied", path)
 
-    monkeypatch.setattr("map_reduce.client.inputs.finding.listing.os.stat", denied)
+    monkeypatch.setattr("map_reduce.client.inputs.discovery.listing.os.stat", denied)
     with pytest.raises(InputUnreadableError, match=r"cannot read '.*a\.txt': Permission denied"):
         describe_input("a.txt")
 

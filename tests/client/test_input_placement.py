@@ -5,11 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from map_reduce import ServerInterface
-from map_reduce.client.submission import _Submission
+from map_reduce.client.jobs.submission import _Submission
+from map_reduce.dht.ring.placement import BlockPlacement
 from map_reduce.job import Job
 from map_reduce.messages.identifiers import Address, Member, digest_of
 from map_reduce.messages.records import Replica
-from map_reduce.ring.placement import BlockPlacement
 
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 

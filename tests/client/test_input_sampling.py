@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.client.inputs.sampling import costs
 from map_reduce.client.inputs.sampling.costs import sample_inputs
@@ -67,7 +67,7 @@ def test_an_iterator_is_left_alone():
 )
 def test_files(lines, ending, encoding, piece_bytes):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cutting, "SPLIT_BYTES_MIN", 50)
+        patch.setattr(text_splits, "SPLIT_BYTES_MIN", 50)
         patch.setattr(costs, "PIECE_BYTES_MIN", piece_bytes)
         path = Path(folder, f"a{ending}")
         path.write_bytes(PACK[ending]("".join(f"{line}\n" for line in lines).encode(encoding)))

@@ -13,8 +13,8 @@ import pytest
 from waiting import eventually, hang
 
 from map_reduce.client import bootstrap
-from map_reduce.client.handle import JobHandle
-from map_reduce.client.interrupts import run_uninterrupted
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.interrupts import run_uninterrupted
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobCancelledError, JobLostError
 from map_reduce.pickling.process_state import PROCESS

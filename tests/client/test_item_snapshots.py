@@ -16,7 +16,7 @@ from map_reduce.client.inputs.items.chunking import item_chunks, stable_items
 from map_reduce.client.inputs.items.snapshots import restore
 from map_reduce.client.inputs.sampling.key_ranges import sample_for_sorting
 from map_reduce.client.inputs.sampling.reservoir import with_reservoir
-from map_reduce.client.inputs.stable import item_parts
+from map_reduce.client.inputs.stable import item_splits
 from map_reduce.errors import MapReduceWarning
 
 COUNT = 100
@@ -152,8 +152,8 @@ def list_documents(count):
     ],
 )
 def test_cached_chunks_end_where_releases_have_ended_them(items, longest, monkeypatch):
-    monkeypatch.setattr(item_parts, "CHUNK_BYTES_TARGET", 3000)
-    chunks = item_parts.stable_chunks(describe_input(items()), 1)
+    monkeypatch.setattr(item_splits, "CHUNK_BYTES_TARGET", 3000)
+    chunks = item_splits.stable_chunks(describe_input(items()), 1)
     assert max(len(pickle.loads(chunk.data)) for chunk in chunks) == longest
 
 

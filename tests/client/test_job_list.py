@@ -8,8 +8,8 @@ from waiting import eventually
 
 from map_reduce import Options
 from map_reduce.client.cluster.jobs import JobInfo, merge_job_lines
-from map_reduce.client.formatting import format_missing_nodes
 from map_reduce.client.history import listing, records
+from map_reduce.client.reporting.formatting import format_missing_nodes
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobLostError
 from map_reduce.messages import JobLine, JobStatus, Progress

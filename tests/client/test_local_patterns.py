@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.finding.local_search import find_local_files
-from map_reduce.client.inputs.finding.patterns import PathPattern
+from map_reduce.client.inputs.discovery.local_search import find_local_files
+from map_reduce.client.inputs.discovery.patterns import PathPattern
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from map_reduce.blocks.health import BlocksHealth
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import ClusterStatus
+from map_reduce.dht.blocks.health import BlocksHealth
+from map_reduce.dht.records.health import RecordsHealth
+from map_reduce.dht.ring.census import Census
 from map_reduce.messages import NodeStatus, Place
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.health import RecordsHealth
-from map_reduce.ring.census import Census
 
 POD = Member(Address("map-reduce-0.map-reduce", 9000), 1)
 SHORT = Member(Address("10.0.0.5", 9000), 1)

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from map_reduce.client.needed_imports import find_certain_imports
+from map_reduce.client.checks.required_imports import find_certain_imports
 from map_reduce.shipping.modules import UsedModules
 
 

@@ -15,9 +15,9 @@ import pytest
 from waiting import eventually
 
 from map_reduce import ServerInterface
-from map_reduce.client.notebook import table_html
 from map_reduce.client.progress import at_even_pace
-from map_reduce.client.progress_bar import ProgressBar, print_line
+from map_reduce.client.reporting.notebook import table_html
+from map_reduce.client.reporting.progress_bar import ProgressBar, print_line
 from map_reduce.errors import MapError
 from map_reduce.messages.jobs import ItemProgress
 

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from transport_in_memory import THIS_PROCESS
 
-from map_reduce.client import titles
-from map_reduce.client.titles import make_title
-from map_reduce.jobs.history.entries import SkimmedPastJob
+from map_reduce.client.reporting import titles
+from map_reduce.client.reporting.titles import make_title
+from map_reduce.dht.transport.roles import Caller, Role
+from map_reduce.dht.transport.wire import answer, encode_request
 from map_reduce.messages import CancelJob, Done, InlineItems, PastJob, Progress, Request
-from map_reduce.transport.roles import Caller, Role
-from map_reduce.transport.wire import answer, encode_request
+from map_reduce.scheduling.history.entries import SkimmedPastJob
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ import pytest
 from waiting import eventually
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client import progress_bar
-from map_reduce.client.items import windows
-from map_reduce.client.progress_bar import ProgressBar
-from map_reduce.client.summary import RunSummary
+from map_reduce.client.loops import windows
+from map_reduce.client.reporting import progress_bar
+from map_reduce.client.reporting.progress_bar import ProgressBar
+from map_reduce.client.reporting.summary import RunSummary
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.messages import BadRecord, CallProgress, Progress, StageProgress, TimeLeft

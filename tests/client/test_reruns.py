@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.reruns import NO_TICKET, choose_predecessors
+from map_reduce.client.jobs.duplicate_jobs import NO_TICKET, choose_predecessors
 from map_reduce.messages import JobLine, Progress
 
 TICKET = 100

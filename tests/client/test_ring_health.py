@@ -10,22 +10,22 @@ from unittest import mock
 import msgspec
 import pytest
 
-from map_reduce.blocks.health import ArcHealth, BlocksHealth
 from map_reduce.cli import health as commands
 from map_reduce.cli.health import ping, ring
+from map_reduce.cli.ssh_setup import membership
+from map_reduce.cli.ssh_setup.hosts import SshHost
+from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.client.cluster.findings import diagnose_ring, exit_status
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_formatting import format_ring_report
 from map_reduce.client.cluster.ring_report import RingReport
+from map_reduce.dht.blocks.health import ArcHealth, BlocksHealth
+from map_reduce.dht.records.health import RecordsHealth
+from map_reduce.dht.ring.census import Census
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.messages import HealthProblem, JobLine, NodeStatus, Place, Progress
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.health import RecordsHealth
-from map_reduce.ring.census import Census
 from map_reduce.server import contact
-from map_reduce.ssh_setup import membership
-from map_reduce.ssh_setup.hosts import SshHost
-from map_reduce.ssh_setup.state import Deployment
 
 JOB = "0123456789abcdef"
 A, B = (Member(Address("n", port), 1) for port in (1, 2))

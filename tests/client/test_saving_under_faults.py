@@ -26,7 +26,7 @@ from map_reduce.client.results.destinations import open_destination, open_place
 from map_reduce.client.results.save import save
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputMissingError, InputUnreadableError, MapReduceError
-from map_reduce.readers.storage import changes, time_limits
+from map_reduce.readers.storage import conditional_writes, timeouts
 
 pytestmark = pytest.mark.long
 
@@ -141,7 +141,7 @@ def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
     """A save that does not hold the manifest takes it over at once."""
     monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", 0)
     monkeypatch.setattr(store_manifest, "HEARTBEAT_S", 3600)
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0,))
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0,))
     with proxy_for(s3.options) as proxy:
         yield proxy
 
@@ -355,7 +355,7 @@ def test_a_store_that_compares_versions_without_quotes(s3, proxy):
 
 
 def test_files_are_deleted_in_bulk_and_a_failure_is_noticed(s3, proxy, monkeypatch):
-    monkeypatch.setattr(changes, "KEYS_MAX", 2)
+    monkeypatch.setattr(conditional_writes, "KEYS_MAX", 2)
     folder = Folder(s3, "append")
     folder.save(OTHER, "append")
     counts = []

@@ -16,9 +16,9 @@ import pytest
 from waiting import eventually
 
 from map_reduce import Options, ServerInterface, reducers
-from map_reduce.client import progress_bar
-from map_reduce.client.pipeline.showing import show_items
-from map_reduce.client.progress_bar import ProgressBar, print_line
+from map_reduce.client.pipeline.show import show_items
+from map_reduce.client.reporting import progress_bar
+from map_reduce.client.reporting.progress_bar import ProgressBar, print_line
 from map_reduce.messages import Progress
 
 

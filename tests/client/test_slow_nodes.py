@@ -8,11 +8,13 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from map_reduce.client import acceptance, monitor
 from map_reduce.client.cluster import outage
 from map_reduce.client.cluster.status import fetch_node_statuses
-from map_reduce.client.monitor import JobMonitor
-from map_reduce.client.submission import SubmittedJob
+from map_reduce.client.jobs import acceptance, monitor
+from map_reduce.client.jobs.monitor import JobMonitor
+from map_reduce.client.jobs.submission import SubmittedJob
+from map_reduce.dht.transport import peers
+from map_reduce.dht.transport.deadlines import ResponseTimeAllowance
 from map_reduce.errors import ClusterError, JobLostError, NotListening, Refused, Unreachable
 from map_reduce.messages import Done, JobStatus, Ping, Progress
 from map_reduce.messages.identifiers import Address
@@ -21,8 +23,6 @@ from map_reduce.server.configs import ClusterConfig
 from map_reduce.session import cluster
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
-from map_reduce.transport import peers
-from map_reduce.transport.deadlines import ResponseTimeAllowance
 
 HERE, ELSEWHERE = Address("127.0.0.1", 9), Address("192.0.2.1", 9)
 DONE = JobStatus("a job", "", Progress("done"), (), 0, None, None)

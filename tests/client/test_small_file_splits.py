@@ -9,10 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting as text_module
-from map_reduce.client.inputs.files import grouping
-from map_reduce.client.inputs.files.cutting import SPLITS_PER_SLOT, plan_file_splits
-from map_reduce.client.inputs.files.grouping import FILES_PER_SPLIT_MAX, group_small_files
+from map_reduce.client.inputs.files import small_files
+from map_reduce.client.inputs.files import text_splits as text_module
+from map_reduce.client.inputs.files.small_files import FILES_PER_SPLIT_MAX, group_small_files
+from map_reduce.client.inputs.files.text_splits import SPLITS_PER_SLOT, plan_file_splits
+from map_reduce.dht.transport.wire import MESSAGE_BYTES_MAX
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     FileText,
@@ -21,7 +22,6 @@ from map_reduce.messages import (
     TextFormat,
     get_split_bytes,
 )
-from map_reduce.transport.wire import MESSAGE_BYTES_MAX
 
 
 def make_run_ends(lengths):
@@ -37,7 +37,7 @@ def all_ways(sizes, run_ends):
     for inner in (cut for n in range(total) for cut in combinations(range(1, total), n)):
         way = [range(start, end) for start, end in pairwise((0, *inner, total))]
         if all(
-            part.stop <= run_ends[part.start] and len(part) <= grouping.FILES_PER_SPLIT_MAX
+            part.stop <= run_ends[part.start] and len(part) <= small_files.FILES_PER_SPLIT_MAX
             for part in way
         ):
             yield way
@@ -59,7 +59,7 @@ def test_the_grouping_has_the_fewest_and_most_even_splits(runs, bytes_max, split
     sizes = [size for run in runs for size in run][:9]
     run_ends = [min(end, len(sizes)) for end in make_run_ends(map(len, runs))][: len(sizes)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(grouping, "FILES_PER_SPLIT_MAX", files_max)
+        patch.setattr(small_files, "FILES_PER_SPLIT_MAX", files_max)
         groups = group_small_files(sizes, run_ends, bytes_max, splits_min)
         ways = list(all_ways(sizes, run_ends))
     assert groups in ways

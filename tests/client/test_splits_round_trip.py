@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
-from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.items import chunking
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.execution.batch_reader import read_batches
@@ -54,7 +54,7 @@ def numbered_lines(text: str) -> list[tuple[int, str]]:
 def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_packed):
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         for bound in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-            patch.setattr(cutting, bound, piece_bytes)
+            patch.setattr(text_splits, bound, piece_bytes)
         patch.setattr(line_counts, "READ_BYTES", read_bytes)
         expected, paths = [], []
         for (number, text), packed in zip(enumerate(texts), all_packed, strict=False):

@@ -20,27 +20,32 @@ from map_reduce import Csv, Files, JsonArray, JsonLines, Parquet, TextRecords, W
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.kinds import ItemInput, RingInput
 from map_reduce.client.inputs.splitter import InputSplitter
-from map_reduce.client.inputs.stable import file_memo, file_parts, file_scans, item_parts
+from map_reduce.client.inputs.stable import (
+    content_chunking,
+    file_splits,
+    item_splits,
+    metadata_cache,
+)
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages import BlockRef, BlockText, FilesSeen, FileTexts, PartItems
 from map_reduce.messages.identifiers import UNCHECKED, Address, Member
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_text_streams
-from map_reduce.readers.storage import stamps
+from map_reduce.readers.storage import checksums
 from map_reduce.readers.storage.file_status import strong_version
 
 
 @pytest.fixture(autouse=True)
 def small_parts(tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
-    monkeypatch.setattr(file_scans, "FIRST_PART_BYTES", 4096)
-    monkeypatch.setattr(file_scans, "THREAD_BYTES_MIN", 4096)
+    monkeypatch.setattr(content_chunking, "FIRST_PART_BYTES", 4096)
+    monkeypatch.setattr(content_chunking, "THREAD_BYTES_MIN", 4096)
 
 
 @pytest.fixture
 def settled(monkeypatch):
     """Files count as old. A test that then rewrites one uses ``rewrite``."""
-    monkeypatch.setattr(file_scans, "_is_settled", lambda *_: True)
+    monkeypatch.setattr(content_chunking, "_is_settled", lambda *_: True)
 
 
 @pytest.fixture
@@ -50,9 +55,9 @@ def hashed(monkeypatch):
 
     def hash_range(file, *arguments):
         names.append(os.path.basename(file.name))
-        return stamps.hash_range(file, *arguments)
+        return checksums.hash_range(file, *arguments)
 
-    monkeypatch.setattr(file_scans, "hash_range", hash_range)
+    monkeypatch.setattr(content_chunking, "hash_range", hash_range)
     return names
 
 
@@ -166,7 +171,7 @@ def test_a_grown_file_keeps_all_splits_but_the_last(name, tmp_path, monkeypatch)
     assert 3 < len(before) < len(after.splits)
     assert [content.digest for content in after.contents[: len(before) - 1]] == before[:-1]
     assert after.contents[len(before) - 1].digest != before[-1]
-    monkeypatch.setattr(file_scans, "FIRST_PART_BYTES", 1 << 30)
+    monkeypatch.setattr(content_chunking, "FIRST_PART_BYTES", 1 << 30)
     assert len(records(after)) == 5000
     assert records(after) == records(split(kind(path)))
 
@@ -234,7 +239,7 @@ def test_parts_of_a_table_depend_on_its_partition_columns(tmp_path):
     before = digests(Parquet(path), slots=9)
     assert len({*before}) == len(result.splits) > 2
     assert records(result) == [(n, {"n": n, "year": 1}) for n in range(5000)]
-    assert all(stamps.is_unchanged(content.stamps[0]) for content in result.contents)
+    assert all(checksums.is_unchanged(content.stamps[0]) for content in result.contents)
     assert digests(Parquet(write(tmp_path / "year=1" / "b", path.read_bytes()))) == before
     moved = write(tmp_path / "year=2" / "a", path.read_bytes())
     assert not {*digests(Parquet(moved))} & {*before}
@@ -254,7 +259,7 @@ def test_only_very_many_tiny_files_share_splits(tmp_path):
 
 
 def test_copies_of_one_file_share_splits_of_a_limited_size(tmp_path):
-    last = split([write(tmp_path / "a", "a\n")] * 1024).splits[file_parts.SINGLE_FILES_MAX :]
+    last = split([write(tmp_path / "a", "a\n")] * 1024).splits[file_splits.SINGLE_FILES_MAX :]
     assert [len(each.files) for each in last if isinstance(each, FileTexts)] == [256, 256]
 
 
@@ -284,7 +289,7 @@ def test_a_rewrite_with_the_same_inode_size_and_mtime_is_noticed(tmp_path, settl
     [before] = split(path).contents
     rewrite(path, lines(30, first=30))
     assert digests(path) != [before.digest]
-    assert not stamps.is_unchanged(before.stamps[0])
+    assert not checksums.is_unchanged(before.stamps[0])
 
 
 @pytest.mark.parametrize(("age_s", "is_trusted"), [(-60, False), (0.01, False), (60, True)])
@@ -293,7 +298,7 @@ def test_a_file_that_has_only_just_changed_is_read_again(
 ):
     path = write(tmp_path / "log", "a\n")
     now_ns = path.stat().st_ctime_ns + int(age_s * 1e9)
-    monkeypatch.setattr(file_scans, "time", SimpleNamespace(time_ns=lambda: now_ns))
+    monkeypatch.setattr(content_chunking, "time", SimpleNamespace(time_ns=lambda: now_ns))
     split(path)
     assert bool(split(path).contents[0].stamps[0].changed_ns) == is_trusted
     assert len(hashed) == (1 if is_trusted else 2)
@@ -303,26 +308,26 @@ def test_a_file_that_changes_while_it_is_hashed_is_not_trusted(tmp_path, settled
     path = write(tmp_path / "log", "a\n")
 
     def hash_range(*arguments):
-        digest = stamps.hash_range(*arguments)
+        digest = checksums.hash_range(*arguments)
         rewrite(path, "b\n")
         return digest
 
-    monkeypatch.setattr(file_scans, "hash_range", hash_range)
-    assert not stamps.is_unchanged(split(path).contents[0].stamps[0])
+    monkeypatch.setattr(content_chunking, "hash_range", hash_range)
+    assert not checksums.is_unchanged(split(path).contents[0].stamps[0])
 
 
 def test_stamps_hold_while_a_log_only_grows(tmp_path, settled, monkeypatch):
     path = write(tmp_path / "log", lines(3000))
     all_stamps = [content.stamps[0] for content in split(path).contents]
     with monkeypatch.context() as patch:
-        patch.setattr(stamps, "hash_range", None)
-        assert all(map(stamps.is_unchanged, all_stamps))
+        patch.setattr(checksums, "hash_range", None)
+        assert all(map(checksums.is_unchanged, all_stamps))
     rewrite(path, lines(4000))
-    assert all(map(stamps.is_unchanged, all_stamps))
+    assert all(map(checksums.is_unchanged, all_stamps))
     os.truncate(path, 100)
-    assert not any(map(stamps.is_unchanged, all_stamps))
+    assert not any(map(checksums.is_unchanged, all_stamps))
     path.unlink()
-    assert not any(map(stamps.is_unchanged, all_stamps))
+    assert not any(map(checksums.is_unchanged, all_stamps))
 
 
 @pytest.mark.parametrize("damage", ["garbage", "cut off", "row"])
@@ -342,7 +347,7 @@ def test_a_damaged_memo_is_replaced(damage, tmp_path, settled, hashed):
 def test_a_memo_that_cannot_be_used_costs_only_time(tmp_path, settled, monkeypatch):
     path, memo = write(tmp_path / "log", lines(30)), tmp_path / "cache/files/memo.sqlite"
     first = split(path)
-    monkeypatch.setattr(file_memo, "LOCK_WAIT_S", 0)
+    monkeypatch.setattr(metadata_cache, "LOCK_WAIT_S", 0)
     with closing(sqlite3.connect(memo)) as other_run:
         other_run.execute("BEGIN EXCLUSIVE")
         assert split(path) == first
@@ -354,16 +359,16 @@ def test_a_memo_that_cannot_be_used_costs_only_time(tmp_path, settled, monkeypat
 
 
 def test_the_memo_drops_its_oldest_values(tmp_path, monkeypatch):
-    monkeypatch.setattr(file_memo, "MEMO_BYTES_MAX", 100_000)
+    monkeypatch.setattr(metadata_cache, "MEMO_BYTES_MAX", 100_000)
     keys = [b"%d" % number for number in range(2000)]
     for start in range(0, 2000, 50):
-        file_memo.remember(dict.fromkeys(keys[start : start + 50], bytes(500)))
-    assert [*file_memo.recall([keys[0], keys[-1]])] == [keys[-1]]
+        metadata_cache.remember(dict.fromkeys(keys[start : start + 50], bytes(500)))
+    assert [*metadata_cache.recall([keys[0], keys[-1]])] == [keys[-1]]
     assert (tmp_path / "cache/files/memo.sqlite").stat().st_size < 200_000
 
 
 def test_blocks_of_a_grown_file_or_pipe_stay(tmp_path, monkeypatch):
-    monkeypatch.setattr(file_parts, "BLOCK_BYTES", 100_000)
+    monkeypatch.setattr(file_splits, "BLOCK_BYTES", 100_000)
     path = write(tmp_path / "log", lines(50_000))
     result = split(path, sees_files=False)
     assert {type(each) for each in result.splits} == {BlockText}
@@ -408,7 +413,7 @@ def test_remote_files_are_known_by_their_versions(tmp_path, monkeypatch):
         first = split(files)
         assert len({content.digest for content in first.contents}) > 3
         with monkeypatch.context() as patch:
-            patch.setattr(file_scans, "open_split", None)
+            patch.setattr(content_chunking, "open_split", None)
             assert split(files, slots=9) == first
         assert records(first) == [*enumerate(lines(3000).splitlines())]
         assert (
@@ -437,7 +442,7 @@ def test_chunks_have_whole_batches_and_bounded_bytes(monkeypatch):
     batches = split(ItemInput(range(20_005), False, None, multiple=10)).splits
     assert {each.count % 10 for each in batches[:-1]} == {0}
     assert sum(each.count for each in batches) == 20_005
-    monkeypatch.setattr(item_parts, "CHUNK_BYTES_TARGET", 4000)
+    monkeypatch.setattr(item_splits, "CHUNK_BYTES_TARGET", 4000)
     items = [f"{n:0100}" for n in range(5000)]
     assert max(each.count for each in split(items).splits) == 32
     before = digests(items)

@@ -8,10 +8,10 @@ import pytest
 
 from map_reduce.client.explain import explain_measured
 from map_reduce.client.progress import JobProgress, format_position, list_stages
-from map_reduce.client.progress_bar import bar_html
-from map_reduce.client.stage_table import format_stage_lines
-from map_reduce.jobs.scheduling.stage_totals import summarize
+from map_reduce.client.reporting.progress_bar import bar_html
+from map_reduce.client.reporting.stage_table import format_stage_lines
 from map_reduce.messages import Figures, Progress, Spread, Stage, StageProgress, TimeLeft
+from map_reduce.scheduling.jobs.stage_totals import summarize
 
 SMALL_SIDE = StageProgress("right side", "done", 1.0, 1, 1, 50, 50, 0, 0.1, is_broadcast=True)
 SKIPPED = StageProgress("join", "skipped", 1.0)

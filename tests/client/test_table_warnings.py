@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
-from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.client.inputs.recognition.table_warnings import (
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
+from map_reduce.client.inputs.inference.table_warnings import (
     INSPECTED_BYTES,
     warn_of_non_data_rows,
 )
+from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines
 

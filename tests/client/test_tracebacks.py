@@ -16,11 +16,11 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.failures import to_exception
-from map_reduce.client.items.queued_calls import FutureRecipient
-from map_reduce.client.items.run import LoopRun
-from map_reduce.client.job_warnings import list_warnings
+from map_reduce.client.executors.queued_calls import FutureRecipient
+from map_reduce.client.loops.run import LoopRun
 from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.reporting.failures import to_exception
+from map_reduce.client.reporting.job_warnings import list_warnings
 from map_reduce.errors import BadRecordsError, FunctionError, InputTypeError, MapReduceWarning
 from map_reduce.messages import BadRecord, Failure, Tally
 from map_reduce.util.environment import PACKAGE_FOLDER

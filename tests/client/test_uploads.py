@@ -9,7 +9,7 @@ import sys
 import pytest
 from waiting import eventually
 
-from map_reduce.blocks.disk_store import KEPT
+from map_reduce.dht.blocks.disk_store import KEPT
 from map_reduce.messages import LARGE_BYTES_MIN, BlockRef, BuildBlocks, PutPiece, names
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S

@@ -10,7 +10,7 @@ from waiting import eventually
 
 from containers.docker_cluster import Cluster, Container, wait_until
 from containers.fault_injection import FAULTS
-from map_reduce.client.handle import JobHandle
+from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ClusterError
 from map_reduce.testing import sequential

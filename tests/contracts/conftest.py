@@ -10,9 +10,9 @@ from certificate_folders import make_folder
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 from transport_world import World
 
+from map_reduce.dht.transport.credentials import Certificates, Credentials, Token
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.credentials import Certificates, Credentials, Token
-from map_reduce.transport.pyro import PyroTransport
 
 
 @pytest.fixture(params=["memory", "pyro with a token", "pyro with certificates"])

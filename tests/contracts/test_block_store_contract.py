@@ -11,10 +11,10 @@ from guards import guard
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from map_reduce.blocks.disk_store import SET_ASIDE, DiskBlockStore
-from map_reduce.blocks.pieces import RANGES_MAX
-from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.blocks.tiered_store import SMALL_BYTES_MAX, TieredBlockStore
+from map_reduce.dht.blocks.disk_store import SET_ASIDE, DiskBlockStore
+from map_reduce.dht.blocks.received_ranges import RANGES_MAX
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.tiered_store import SMALL_BYTES_MAX, TieredBlockStore
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ProtocolError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import digest_of

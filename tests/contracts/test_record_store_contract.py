@@ -4,11 +4,11 @@ import threading
 
 import pytest
 
+from map_reduce.dht.records.disk_store import open_records
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.records.store import MemoryRecordStore
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Ballot
-from map_reduce.records.disk_store import open_records
-from map_reduce.records.paxos import Held
-from map_reduce.records.store import MemoryRecordStore
 
 ME = Member(Address("n", 1), 1)
 

@@ -13,6 +13,8 @@ from message_samples import sample
 from transport_world import ALICE, PATIENCE_S, World, ask
 from waiting import take_time
 
+from map_reduce.dht.transport import Handler, Transport
+from map_reduce.dht.transport.wire import MESSAGE_BYTES_MAX
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, ProtocolError, Unreachable
 from map_reduce.messages import (
     MESSAGES,
@@ -30,8 +32,6 @@ from map_reduce.messages import (
     PutPiece,
     Request,
 )
-from map_reduce.transport import Handler, Transport
-from map_reduce.transport.wire import MESSAGE_BYTES_MAX
 
 PIECE_BYTES = 1 << 20
 REF = BlockRef("a block", PIECE_BYTES, b"digest")
@@ -248,7 +248,7 @@ def test_a_reply_that_is_too_large_is_an_internal_error(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, address = world.node(always(Piece(b"x" * (MESSAGE_BYTES_MAX + 1), 1)))
-    with caplog.at_level(logging.ERROR, "map_reduce.transport"):
+    with caplog.at_level(logging.ERROR, "map_reduce.dht.transport"):
         reply = world.transport().call(address, ask(GetPiece("a block", 0, 1)), PATIENCE_S)
     assert isinstance(reply, No)
     assert reply.reason.startswith("internal error")
@@ -263,7 +263,7 @@ def test_a_fault_of_the_handler_stays_in_its_log(
 
     _, address = world.node(faulty)
     transport = world.transport()
-    with caplog.at_level(logging.ERROR, "map_reduce.transport"):
+    with caplog.at_level(logging.ERROR, "map_reduce.dht.transport"):
         replies = [transport.call(address, ask(Ping()), PATIENCE_S) for _ in range(3)]
     for reply in replies:
         assert isinstance(reply, No)

@@ -10,11 +10,11 @@ import pytest
 from transport_world import PATIENCE_S, World, ask
 from waiting import eventually
 
+from map_reduce.dht.transport import pyro_server
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.jobs.master.long_poll import LongPoll, LongPolls
 from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Request
-from map_reduce.transport import pyro_server
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.long_poll import LongPoll, LongPolls
 
 LONG_S = 3600.0  # nobody waits for so long
 BRIEF_S = 0.05

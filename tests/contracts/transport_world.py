@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from map_reduce.dht.transport import Handler, ToHold, Transport
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport import Handler, ToHold, Transport
 
 PATIENCE_S = 30.0  # of calls that are expected to be answered at once
 ALICE = Member(Address("127.0.0.1", 1), 7)

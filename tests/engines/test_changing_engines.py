@@ -12,8 +12,8 @@ from engines_here import Threads
 from waiting import eventually
 
 from map_reduce import ServerInterface
-from map_reduce.engines import EngineCall, Slice, host, opening, size
-from map_reduce.engines.opening import resolve_engine
+from map_reduce.engines import EngineCall, Slice, connect, host, size
+from map_reduce.engines.connect import resolve_engine
 from map_reduce.errors import ConfigError, NoNodeError
 from map_reduce.util.scratch import remove_abandoned
 
@@ -56,8 +56,8 @@ def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monk
         eventually(killed.exists, 2 * WAIT_S)
 
     # The first worker comes when the user is told that there is none.
-    monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
-    monkeypatch.setattr(opening._log, "warning", lambda *message: cluster.add_worker())
+    monkeypatch.setattr(connect, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(connect._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         job = start_large_job(server, wait_for_the_kill)
         cluster.add_worker()
@@ -123,8 +123,8 @@ def test_slots_that_come_later_are_used(tmp_path):
 
 
 def test_an_engine_that_stays_empty_is_given_up(monkeypatch):
-    monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
-    monkeypatch.setattr(opening, "FIRST_WORKER_S_MAX", 0)
+    monkeypatch.setattr(connect, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(connect, "FIRST_WORKER_S_MAX", 0)
     engine, closed = Threads(), threading.Event()
     engine.slots, engine.run, engine.close = 0, lambda call: closed.wait(), closed.set
     with pytest.raises(NoNodeError, match="no workers"):

@@ -12,7 +12,7 @@ from engines_here import Threads
 from waiting import eventually
 
 from map_reduce import ServerInterface, counter
-from map_reduce.engines import Returned, opening, size
+from map_reduce.engines import Returned, connect, size
 from map_reduce.errors import BlockMissingError
 from map_reduce.util.scratch import remove_abandoned
 
@@ -258,8 +258,8 @@ def test_a_job_ends_on_an_engine_that_loses_every_part(copying, monkeypatch, tmp
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
 def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(opening, "FIRST_WORKER_QUIET_S", 0)
-    monkeypatch.setattr(opening._log, "warning", lambda *message: cluster.add_worker())
+    monkeypatch.setattr(connect, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(connect._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         cluster.add_worker()
         if kind == "spark":  # it grows only while tasks wait

@@ -8,14 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from map_reduce.counters import Origin
-from map_reduce.execution.calls import answer_channel
-from map_reduce.execution.calls.answer_channel import AnswerChannel, build_reply
+from map_reduce.execution.calls import lookup_channel
 from map_reduce.execution.calls.batch_calls import BatchCall
-from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.lookup_channel import AnswerChannel, build_reply
 from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.calls.previous_outcomes import EarlierCalls
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.messages.answers import AnswerKey, StoredAnswer
+from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
 
 KEY = AnswerKey(b"digest", b"origin")
 
@@ -35,7 +35,7 @@ def earlier_calls(find):
 
 
 def test_a_reply_in_many_parts_arrives_whole_with_the_tokens_of_each_answer(monkeypatch):
-    monkeypatch.setattr(answer_channel, "PART_BYTES_MAX", 7)
+    monkeypatch.setattr(lookup_channel, "PART_BYTES_MAX", 7)
     first, second = (("Row", "a"),), (("Row", "b"),)
     answers = [stored("x" * 99, first), None, stored(2, second), stored(3, first)]
     channel = channel_to(lambda keys: answers[: len(keys)])

@@ -4,7 +4,7 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce.execution.calls.other_forms import FORMS_MAX, list_other_forms
+from map_reduce.execution.calls.alternate_keys import FORMS_MAX, list_other_forms
 
 PRICE, IN_FILE = Decimal("12.90"), Decimal("12.900000000")
 

@@ -10,7 +10,6 @@ from map_reduce.execution.output_compression import compress_output
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.segments import encode_segment, mark_as_sums
 from map_reduce.execution.shuffle.sources import ShuffleReader
-from map_reduce.jobs.scheduling.tasks import StoredOutput
 from map_reduce.messages import (
     BlockRef,
     Counts,
@@ -23,6 +22,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member, digest_of
 from map_reduce.messages.local_files import LocalSource
 from map_reduce.messages.work import parts_to_splits
+from map_reduce.scheduling.jobs.tasks import StoredOutput
 
 NOISE = random.Random(1).randbytes(200_000)
 KEYS = [f"key number {number}" for number in range(1000)]

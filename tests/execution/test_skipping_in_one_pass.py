@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 
 from map_reduce import counter, origin
 from map_reduce.counters import counting
-from map_reduce.execution.doubts import STREAK_MAX
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map import holding
 from map_reduce.execution.pipeline import fusion
-from map_reduce.execution.record_steps import DividedMap, DivisibleMap
+from map_reduce.execution.skipping import buffer_limit
+from map_reduce.execution.skipping.record_steps import DividedMap, DivisibleMap
+from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages import Failed, Skipping, WholeWork
 from map_reduce.pickling import PROCESS
@@ -91,7 +91,7 @@ def test_the_results_are_those_of_each_record_alone(drawn, length, held_items_ma
         for function, (size, _, _) in zip(functions, drawn, strict=True)
     ]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(holding, "HELD_ITEMS_MAX", held_items_max)
+        patch.setattr(buffer_limit, "HELD_ITEMS_MAX", held_items_max)
         results, tally = run(Steps(*steps), [[number] for number in range(length)])
     assert results.get(None, []) == items
     assert dict(tally.counters) == counts
@@ -136,7 +136,7 @@ def test_only_the_batch_that_fails_is_searched():
 
 @pytest.mark.long
 def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
-    monkeypatch.setattr(holding, "HELD_ITEMS_MAX", 100)
+    monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 100)
     monkeypatch.setattr(fusion, "LIST_S_MAX", 1000)  # lists are as long as on the fastest machine
     alive, most = weakref.WeakSet(), 0
 

@@ -20,7 +20,6 @@ from test_sequential_equivalence import check, inputs, jobs, last, sequential
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import mapper
 from map_reduce.execution.reduce import external_sort
-from map_reduce.execution.reduce.wrappers import key_position
 from map_reduce.execution.shuffle import partitions as partitioned
 from map_reduce.execution.shuffle.disk_list import DiskListValues
 from map_reduce.execution.shuffle.groups import Groups
@@ -32,6 +31,7 @@ from map_reduce.execution.shuffle.memory import (
 )
 from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.serialization import dump_lists
+from map_reduce.execution.skipping.reduce_wrappers import key_position
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
 from map_reduce.system.machine import is_machine_low_on_memory
 from map_reduce.util.native import bytes_of_tables

@@ -2,11 +2,11 @@
 
 import msgspec
 
-from map_reduce.execution.calls import used_answers
+from map_reduce.execution.calls import shared_results
 from map_reduce.execution.calls.journal import JournalIndex
-from map_reduce.jobs.scheduling.tally import JobTally
-from map_reduce.messages.answers import AnswerKey
+from map_reduce.messages.call_cache import AnswerKey
 from map_reduce.messages.tally import AnswerIds, Tally
+from map_reduce.scheduling.jobs.tally import JobTally
 
 
 def using(*ids):
@@ -14,8 +14,8 @@ def using(*ids):
 
 
 def test_only_the_smallest_of_many_ids_are_kept_and_watched(monkeypatch):
-    monkeypatch.setattr(used_answers, "IDS_MAX", 10)
-    used = used_answers.UsedAnswers()
+    monkeypatch.setattr(shared_results, "IDS_MAX", 10)
+    used = shared_results.UsedAnswers()
     assert not used.add("map(ask)", range(1000, 0, -1))
     assert len(used.of_attempt().ids) <= 10
     assert used.add("map(ask)", [1])

@@ -138,7 +138,7 @@ def groups():
 way, limits = sys.argv[1], {"concurrency": 2, "calls_max": int(sys.argv[2])}
 sent, answers, options = [], [], Options(cache=True)
 if way == "watched loop":
-    from map_reduce.client.items.run import LoopRun
+    from map_reduce.client.loops.run import LoopRun
     add_calls = LoopRun.add_calls
     def note_and_add(run, calls, *arguments):
         sent.extend(repr(call.item) for call in calls)
@@ -158,10 +158,10 @@ print(json.dumps({"answers": answers, "sent": sent}))
 """
 
 ANSWERS = """
-from map_reduce.execution.calls.stored_answers import AnswerLookup, Question
+from map_reduce.execution.calls.cached_results import AnswerLookup, Question
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.messages.answers import AnswerKey, StoredAnswer
+from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
 from map_reduce.pickling import PROCESS, dumps
 from map_reduce.shipping.items import unpickle
 

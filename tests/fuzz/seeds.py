@@ -14,18 +14,18 @@ from pathlib import Path
 import msgspec
 from message_samples import sample
 
-from map_reduce.messages import MESSAGES, JobSpec, Message, Request
-from map_reduce.records.journal_format import (
+from map_reduce.dht.records.journal_format import (
     ENTRIES_AT,
     MARK_AT,
     JournalHeader,
     encode_entry,
     encode_mark,
 )
-from map_reduce.records.journal_format import encode_start as encode_journal_start
-from map_reduce.records.paxos import Held
-from map_reduce.transport import wire
-from map_reduce.transport.handshake import BulkPlane
+from map_reduce.dht.records.journal_format import encode_start as encode_journal_start
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.handshake import BulkPlane
+from map_reduce.messages import MESSAGES, JobSpec, Message, Request
 from map_reduce.workers.frames import Ended, Ready, Report, encode_frame
 
 CORPUS = Path(__file__).parent / "corpus"

@@ -17,22 +17,22 @@ from pathlib import Path
 import msgspec
 from transport_in_memory import THIS_PROCESS
 
-from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.records.journal_format import DamagedJournal, decode
+from map_reduce.dht.records.paxos import Acceptor, Reply
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.channel import Channel, ConnectionLost
+from map_reduce.dht.transport.credentials import identify_caller
+from map_reduce.dht.transport.frame_body import read_call, read_greeting, read_result
+from map_reduce.dht.transport.handshake import BulkPlane, CallerRejected, _check_hello
+from map_reduce.dht.transport.roles import Caller, Role, explain_denial
+from map_reduce.dht.transport.wire import answer
 from map_reduce.errors import BlockCorruptError, BlockMissingError, ConfigError, ProtocolError
-from map_reduce.jobs.master.specification import decode_specification
 from map_reduce.messages import BlockRef, Message, No, Replica
 from map_reduce.messages.identifiers import Address, digest_of
 from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord
-from map_reduce.records.journal_format import DamagedJournal, decode
-from map_reduce.records.paxos import Acceptor, Reply
+from map_reduce.scheduling.master.specification import decode_specification
 from map_reduce.server.discovery import decode_cluster_file
-from map_reduce.transport import wire
-from map_reduce.transport.channel import Channel, ConnectionLost
-from map_reduce.transport.credentials import identify_caller
-from map_reduce.transport.frame_body import read_call, read_greeting, read_result
-from map_reduce.transport.handshake import BulkPlane, CallerRejected, _check_hello
-from map_reduce.transport.roles import Caller, Role, explain_denial
-from map_reduce.transport.wire import answer
 from map_reduce.workers.frames import node_frame_reader
 
 CLIENT = Caller(Role.CLIENT, "bob", frozenset())

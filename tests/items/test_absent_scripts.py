@@ -11,14 +11,14 @@ from waiting import eventually
 from map_reduce import ServerInterface
 from map_reduce.cli import main
 from map_reduce.client.history.listing import all_jobs
-from map_reduce.client.items import links
+from map_reduce.client.loops import node_links
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import JobCancelledError
-from map_reduce.loops import lender
+from map_reduce.scheduling.loops import lender
 from map_reduce.server import health
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
-from map_reduce.transport.pyro import PyroTransport
 
 pytestmark = [pytest.mark.long, pytest.mark.slow]
 
@@ -51,15 +51,15 @@ def server(node):
 def is_cut_off(monkeypatch):
     """While this event is set, the links of this process have no connections, as if their tunnel
     had closed."""
-    event, send = threading.Event(), links.RemoteLink._send
+    event, send = threading.Event(), node_links.RemoteLink._send
 
     def send_when_connected(link, message):
         eventually(lambda: not event.is_set())
         return send(link, message)
 
-    monkeypatch.setattr(links.RemoteLink, "_send", send_when_connected)
-    monkeypatch.setattr(links.Attendance, "renew", lambda attendance: True)
-    monkeypatch.setattr(links, "HOLD_S", 0.05)
+    monkeypatch.setattr(node_links.RemoteLink, "_send", send_when_connected)
+    monkeypatch.setattr(node_links.Attendance, "renew", lambda attendance: True)
+    monkeypatch.setattr(node_links, "HOLD_S", 0.05)
     yield event
     event.clear()
 

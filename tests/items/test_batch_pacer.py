@@ -2,8 +2,8 @@
 
 import pytest
 
-from map_reduce.client.items.pacing import BatchPacer
-from map_reduce.loops.ledger import ItemOutcomes
+from map_reduce.client.loops.batch_sizing import BatchPacer
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 
 def pace(item_s):

@@ -10,12 +10,13 @@ from decimal import Decimal
 import pytest
 
 from map_reduce import Cache, Options, Retry, counter, origin
-from map_reduce.client.items import equal_items, loop_cache, map_loop
-from map_reduce.client.items.run import LoopRun
+from map_reduce.client.loops import dedupe as equal_items
+from map_reduce.client.loops import loop_cache, map_loop
+from map_reduce.client.loops.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
-from map_reduce.execution.calls.stored_answers import AnswerLookup, Question
+from map_reduce.execution.calls.cached_results import AnswerLookup, Question
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.messages.answers import SCRIPT_PREFIX, AnswerKey, StoredAnswer
+from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey, StoredAnswer
 
 
 @dataclass(frozen=True)

@@ -10,14 +10,14 @@ from types import SimpleNamespace
 import pytest
 from waiting import eventually
 
-from map_reduce.client.items import dispatch
-from map_reduce.client.items.context import LoopContext
-from map_reduce.client.items.needs import CodeBytes, ItemNeeds
-from map_reduce.client.items.pool_arguments import PoolArguments
-from map_reduce.client.items.queued_calls import CallRange, FutureRecipient, MapRecipient
+from map_reduce.client.executors import dispatch
+from map_reduce.client.executors.pool_arguments import PoolArguments
+from map_reduce.client.executors.queued_calls import CallRange, FutureRecipient, MapRecipient
+from map_reduce.client.loops.context import LoopContext
+from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds
 from map_reduce.errors import JobCancelledError, JobLostError, TaskTimeoutError, WorkerDiedError
-from map_reduce.loops.ledger import ItemOutcomes
 from map_reduce.messages.tally import BadRecord
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 WAIT_S = 30
 NEEDS = ItemNeeds(CodeBytes(b"", b"", ()))

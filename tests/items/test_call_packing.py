@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.client.items.executor import _can_run_user_code
-from map_reduce.client.items.needs import CodeBytes
-from map_reduce.client.items.packing import SHARED_BYTES_MIN, CallPacker
+from map_reduce.client.executors.call_pickling import SHARED_BYTES_MIN, CallPacker
+from map_reduce.client.executors.executor import _can_run_user_code
+from map_reduce.client.loops.dependencies import CodeBytes
 from map_reduce.errors import InputTypeError
 from map_reduce.execution.loops import submitted_calls
 from map_reduce.util.running_task import running

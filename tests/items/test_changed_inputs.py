@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from map_reduce.client.items.changed_inputs import read_ahead
+from map_reduce.client.loops.changed_inputs import read_ahead
 from map_reduce.errors import MapReduceWarning
 
 COUNT = 60

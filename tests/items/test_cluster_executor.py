@@ -13,8 +13,8 @@ import pytest
 from waiting import eventually, hang
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.items import links
-from map_reduce.client.items.packing import CallPacker
+from map_reduce.client.executors.call_pickling import CallPacker
+from map_reduce.client.loops import node_links
 from map_reduce.errors import (
     ConfigError,
     FunctionError,
@@ -38,9 +38,9 @@ def run_script(folder, text):
 
 def record_data_sent(monkeypatch):
     """Return a list that gets the size of all data that is sent to the node."""
-    sizes, put = [], links.PutData
+    sizes, put = [], node_links.PutData
     monkeypatch.setattr(
-        links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)
+        node_links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)
     )
     return sizes
 

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from waiting import eventually
 
-from map_reduce.client.items import links
+from map_reduce.client.loops import node_links
 from map_reduce.errors import InputTypeError, WorkerDiedError
 
 pytestmark = pytest.mark.long
@@ -105,9 +105,9 @@ def test_shutdown_can_cancel_the_calls_that_wait(server, gate):
 
 @pytest.mark.parametrize("way", ["map", "submit"])
 def test_a_large_partial_is_sent_once(pool, monkeypatch, way):
-    sizes, put = [], links.PutData
+    sizes, put = [], node_links.PutData
     monkeypatch.setattr(
-        links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)
+        node_links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)
     )
     table = [*os.urandom(200_000)]
     look_up = partial(lambda values, index: values[index], table)

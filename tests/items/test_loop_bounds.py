@@ -7,8 +7,8 @@ import pytest
 from waiting import eventually
 
 from map_reduce import Options
-from map_reduce.client.items import call_feeder, equal_items, feeding, map_loop, run
-from map_reduce.client.items.feeding import LoopInput
+from map_reduce.client.loops import call_feeder, dedupe, feeder, map_loop, run
+from map_reduce.client.loops.feeder import LoopInput
 from map_reduce.execution.loops import batch
 from map_reduce.util.size_meter import STRIDE_MAX
 
@@ -28,13 +28,13 @@ def input_of(items, *, can_change=True):
 def test_a_batch_ends_when_its_items_become_large(wrap):
     items = input_of(wrap(bytes(MIB * (n >= 5000))) for n in range(5500))
     assert 5000 < len(items.read(100_000)) <= 5000 + STRIDE_MAX
-    assert len(items.read(100_000)) <= 1 + feeding.READ_BYTES_MAX // MIB
+    assert len(items.read(100_000)) <= 1 + feeder.READ_BYTES_MAX // MIB
     assert items.has_more
 
 
 @pytest.mark.parametrize("can_change", [True, False])
 def test_small_items_that_share_a_large_object_fill_their_batch(can_change):
-    shared = bytes(2 * feeding.READ_BYTES_MAX)
+    shared = bytes(2 * feeder.READ_BYTES_MAX)
     items = input_of(zip(range(30_000), itertools.repeat(shared)), can_change=can_change)
     assert [number for number, _ in items.read(20_000)] == [*range(20_000)]
     assert (len(items.read(20_000)), items.has_more) == (10_000, False)
@@ -87,7 +87,7 @@ def test_equal_items_get_their_large_results_a_few_at_a_time(server, monkeypatch
         return outcomes
 
     monkeypatch.setattr(call_feeder.CallFeeder, "feed", note)
-    monkeypatch.setattr(equal_items, "WAITING_ITEMS_MAX", 1)  # the others come after the call
+    monkeypatch.setattr(dedupe, "WAITING_ITEMS_MAX", 1)  # the others come after the call
     sizes = [MIB // 4, MIB // 2] * 200
     assert [*map(len, server.map(bytes, sizes, dedupe=True))] == sizes
     assert 1 < max(counts) <= 4

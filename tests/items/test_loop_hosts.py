@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from map_reduce.client.items import driver
+from map_reduce.client.loops import driver
 from map_reduce.messages.identifiers import Address, Member
 
 

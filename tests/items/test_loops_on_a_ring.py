@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from waiting import eventually, take_time
 
-from map_reduce.client.items import driver, links
+from map_reduce.client.loops import driver, node_links
+from map_reduce.dht.transport import wire
 from map_reduce.errors import JobCancelledError, Unreachable
 from map_reduce.session.uploads import Uploads
 from map_reduce.testing import ChaosCluster
-from map_reduce.transport import wire
 
 pytestmark = pytest.mark.long
 
@@ -55,7 +55,7 @@ def test_a_loop_outlasts_a_network_that_loses_all_answers(cluster, monkeypatch, 
             return reply
 
         monkeypatch.setattr(type(peers), "send", lose_answer)
-        monkeypatch.setattr(links, "RETRY_S", 0.02)
+        monkeypatch.setattr(node_links, "RETRY_S", 0.02)
         results = server.map(lambda n: [n] * 30_000, range(ITEMS), **limits)
         got = [next(results)]
         is_lost.set()
@@ -87,7 +87,7 @@ def test_an_unexpected_error_of_a_link_ends_the_loop(cluster, monkeypatch):
     def run_out_of_memory(*_):
         raise MemoryError
 
-    monkeypatch.setattr(links.RemoteLink, "_with_results", run_out_of_memory)
+    monkeypatch.setattr(node_links.RemoteLink, "_with_results", run_out_of_memory)
     with cluster.server() as server, pytest.raises(MemoryError):
         list(server.map(abs, range(9)))
 
@@ -160,8 +160,8 @@ def check_each_result_comes_once(cluster, gate, disturb):
 @pytest.fixture
 def impatient(monkeypatch):
     """The script gives a silent node up after about two seconds."""
-    monkeypatch.setattr(links, "TIMEOUT_S_MIN", 1.0)
-    monkeypatch.setattr(links, "HOLD_S", 0.2)
+    monkeypatch.setattr(node_links, "TIMEOUT_S_MIN", 1.0)
+    monkeypatch.setattr(node_links, "HOLD_S", 0.2)
     monkeypatch.setattr(driver, "SILENT_ROUNDS_MAX", 0)
 
 

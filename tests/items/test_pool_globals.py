@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 import numpy as np
 import pytest
 
-from map_reduce.client.items.pool import check_standard_arguments
-from map_reduce.client.items.pool_packing import PoolPacker
+from map_reduce.client.executors.pool import check_standard_arguments
+from map_reduce.client.executors.pool_pickling import PoolPacker
 from map_reduce.job import Options
 
 MIB = 1 << 20

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.client.items.pool_warnings import views_shared_memory
+from map_reduce.client.executors.pool_warnings import views_shared_memory
 from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning
 from map_reduce.pickling.shared_objects import holds_shared_object
 from map_reduce.session.local_cluster import LocalCluster

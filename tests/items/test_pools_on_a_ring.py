@@ -3,7 +3,7 @@
 import pytest
 from waiting import eventually, hang
 
-from map_reduce.client import package_check
+from map_reduce.client.checks import package_check
 from map_reduce.errors import FunctionError, JobCancelledError
 from map_reduce.testing import ChaosCluster
 

@@ -7,8 +7,8 @@ import pytest
 
 from map_reduce import Options
 from map_reduce.client.history.logs import JobLog
+from map_reduce.dht.transport.wire import MESSAGE_BYTES_MAX
 from map_reduce.testing import ChaosCluster
-from map_reduce.transport.wire import MESSAGE_BYTES_MAX
 
 pytestmark = pytest.mark.long
 

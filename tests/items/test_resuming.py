@@ -8,8 +8,8 @@ import pytest
 
 from map_reduce import Options, origin
 from map_reduce.calls import choose_policy
-from map_reduce.client.items import windows
-from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.loops import windows
+from map_reduce.client.reporting.progress_bar import ProgressBar
 from map_reduce.errors import BadRecordsError, MapError
 from map_reduce.messages.jobs import ItemProgress, Progress, TimeLeft
 

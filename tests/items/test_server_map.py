@@ -19,7 +19,7 @@ from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client.inputs.items.chunking import find_length
-from map_reduce.client.items import map_loop, mapping
+from map_reduce.client.loops import map_loop, server_map
 from map_reduce.errors import (
     BadRecordsError,
     ConfigError,
@@ -265,7 +265,7 @@ def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(ser
     iterables = itertools.repeat(array, 5), range(9), itertools.repeat(1)
     assert list(server.map(add, *iterables, **way)) == [1, 2, 3, 4, 5]
     assert not array.any()
-    (items,), arrays = mapping._take_repeated_arrays([itertools.repeat(array, 2)])
+    (items,), arrays = server_map._take_repeated_arrays([itertools.repeat(array, 2)])
     assert arrays[0] is array
     assert list(items) == ["<array>"] * 2
 

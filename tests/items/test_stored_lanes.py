@@ -7,15 +7,15 @@ import pytest
 from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
-from map_reduce.cache.answers.reader import AnswerReader
-from map_reduce.client.items.code import pickle_code
-from map_reduce.client.items.needs import ItemNeeds
-from map_reduce.client.items.run import CallItem, LoopRun
+from map_reduce.cache.call_results.reader import AnswerReader
+from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.functions import pickle_code
+from map_reduce.client.loops.run import CallItem, LoopRun
 from map_reduce.errors import JobCancelledError, MapError
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job
-from map_reduce.messages.answers import AnswerKey
+from map_reduce.messages.call_cache import AnswerKey
 from map_reduce.messages.calls import CallLimits
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.testing import ChaosCluster

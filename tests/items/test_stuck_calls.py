@@ -6,7 +6,7 @@ import pytest
 from waiting import eventually
 
 from map_reduce import ServerInterface
-from map_reduce.client.items import dispatch
+from map_reduce.client.executors import dispatch
 from map_reduce.errors import WorkerDiedError
 
 pytestmark = pytest.mark.long

@@ -10,9 +10,9 @@ import pytest
 from waiting import eventually
 
 from map_reduce import Options
-from map_reduce.client.items import feeding, map_loop
-from map_reduce.client.items.feeding import LoopInput
-from map_reduce.client.items.threaded_input import ThreadedInput
+from map_reduce.client.loops import feeder, map_loop
+from map_reduce.client.loops.feeder import LoopInput
+from map_reduce.client.loops.threaded_input import ThreadedInput
 from map_reduce.errors import ConfigError, MapReduceWarning
 
 WAYS = {
@@ -31,11 +31,11 @@ def test_a_read_that_takes_too_long_ends_after_its_current_item(monkeypatch):
     def numbers():
         for number in range(10_000):
             if number == 1000:
-                monkeypatch.setattr(feeding, "READ_S_MAX", -1.0)
+                monkeypatch.setattr(feeder, "READ_S_MAX", -1.0)
             items.hurry()
             yield number
 
-    monkeypatch.setattr(feeding, "READ_S_MAX", 600.0)
+    monkeypatch.setattr(feeder, "READ_S_MAX", 600.0)
     items = LoopInput(numbers(), None, start_singly=False, can_change=True)
     assert items.read(5000) == [*range(1001)]
     assert items.read(5000) == [1001]
@@ -48,7 +48,7 @@ def test_a_thread_reads_no_more_than_a_batch_of_large_items():
     assert not items.is_empty()
     assert len(items.read(100_000)) == 1
     eventually(lambda: items.can_read() and not items._is_requested)
-    assert len(items.read(100_000)) <= 1 + (feeding.READ_BYTES_MAX >> 20)
+    assert len(items.read(100_000)) <= 1 + (feeder.READ_BYTES_MAX >> 20)
     items.close()
 
 

@@ -12,21 +12,6 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import chain
 
-from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect, Share, Start, Stop, Withdraw
-from map_reduce.jobs.scheduling.events import (
-    AttemptRefused,
-    AttemptTaken,
-    Committed,
-    Event,
-    LedgerContents,
-    NodesKnown,
-    NodeSlots,
-    TakenOver,
-    Tick,
-)
-from map_reduce.jobs.scheduling.partitioning import partitions_for
-from map_reduce.jobs.scheduling.scheduler import JobScheduler, SchedulerLimits
-from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -63,6 +48,21 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import NO_NODE_S_MAX
+from map_reduce.scheduling.jobs.effects import Commit, SchedulerEffect, Share, Start, Stop, Withdraw
+from map_reduce.scheduling.jobs.events import (
+    AttemptRefused,
+    AttemptTaken,
+    Committed,
+    Event,
+    LedgerContents,
+    NodesKnown,
+    NodeSlots,
+    TakenOver,
+    Tick,
+)
+from map_reduce.scheduling.jobs.partitioning import partitions_for
+from map_reduce.scheduling.jobs.scheduler import JobScheduler, SchedulerLimits
+from map_reduce.scheduling.jobs.stored_state import JobEnd
 from simulation.jobs.checks import SchedulerCheck
 
 MIB = 1 << 20

@@ -2,14 +2,6 @@
 
 from scheduling_fakes import member
 
-from map_reduce.jobs.executor.admission import (
-    SEATED_IDLE_S_MAX,
-    SEATED_S_MAX,
-    SEATED_WORK_S_MAX,
-    SEATS,
-)
-from map_reduce.jobs.executor.kept_outcomes import NO_FUNCTIONS
-from map_reduce.jobs.executor.state import ExecutorState
 from map_reduce.messages import (
     AttemptId,
     CheckWork,
@@ -19,6 +11,14 @@ from map_reduce.messages import (
     StartAttempt,
     TaskRules,
 )
+from map_reduce.scheduling.runner.admission import (
+    SEATED_IDLE_S_MAX,
+    SEATED_S_MAX,
+    SEATED_WORK_S_MAX,
+    SEATS,
+)
+from map_reduce.scheduling.runner.retained_outcomes import NO_FUNCTIONS
+from map_reduce.scheduling.runner.state import ExecutorState
 
 ME = member(1)
 

@@ -1,7 +1,7 @@
 """The breaker counts the failures of all attempts of a stage."""
 
-from map_reduce.jobs.scheduling.breaker import CircuitBreaker
 from map_reduce.messages.calls import FailureStreak
+from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
 
 
 def outage(failures, successes=0):

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from map_reduce.errors import ClusterError, NotListening, Unreachable
-from map_reduce.jobs.master.context import END_JOB_TRIES, send_end_job
 from map_reduce.messages import Done, EndJob
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.scheduling.master.context import END_JOB_TRIES, send_end_job
 from map_reduce.server.driver import ThreadDriver
 
 NODE = Member(Address("node", 1), 1)

@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 
-from map_reduce.execution.calls.pacing import PacedQueue
-from map_reduce.jobs.scheduling.call_pace import FUTILE_CUTS, LIFTED_S, CallPace
-from map_reduce.jobs.scheduling.call_shares import CallShares
+from map_reduce.execution.calls.rate_limiter import PacedQueue
 from map_reduce.messages import Allowance, AttemptId, CallLimits, CallStatus
+from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.jobs.call_rate import FUTILE_CUTS, LIFTED_S, CallPace
 
 IDLE = CallStatus(Allowance())
 CALM = {"started": 100}

@@ -11,12 +11,6 @@ import pytest
 from msgspec.structs import replace
 from scheduling_fakes import job, member, scheduler_of
 
-from map_reduce.jobs.scheduling import call_tasks
-from map_reduce.jobs.scheduling.call_shares import CallShares, divide_by_claims, divide_fairly
-from map_reduce.jobs.scheduling.effects import Start
-from map_reduce.jobs.scheduling.events import AttemptRefused, NodesKnown, NodeSlots, Tick
-from map_reduce.jobs.scheduling.joined_splits import join_splits
-from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     Allowance,
     AttemptId,
@@ -32,7 +26,13 @@ from map_reduce.messages import (
     StageProgress,
     get_split_bytes,
 )
-from map_reduce.workers.call_link import CallLink
+from map_reduce.scheduling.jobs import call_tasks
+from map_reduce.scheduling.jobs.call_quotas import CallShares, divide_by_claims, divide_fairly
+from map_reduce.scheduling.jobs.effects import Start
+from map_reduce.scheduling.jobs.events import AttemptRefused, NodesKnown, NodeSlots, Tick
+from map_reduce.scheduling.jobs.split_coalescing import join_splits
+from map_reduce.scheduling.jobs.tasks import StageTasks
+from map_reduce.workers.call_channel import CallLink
 
 LIMITS, LEASE_S, STEP_S = CallLimits(20, 100.0), 5.0, 0.25
 

@@ -2,9 +2,9 @@
 
 from scheduling_fakes import FakeCluster, items, job, member, raised, scheduler_of
 
-from map_reduce.jobs.scheduling.commits import GATHER_S, GATHERED_MAX
-from map_reduce.jobs.scheduling.events import Cancel, Committed
 from map_reduce.messages import AttemptEnded, AttemptId, MapWork, ReduceWork
+from map_reduce.scheduling.jobs.commits import GATHER_S, GATHERED_MAX
+from map_reduce.scheduling.jobs.events import Cancel, Committed
 
 A, B, C = member(1), member(2), member(3)
 

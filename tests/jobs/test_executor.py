@@ -8,16 +8,13 @@ import msgspec
 import pytest
 from waiting import eventually
 
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.service import RingBlocks
-from map_reduce.blocks.tiered_store import TieredBlockStore
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
+from map_reduce.dht.blocks.service import RingBlocks
+from map_reduce.dht.blocks.tiered_store import TieredBlockStore
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.batching import BatchSender
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.executor.checks import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX
-from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
-from map_reduce.jobs.executor.fetch import NodeInputFetcher
-from map_reduce.jobs.executor.links import ShuffleLinks
-from map_reduce.jobs.executor.output_store import OutputStore
-from map_reduce.jobs.executor.reporter import MasterContact
 from map_reduce.messages import (
     AdoptJob,
     Answers,
@@ -60,10 +57,13 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.scheduling.runner.checks import CHECK_INLINE_BYTES_MAX, CHECKS_KEPT_MAX
+from map_reduce.scheduling.runner.fetch import NodeInputFetcher
+from map_reduce.scheduling.runner.output_store import OutputStore
+from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
+from map_reduce.scheduling.runner.reporter import MasterContact
+from map_reduce.scheduling.runner.runner import Executor, ExecutorSettings
 from map_reduce.server.driver import ThreadDriver
-from map_reduce.transport import wire
-from map_reduce.transport.batching import BatchSender
-from map_reduce.transport.peers import Peers
 
 ME = Member(Address("me", 1), 1)
 MASTER = Address("master", 2)

@@ -2,7 +2,6 @@
 
 from itertools import count
 
-from map_reduce.jobs.executor.state import HEARTBEATS_AT_ONCE_MAX, ExecutorState
 from map_reduce.messages import (
     AdoptJob,
     AttemptId,
@@ -20,6 +19,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import SLOW_S_MAX, TASKS_SILENT_S
+from map_reduce.scheduling.runner.state import HEARTBEATS_AT_ONCE_MAX, ExecutorState
 
 ME = Member(Address("me", 1), 1)
 FIRST, SECOND = Address("first", 1), Address("second", 1)

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, failed_at, items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.commits import GATHER_S
-from map_reduce.jobs.scheduling.stored import FAILURE_HISTORIES_BYTES_MAX, Shard
 from map_reduce.messages import AttemptEnded, TaskRules
+from map_reduce.scheduling.jobs.commits import GATHER_S
+from map_reduce.scheduling.jobs.stored_state import FAILURE_HISTORIES_BYTES_MAX, Shard
 
 A, B, C = member(1), member(2), member(3)
 ANY = TaskRules(skips=True, skips_share_max=1.0)

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.executor.shuffle_plan import FetchPlan
 from map_reduce.messages import RANGES_MAX, ReduceWork, Source
 from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.runner.shuffle_plan import FetchPlan
 
 NODES = [Address("10.0.0.1", 1), Address("10.0.0.2", 1), Address("10.0.0.3", 1)]
 PREFIX = "job/map/"

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.jobs.executor.fetch_window import (
+from map_reduce.scheduling.runner.fetch_window import (
     BYTES_MAX,
     BYTES_MIN,
     IN_FLIGHT_MAX,

@@ -13,29 +13,8 @@ import msgspec
 import pytest
 from guards import guard
 
-from map_reduce.jobs.history.entries import (
-    PAST_BYTES_MAX,
-    decode_entry,
-    encode_entry,
-    without_secrets,
-)
-from map_reduce.jobs.history.gossip import (
-    NEWS_S,
-    NEWS_SOON_S,
-    GossipCursor,
-    HistoryGossip,
-    fetch_missed,
-    fingers,
-)
-from map_reduce.jobs.history.store import (
-    CURRENT_FILE,
-    LINE_BYTES_MIN,
-    LISTED_STAGES_MAX,
-    PREVIOUS_FILE,
-    History,
-)
-from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import (
     PAST_JOBS_MAX,
     STAGES_MAX,
@@ -50,9 +29,30 @@ from map_reduce.messages import (
     Tally,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.scheduling.history.entries import (
+    PAST_BYTES_MAX,
+    decode_entry,
+    encode_entry,
+    without_secrets,
+)
+from map_reduce.scheduling.history.gossip import (
+    NEWS_S,
+    NEWS_SOON_S,
+    GossipCursor,
+    HistoryGossip,
+    fetch_missed,
+    fingers,
+)
+from map_reduce.scheduling.history.store import (
+    CURRENT_FILE,
+    LINE_BYTES_MIN,
+    LISTED_STAGES_MAX,
+    PREVIOUS_FILE,
+    History,
+)
+from map_reduce.scheduling.jobs.events import NodeSlots
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.system.files import read_at
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 
 NOW_S = 1_000_000.0
 DAY_S = 86400.0
@@ -145,7 +145,7 @@ def test_a_script_does_not_read_a_long_history_to_add_a_line(
         read_bytes += len(data)
         return data
 
-    monkeypatch.setattr("map_reduce.jobs.history.store.read_at", counted)
+    monkeypatch.setattr("map_reduce.scheduling.history.store.read_at", counted)
     scripts = 50
     for number in range(scripts):
         history(tmp_path, jobs_max=1000).note(job(900 + number))

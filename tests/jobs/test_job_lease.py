@@ -1,7 +1,7 @@
 """How the lease of one job grows under overload, and shrinks afterwards."""
 
-from map_reduce.jobs.master.leases import WRITES_PER_LEASE, JobLease, LeasePolicy
 from map_reduce.messages.timeouts import LEASE_S, STRETCHED_LEASE_TIMES_MAX
+from map_reduce.scheduling.master.leases import WRITES_PER_LEASE, JobLease, LeasePolicy
 
 QUICK_S = 0.01
 

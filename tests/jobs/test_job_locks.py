@@ -12,15 +12,6 @@ import pytest
 from guards import guard, guarded
 from simulated_ring import after, cut_off, masters_of, run_of
 
-from map_reduce.jobs.executor.executor import Executor
-from map_reduce.jobs.master import master as master_module
-from map_reduce.jobs.master import registry, watcher
-from map_reduce.jobs.master.job_watch import JobWatch
-from map_reduce.jobs.master.mailbox import Mailbox
-from map_reduce.jobs.master.master import JobMaster
-from map_reduce.jobs.master.registry import MasterRegistry
-from map_reduce.jobs.master.state import MasterState
-from map_reduce.jobs.master.watcher import Watcher
 from map_reduce.messages import (
     AttemptId,
     CheckFunctions,
@@ -31,6 +22,15 @@ from map_reduce.messages import (
     ReleaseJob,
     StopAttempt,
 )
+from map_reduce.scheduling.master import master as master_module
+from map_reduce.scheduling.master import registry, watcher
+from map_reduce.scheduling.master.job_watch import JobWatch
+from map_reduce.scheduling.master.mailbox import Mailbox
+from map_reduce.scheduling.master.master import JobMaster
+from map_reduce.scheduling.master.registry import MasterRegistry
+from map_reduce.scheduling.master.state import MasterState
+from map_reduce.scheduling.master.watcher import Watcher
+from map_reduce.scheduling.runner.runner import Executor
 from map_reduce.testing.virtual_cluster.plan import draw_plan
 from simulation.jobs.plan import with_cancels
 from simulation.jobs.work import carry_out

@@ -7,8 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of, sizes_of
 
-from map_reduce.jobs.scheduling.events import AttemptRefused
-from map_reduce.jobs.scheduling.stats import estimate_room, spread
 from map_reduce.messages import (
     BlockItems,
     BlockRef,
@@ -20,7 +18,9 @@ from map_reduce.messages import (
     ReduceOutput,
     Spread,
 )
-from map_reduce.util.advice import describe_full_disk
+from map_reduce.scheduling.jobs.events import AttemptRefused
+from map_reduce.scheduling.jobs.stats import estimate_room, spread
+from map_reduce.util.hints import describe_full_disk
 
 
 def counts(task):

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import BAD_RECORDS_KEPT_MAX, COUNT_MAX, COUNTERS_MAX, BadRecord, Tally
+from map_reduce.scheduling.jobs.tally import JobTally
 
 
 def records(*names):

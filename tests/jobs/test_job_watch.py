@@ -3,10 +3,10 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.jobs.master.job_watch import JobWatch, WatchStep
+from map_reduce.dht.records.lease import Lease
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import STRETCHED_LEASE_TIMES_MAX, TAKEOVER_STAGGER_S
-from map_reduce.records.lease import Lease
+from map_reduce.scheduling.master.job_watch import JobWatch, WatchStep
 
 LEASE_S = 3.0
 A, B = (Member(Address("10.0.0.1", port), 1) for port in (1, 2))

@@ -8,21 +8,21 @@ import msgspec
 import pytest
 from record_ring import GONE_AFTER_S, Clock, RecordRing
 
+from map_reduce.dht.records.lease import Lease
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.records.repair_plan import TURN_S
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.master.journal import (
+from map_reduce.messages import BlockRef, Functions, InlineItems, JobSpec, Progress
+from map_reduce.scheduling.jobs.effects import Commit
+from map_reduce.scheduling.jobs.stored_state import JobEnd, Shard, shard_labels
+from map_reduce.scheduling.master.journal import (
     CREATE_SHARDS_AFTER_S,
     CREATE_SHARDS_RETRY_S,
     SHARDS_CREATED_AT_ONCE_MAX,
     Fenced,
     Journal,
 )
-from map_reduce.jobs.master.leases import JobLease, LeasePolicy
-from map_reduce.jobs.scheduling.effects import Commit
-from map_reduce.jobs.scheduling.stored import JobEnd, Shard, shard_labels
-from map_reduce.messages import BlockRef, Functions, InlineItems, JobSpec, Progress
-from map_reduce.records.lease import Lease
-from map_reduce.records.record import Birth
-from map_reduce.records.repair_plan import TURN_S
+from map_reduce.scheduling.master.leases import JobLease, LeasePolicy
 from map_reduce.server.driver import ThreadDriver
 
 PARTITIONS = 130

@@ -6,15 +6,15 @@ import resource
 
 import pytest
 
-from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.jobs.master.long_poll import (
+from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Message, Ping, Request
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.long_poll import (
     DESCRIPTORS_PER_POLL,
     HOLDS_MAX,
     LongPoll,
     LongPolls,
     holds_max,
 )
-from map_reduce.messages import HOLD_S_MAX, GetCheck, GetJob, Message, Ping, Request
 
 
 class Board:

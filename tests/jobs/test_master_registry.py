@@ -10,14 +10,8 @@ from typing import Any
 import pytest
 from simulated_ring import after, cut_off, masters_of, run_of
 
+from map_reduce.dht.records.lease import Lease
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.effects import ThreadGroup, to_bitmap
-from map_reduce.jobs.master import retention
-from map_reduce.jobs.master.orders import Orders
-from map_reduce.jobs.scheduling.effects import Start, Stop
-from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
-from map_reduce.jobs.scheduling.stored import shard_labels
-from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     OVER,
     AdoptJob,
@@ -36,7 +30,13 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.lease import Lease
+from map_reduce.scheduling.effects import ThreadGroup, to_bitmap
+from map_reduce.scheduling.jobs.effects import Start, Stop
+from map_reduce.scheduling.jobs.events import AttemptRefused, AttemptTaken
+from map_reduce.scheduling.jobs.stored_state import shard_labels
+from map_reduce.scheduling.jobs.tasks import StageTasks
+from map_reduce.scheduling.master import retention
+from map_reduce.scheduling.master.orders import Orders
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 
 NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from scheduling_fakes import items, job
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.scheduling.ledger import Ledger
-from map_reduce.jobs.scheduling.partitioning import (
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.partitioning import (
     CELLS_MAX,
     PARTITIONS_MAX,
     REDUCE_TASK_BYTES_MAX,

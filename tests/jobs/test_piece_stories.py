@@ -4,10 +4,6 @@ import pytest
 from msgspec.structs import replace
 from scheduling_fakes import FakeCluster, failed_at, job, member, scheduler_of
 
-from map_reduce.jobs.executor.kept_pieces import KeptPieces
-from map_reduce.jobs.scheduling.effects import Allow
-from map_reduce.jobs.scheduling.events import Tick
-from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -22,6 +18,10 @@ from map_reduce.messages import (
     PiecesMade,
     Running,
 )
+from map_reduce.scheduling.jobs.effects import Allow
+from map_reduce.scheduling.jobs.events import Tick
+from map_reduce.scheduling.jobs.tasks import StageTasks
+from map_reduce.scheduling.runner.retained_outputs import KeptPieces
 
 NODE, RECORDS = member(1), 10_000
 

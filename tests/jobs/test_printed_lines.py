@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import io
 
-from map_reduce.client.task_output import DuplicateLineFilter, LiveOutput
-from map_reduce.jobs.executor import printed_lines
-from map_reduce.jobs.executor.printed_lines import PrintedLines
+from map_reduce.client.reporting.task_output import DuplicateLineFilter, LiveOutput
 from map_reduce.messages import GetOutput, WrittenLine
+from map_reduce.scheduling.runner import task_output
+from map_reduce.scheduling.runner.task_output import PrintedLines
 
 
 def line(place: int, text: str = "", number: int = 0, task: int = 3) -> WrittenLine:
@@ -40,7 +40,7 @@ def test_the_first_lines_and_the_latest_are_kept_and_the_cut_ones_are_counted() 
 
 
 def test_the_jobs_that_were_quiet_for_longest_are_forgotten(monkeypatch) -> None:
-    monkeypatch.setattr(printed_lines, "JOBS_BYTES_MAX", 10_000)
+    monkeypatch.setattr(task_output, "JOBS_BYTES_MAX", 10_000)
     printed = PrintedLines()
     for number in range(100):
         printed.add(f"job {number}", [line(0, "x" * 1000)])

@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.dht.transport.wire import MESSAGE_BYTES_MAX, decode_request, encode_request
 from map_reduce.messages import (
     AttemptId,
     Functions,
@@ -17,7 +18,6 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.names import map_output
-from map_reduce.transport.wire import MESSAGE_BYTES_MAX, decode_request, encode_request
 
 NAMES = st.one_of(st.text("ab/", max_size=6), st.sampled_from(["job/map/1.1.0", "job/map/2.1.0"]))
 SOURCES = st.builds(

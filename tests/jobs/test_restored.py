@@ -2,11 +2,11 @@
 
 import pytest
 
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.jobs.effects import as_steps
-from map_reduce.jobs.executor.reporter import MasterContact
-from map_reduce.jobs.executor.restored import UNKNOWN_S_MAX, DiskAttemptLog, RestoredJobs
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
 from map_reduce.messages import AttemptId, AttemptsBegun, BlockRef, JobOver, RestoredWork, names
+from map_reduce.scheduling.effects import as_steps
+from map_reduce.scheduling.runner.reporter import MasterContact
+from map_reduce.scheduling.runner.restart_state import UNKNOWN_S_MAX, DiskAttemptLog, RestoredJobs
 
 JOB = "a" * 64
 ATTEMPT = AttemptId(JOB, "map", 3, 1, 2, 40)

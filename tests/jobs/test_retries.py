@@ -14,8 +14,6 @@ from scheduling_fakes import (
     sizes_of,
 )
 
-from map_reduce.jobs.scheduling.events import AttemptRefused
-from map_reduce.jobs.scheduling.retries import KNOWN_BAD_MAX
 from map_reduce.messages import (
     AttemptEnded,
     BadRecord,
@@ -31,6 +29,8 @@ from map_reduce.messages import (
     Tally,
     TaskRules,
 )
+from map_reduce.scheduling.jobs.events import AttemptRefused
+from map_reduce.scheduling.jobs.retries import KNOWN_BAD_MAX
 
 A, B, C = member(1), member(2), member(3)
 ANY = TaskRules(skips=True, skips_share_max=1.0)

@@ -10,13 +10,10 @@ import msgspec
 import pytest
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
-from map_reduce.blocks.disk_store import DiskBlockStore
-from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.blocks.tiered_store import TieredBlockStore
-from map_reduce.jobs.executor.links import ShuffleLinks
-from map_reduce.jobs.executor.same_machine import FILE_BYTES_MIN
-from map_reduce.jobs.executor.shuffle import ShuffleClient
-from map_reduce.jobs.executor.shuffle_service import locate_files, shuffle_handlers
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.tiered_store import TieredBlockStore
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
@@ -33,7 +30,10 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.peers import Peers
+from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
+from map_reduce.scheduling.runner.same_machine import FILE_BYTES_MIN
+from map_reduce.scheduling.runner.shuffle import ShuffleClient
+from map_reduce.scheduling.runner.shuffle_service import locate_files, shuffle_handlers
 
 LARGE = 2 * FILE_BYTES_MIN
 OFFSET = 5

@@ -23,8 +23,6 @@ from scheduling_fakes import (
     scheduler_of,
 )
 
-from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken, Cancel
-from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -39,6 +37,8 @@ from map_reduce.messages import (
     TaskRules,
     WholeWork,
 )
+from map_reduce.scheduling.jobs.events import AttemptRefused, AttemptTaken, Cancel
+from map_reduce.scheduling.jobs.tasks import StageTasks
 
 pytestmark = pytest.mark.long
 

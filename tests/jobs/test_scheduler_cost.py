@@ -6,8 +6,6 @@ from collections import deque
 import pytest
 from scheduling_fakes import items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.effects import Commit, Finish, Start
-from map_reduce.jobs.scheduling.events import Committed, NodesKnown, NodeSlots
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -18,6 +16,8 @@ from map_reduce.messages import (
     ReduceOutput,
     Running,
 )
+from map_reduce.scheduling.jobs.effects import Commit, Finish, Start
+from map_reduce.scheduling.jobs.events import Committed, NodesKnown, NodeSlots
 
 pytestmark = pytest.mark.long
 

@@ -19,15 +19,6 @@ from scheduling_fakes import (
 )
 
 from map_reduce import errors
-from map_reduce.jobs.scheduling.effects import Start, Stop
-from map_reduce.jobs.scheduling.events import (
-    AttemptRefused,
-    AttemptTaken,
-    Cancel,
-    NodesKnown,
-    NodeSlots,
-    Tick,
-)
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -46,6 +37,15 @@ from map_reduce.messages import (
     WholeWork,
 )
 from map_reduce.messages.identifiers import identifier_of
+from map_reduce.scheduling.jobs.effects import Start, Stop
+from map_reduce.scheduling.jobs.events import (
+    AttemptRefused,
+    AttemptTaken,
+    Cancel,
+    NodesKnown,
+    NodeSlots,
+    Tick,
+)
 
 A, B, C = member(1), member(2), member(3)
 

@@ -6,7 +6,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from map_reduce.errors import BlockMissingError, MapReduceError
-from map_reduce.jobs.executor.fetch import NodeInputFetcher
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
@@ -17,6 +16,7 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.runner.fetch import NodeInputFetcher
 
 BLOCK = BlockRef("job/result/1-0", 4, b"")
 PART = PartItems(b"", BLOCK, 10)

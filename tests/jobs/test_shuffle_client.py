@@ -14,26 +14,14 @@ from guards import guard, guarded
 from transport_in_memory import MemoryNetwork, MemoryTransport
 from waiting import eventually, take_time
 
-from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import (
     NotListening,
     ProtocolError,
     Refused,
     Unreachable,
 )
-from map_reduce.jobs.executor import shuffle
-from map_reduce.jobs.executor.fetch import NodeInputFetcher
-from map_reduce.jobs.executor.fetch_window import (
-    BYTES_MIN,
-    IN_FLIGHT_MAX,
-    SLOW_S,
-    TIMEOUT_LARGE_S,
-    TIMEOUT_S,
-)
-from map_reduce.jobs.executor.links import THREADS_MAX, ShuffleLinks
-from map_reduce.jobs.executor.shuffle import LostSource, ShuffleClient
-from map_reduce.jobs.executor.shuffle_plan import FetchPlan
-from map_reduce.jobs.executor.shuffle_service import read_ranges
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
@@ -49,7 +37,19 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.peers import Peers
+from map_reduce.scheduling.runner import shuffle
+from map_reduce.scheduling.runner.fetch import NodeInputFetcher
+from map_reduce.scheduling.runner.fetch_window import (
+    BYTES_MIN,
+    IN_FLIGHT_MAX,
+    SLOW_S,
+    TIMEOUT_LARGE_S,
+    TIMEOUT_S,
+)
+from map_reduce.scheduling.runner.peer_limits import THREADS_MAX, ShuffleLinks
+from map_reduce.scheduling.runner.shuffle import LostSource, ShuffleClient
+from map_reduce.scheduling.runner.shuffle_plan import FetchPlan
+from map_reduce.scheduling.runner.shuffle_service import read_ranges
 
 ME = Member(Address("me", 1), 1)
 WAIT_S = 30

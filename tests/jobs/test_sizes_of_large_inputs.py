@@ -11,12 +11,8 @@ import pytest
 from msgspec.structs import replace
 from scheduling_fakes import job
 
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.jobs.scheduling import partitioning
-from map_reduce.jobs.scheduling.ledger import SIZE_BYTES
-from map_reduce.jobs.scheduling.stages import StageSequence
-from map_reduce.jobs.scheduling.stored import SHARD_BYTES_MAX, WIN_BYTES, StageEnd, maps_per_shard
 from map_reduce.messages import (
     SPEC_BYTES_MAX,
     BlockRef,
@@ -35,6 +31,15 @@ from map_reduce.messages import (
     get_split_bytes,
     get_split_pieces,
 )
+from map_reduce.scheduling.jobs import partitioning
+from map_reduce.scheduling.jobs.ledger import SIZE_BYTES
+from map_reduce.scheduling.jobs.stages import StageSequence
+from map_reduce.scheduling.jobs.stored_state import (
+    SHARD_BYTES_MAX,
+    WIN_BYTES,
+    StageEnd,
+    maps_per_shard,
+)
 
 SLOTS = 800
 TIB = 1 << 40
@@ -49,10 +54,10 @@ def cut(monkeypatch, size_bytes, files, *, is_local=True, job_bytes=0):
         stamp = FileStamp(path, 0, 0, each, 0) if is_local else None
         yield file, FileText(path, 0, each, 0, each, 0, TextFormat()), stamp
 
-    monkeypatch.setattr(cutting, "open_input", open_input)
+    monkeypatch.setattr(text_splits, "open_input", open_input)
     paths = tuple(f"/data/{number}" for number in range(files))
     source = FileInput(paths=paths, size_bytes=size_bytes, format=TextFormat())
-    return cutting.FileCuts(source, SLOTS, job_bytes).plan(numbered=False).splits
+    return text_splits.FileCuts(source, SLOTS, job_bytes).plan(numbered=False).splits
 
 
 def check_sizes(splits, partitions, size_bytes):

@@ -8,9 +8,9 @@ import time
 import pytest
 
 from map_reduce.execution.reduce.partition_window import PartitionWindow
-from map_reduce.jobs.scheduling.joined_splits import join_kept_parts
-from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import PartItems
+from map_reduce.scheduling.jobs.split_coalescing import join_kept_parts
+from map_reduce.scheduling.jobs.tasks import StageTasks
 from tests.jobs.scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.effects import FetchBlock
-from map_reduce.jobs.master.specification import read_specification
 from map_reduce.messages import SPEC_BYTES_MAX, BlockRef
+from map_reduce.scheduling.effects import FetchBlock
+from map_reduce.scheduling.master.specification import read_specification
 
 
 def test_one_that_is_too_long_is_refused_before_a_byte_of_it_is_read() -> None:

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, died, items, job, lines, member, raised, scheduler_of
 
-from map_reduce.jobs.scheduling.effects import Stop, Withdraw
-from map_reduce.jobs.scheduling.events import AttemptTaken, AttemptWithdrawn
-from map_reduce.jobs.scheduling.speculation import backups_max
 from map_reduce.messages import AttemptId, AttemptsRunning, Running, TaskRules
+from map_reduce.scheduling.jobs.effects import Stop, Withdraw
+from map_reduce.scheduling.jobs.events import AttemptTaken, AttemptWithdrawn
+from map_reduce.scheduling.jobs.speculation import backups_max
 
 A, B, C = member(1), member(2), member(3)
 TASK_S = 2.0

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.events import NodesKnown, NodeSlots
-from map_reduce.jobs.scheduling.stall_timeout import GPU_WAIT_S
 from map_reduce.messages import TaskRules
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
+from map_reduce.scheduling.jobs.events import NodesKnown, NodeSlots
+from map_reduce.scheduling.jobs.stall_timeout import GPU_WAIT_S
 
 CPU_NODE, GPU_NODE = NodeSlots(member(1), 2), NodeSlots(member(2), 2, gpus=1)
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from map_reduce.jobs.scheduling.states import (
+from map_reduce.messages import Progress
+from map_reduce.scheduling.jobs.states import (
     FINAL_TASK_TRANSITIONS,
     JOB_TRANSITIONS,
     MAP_TASK_TRANSITIONS,
@@ -12,7 +13,6 @@ from map_reduce.jobs.scheduling.states import (
     TaskStep,
     next_state,
 )
-from map_reduce.messages import Progress
 
 
 def test_a_step_leads_where_the_table_says():

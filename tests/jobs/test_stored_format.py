@@ -6,8 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.errors import ProtocolError
-from map_reduce.jobs.scheduling.partitioning import PARTITIONS_MAX
-from map_reduce.jobs.scheduling.stored import (
+from map_reduce.messages import BlockRef, Counts, Failure, OutputPart, Progress, Tally
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.scheduling.jobs.partitioning import PARTITIONS_MAX
+from map_reduce.scheduling.jobs.stored_state import (
     CELLS_PER_SHARD,
     FINALS_PER_SHARD,
     FinalWin,
@@ -22,8 +24,6 @@ from map_reduce.jobs.scheduling.stored import (
     maps_per_shard,
     shard_labels,
 )
-from map_reduce.messages import BlockRef, Counts, Failure, OutputPart, Progress, Tally
-from map_reduce.messages.identifiers import Address, Member
 
 NODE = Member(Address("10.0.0.1", 1), 77)
 PART = OutputPart(3, b"abc", None)

@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 from scheduling_fakes import RECORDS, FakeCluster, failed_at, items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.call_tasks import count_streamed_records
-from map_reduce.jobs.scheduling.tasks import StageTasks
 from map_reduce.messages import CallLimits
+from map_reduce.scheduling.jobs.call_tasks import count_streamed_records
+from map_reduce.scheduling.jobs.tasks import StageTasks
 
 
 def streaming_cluster(splits):

@@ -14,9 +14,6 @@ import pytest
 from scheduling_fakes import job, member, scheduler_of
 
 from map_reduce.execution.work_stealing import FIRST_CHECK_S, is_worth_sharing, should_give_back
-from map_reduce.jobs.scheduling.effects import Commit, Finish, Share, Start, Stop
-from map_reduce.jobs.scheduling.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
-from map_reduce.jobs.scheduling.task_sizer import TaskSizer
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -35,6 +32,9 @@ from map_reduce.messages import (
     TextFormat,
     WholeWork,
 )
+from map_reduce.scheduling.jobs.effects import Commit, Finish, Share, Start, Stop
+from map_reduce.scheduling.jobs.events import AttemptTaken, Committed, NodesKnown, NodeSlots, Tick
+from map_reduce.scheduling.jobs.task_sizer import TaskSizer
 from simulation.jobs.checks import SchedulerCheck
 
 LATENCY_S = 0.002

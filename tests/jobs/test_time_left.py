@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.jobs.scheduling.time_left import TimeLeftEstimator
+from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator
 
 
 def estimates(share_at, until_s, *, from_s=0.0, reduces=False):

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
-from map_reduce.jobs.scheduling.task_report import describe_tasks
-from map_reduce.jobs.scheduling.tasks import Attempt, MapTask, NodeState
-from map_reduce.jobs.scheduling.timeline import TimelineRecorder
 from map_reduce.messages import AttemptId, Span, Timeline
+from map_reduce.scheduling.jobs.task_report import describe_tasks
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
+from map_reduce.scheduling.jobs.timeline import TimelineRecorder
 
 NODE = NodeState(member(1), slots=2, reader=True, heard_s=0.0)
 

@@ -9,12 +9,12 @@ from waiting import eventually
 
 from map_reduce.client.cluster.findings import diagnose_ring
 from map_reduce.client.cluster.ring_report import collect_ring_report
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
 from map_reduce.job import Job
-from map_reduce.jobs.master.journal import Journal
 from map_reduce.messages import AcceptNodes, Done
+from map_reduce.scheduling.master.journal import Journal
 from map_reduce.testing.virtual_cluster.plan import JobPlan
 from simulation.jobs.run import CheckedRun
 from simulation.jobs.work import SyntheticWork

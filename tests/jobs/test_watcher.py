@@ -9,17 +9,11 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
+from map_reduce.dht.records.effects import ChangeRecord, FindSilentMembers, ReadRecord
+from map_reduce.dht.records.lease import Lease
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.transport.effects import Ask
 from map_reduce.errors import ClusterError, NotListening
-from map_reduce.jobs.effects import FetchBlock
-from map_reduce.jobs.master import watcher
-from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.jobs.master.context import MasterContext
-from map_reduce.jobs.master.leases import LeasePolicy
-from map_reduce.jobs.master.retention import UNFETCHED_TTL_S, Retention
-from map_reduce.jobs.master.watcher import TTL_STAGGER_S, Watcher
-from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
-from map_reduce.jobs.scheduling.stored import JobEnd, JobState
 from map_reduce.messages import (
     BlockRef,
     Done,
@@ -39,10 +33,16 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import LEASE_S
-from map_reduce.records.effects import ChangeRecord, FindSilentMembers, ReadRecord
-from map_reduce.records.lease import Lease
-from map_reduce.records.record import Birth
-from map_reduce.transport.effects import Ask
+from map_reduce.scheduling.effects import FetchBlock
+from map_reduce.scheduling.jobs.events import NodeSlots
+from map_reduce.scheduling.jobs.scheduler import SchedulerLimits
+from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState
+from map_reduce.scheduling.master import watcher
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.context import MasterContext
+from map_reduce.scheduling.master.leases import LeasePolicy
+from map_reduce.scheduling.master.retention import UNFETCHED_TTL_S, Retention
+from map_reduce.scheduling.master.watcher import TTL_STAGGER_S, Watcher
 
 NODES = tuple(Member(Address(f"n{number}", 1), 1) for number in range(3))
 ME, MASTER, OTHER = NODES

@@ -2,15 +2,15 @@
 
 import math
 
-from map_reduce.loops.batches import BatchScheduler
-from map_reduce.loops.lanes import LaneScheduler
-from map_reduce.loops.ledger import LoopBatch
-from map_reduce.loops.scheduler import LoopSettings
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.loops import LoopCapacity
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import Failed, Failure, Functions, TaskRules
+from map_reduce.scheduling.loops.batches import BatchScheduler
+from map_reduce.scheduling.loops.call_streams import LaneScheduler
+from map_reduce.scheduling.loops.ledger import LoopBatch
+from map_reduce.scheduling.loops.scheduler import LoopSettings
 
 A, B, C = (Member(Address("127.0.0.1", port), 0) for port in (1, 2, 3))
 

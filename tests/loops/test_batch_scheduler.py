@@ -3,10 +3,6 @@
 import pytest
 from loop_story import A, B, C, LoopStory, failed_at
 
-from map_reduce.loops.batches import PART_BYTES
-from map_reduce.loops.ledger import LoopBatch
-from map_reduce.loops.pending_errors import URGENT_WAIT_S
-from map_reduce.loops.scheduler import LOSSES_MAX
 from map_reduce.messages.loops import (
     BatchEnded,
     BatchShortened,
@@ -29,6 +25,10 @@ from map_reduce.messages.work import (
     Rest,
     StartAttempt,
 )
+from map_reduce.scheduling.loops.batches import PART_BYTES
+from map_reduce.scheduling.loops.ledger import LoopBatch
+from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
+from map_reduce.scheduling.loops.scheduler import LOSSES_MAX
 
 DONE = MapOutput("", (), Counts())
 

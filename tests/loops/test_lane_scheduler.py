@@ -3,14 +3,14 @@
 import pytest
 from loop_story import A, B, LoopStory, failed_at
 
-from map_reduce.loops.lanes import FEW_ITEMS, LANE_COST_S, SLOW_ANSWER_S
-from map_reduce.loops.pending_errors import URGENT_WAIT_S
+from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
 from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
-from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopCapacity
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
+from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, LANE_COST_S, SLOW_ANSWER_S
+from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 
 DONE = MapOutput("", (), Counts())
 CRASH = Failed(Failure("WorkerDiedError", "the worker process ended"), True)

@@ -8,19 +8,13 @@ import pytest
 from msgspec.structs import replace
 from waiting import eventually
 
-from map_reduce.client.items.needs import CodeBytes, ItemNeeds
-from map_reduce.client.items.state import LoopIdentity, describe_loop
+from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds
+from map_reduce.client.loops.job_status import LoopIdentity, describe_loop
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter
-from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
-from map_reduce.loops import lender as lender_module
-from map_reduce.loops.batches import BatchScheduler
-from map_reduce.loops.journals import RESCUED_BYTES_MAX
-from map_reduce.loops.lender import Lender, LenderHooks
-from map_reduce.loops.scheduler import NO_MASTER, LoopSettings
 from map_reduce.messages.base import Busy, Done, No
+from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, LaneItem
 from map_reduce.messages.calls import Allowance, CallLimits, CallStatus, CallWork
 from map_reduce.messages.jobs import NoJob
-from map_reduce.messages.lanes import FeedLane, ItemAnswer, LaneAnswers, LaneItem
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.loops import (
     AttendLoop,
@@ -53,7 +47,13 @@ from map_reduce.messages.work import (
     StartAttempt,
     TaskRules,
 )
-from map_reduce.workers.call_link import LaneLink
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
+from map_reduce.scheduling.loops import lender as lender_module
+from map_reduce.scheduling.loops.batches import BatchScheduler
+from map_reduce.scheduling.loops.journals import RESCUED_BYTES_MAX
+from map_reduce.scheduling.loops.lender import Lender, LenderHooks
+from map_reduce.scheduling.loops.scheduler import NO_MASTER, LoopSettings
+from map_reduce.workers.call_channel import LaneLink
 from map_reduce.workers.interface import matches
 
 JOB = "a" * 64

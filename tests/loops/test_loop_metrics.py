@@ -2,8 +2,8 @@
 
 import pytest
 
-from map_reduce.loops.ledger import LoopLedger
-from map_reduce.loops.metrics import LoopMetrics
+from map_reduce.scheduling.loops.ledger import LoopLedger
+from map_reduce.scheduling.loops.metrics import LoopMetrics
 
 
 def estimate(length, reused_per_s=0):

@@ -5,8 +5,8 @@ import tracemalloc
 
 import pytest
 
-from map_reduce.loops.outages import OutageDetector
 from map_reduce.messages.calls import LASTING_S, OUTAGE_RECORDS, FailureStreak
+from map_reduce.scheduling.loops.outages import OutageDetector
 
 CONCURRENCY = 20
 FAILED = FailureStreak(failures=1, outages=1, error="HTTP 503")

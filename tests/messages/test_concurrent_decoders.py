@@ -11,7 +11,7 @@ from map_reduce.messages.base import json_decoder, msgpack_decoder
 FIRST_MEETING = """
 import sys, threading
 from map_reduce.messages import GetCluster, Request
-from map_reduce.transport import wire
+from map_reduce.dht.transport import wire
 
 data = wire.encode_request(Request("", None, GetCluster()))
 begin, told = threading.Barrier(8), []

@@ -6,8 +6,8 @@ from collections.abc import Callable, Generator
 
 import pytest
 
-from map_reduce.transport import translated
-from map_reduce.transport.peers import perform
+from map_reduce.dht.transport import translated
+from map_reduce.dht.transport.peers import perform
 
 Steps = Generator[str, int, int]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.transport.peers import perform
+from map_reduce.dht.transport.peers import perform
 from simulation.figures.__main__ import main
 from simulation.figures.counting import Cost, count_cost
 from simulation.figures.paths import quantile

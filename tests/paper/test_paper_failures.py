@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.ring import lookup, member
+from map_reduce.dht.ring import lookup, member
 from simulation.figures.failures import deviation, healing, lookups_after, lost_keys
 
 pytestmark = pytest.mark.long

@@ -6,7 +6,7 @@ from math import log2
 
 import pytest
 
-from map_reduce.ring.fingers import FingerTable
+from map_reduce.dht.ring.fingers import FingerTable
 from simulation.figures.paths import distribution, paths
 
 pytestmark = pytest.mark.long

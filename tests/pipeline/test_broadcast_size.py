@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.execution.shuffle.serialization import dump_lists
-from map_reduce.jobs.scheduling import stages
+from map_reduce.scheduling.jobs import stages
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from map_reduce import Cache, Options, Parquet, reducers
-from map_reduce.client.cache.forms import FORMS, describe_form
-from map_reduce.client.pipeline import later_steps
+from map_reduce.client.cache.key_forms import FORMS, describe_form
+from map_reduce.client.pipeline.planning import reduce_fusion
 from map_reduce.execution.pipeline import plan
-from map_reduce.jobs.scheduling import stages
+from map_reduce.scheduling.jobs import stages
 
 pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
 
@@ -62,7 +62,7 @@ def test_entries_of_a_feed_depend_on_its_columns(sales):
 
 
 def test_steps_in_reduce_tasks_are_a_part_of_the_stored_stage(sales, monkeypatch):
-    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
     counts = sales().count_by("shop")
     doubled = counts.map(lambda pair: ("all", 2 * pair[1]))
     assert "in its reduce tasks" in doubled.explain()

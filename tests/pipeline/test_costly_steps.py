@@ -12,7 +12,7 @@ import pytest
 
 from map_reduce import maps, reducers
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.costly_steps import find_costly_steps
+from map_reduce.client.pipeline.planning.costly_steps import find_costly_steps
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
 

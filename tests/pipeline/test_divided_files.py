@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from waiting import take_time
 
 from map_reduce.client.pipeline.saving import save_parts
-from map_reduce.client.results import combining
+from map_reduce.client.results import file_merging
 from map_reduce.client.results.destinations import open_destination
-from map_reduce.client.results.divided_files import SMALL_FILE_BYTES, TaskFile, choose_joins
 from map_reduce.client.results.save_options import SaveOptions
+from map_reduce.client.results.small_files import SMALL_FILE_BYTES, TaskFile, choose_joins
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.messages import PartSpan
 from map_reduce.writers.columns import PIPELINE
@@ -69,14 +69,14 @@ def test_a_folder_has_the_files_of_undivided_tasks(tmp_path, format):
 
 
 def test_files_that_keep_their_bytes_are_joined_however_large(tmp_path, monkeypatch):
-    monkeypatch.setattr("map_reduce.client.results.divided_files.SMALL_FILE_BYTES", 1)
+    monkeypatch.setattr("map_reduce.client.results.small_files.SMALL_FILE_BYTES", 1)
     assert len(save_in_parts(tmp_path / "text", "csv", 500)) == 2
     assert len(save_in_parts(tmp_path / "zstd", "csv.zst", 500)) == 2
     assert len(save_in_parts(tmp_path / "packed", "csv.gz", 500)) == 6
 
 
 def test_a_single_gzip_file_is_one_stream_with_the_same_bytes(tmp_path, monkeypatch):
-    monkeypatch.setattr(combining, "PIECE_BYTES", 20_000)
+    monkeypatch.setattr(file_merging, "PIECE_BYTES", 20_000)
     [text] = save_in_parts(tmp_path / "text", "csv", 1500, single_file=True).values()
     [whole] = save_in_parts(tmp_path / "whole", "csv.gz", 1500, single_file=True).values()
     [divided] = save_in_parts(tmp_path / "divided", "csv.gz", 100, single_file=True).values()
@@ -97,4 +97,4 @@ def test_slow_rows_leave_one_file_for_each_partition_and_type(read, tmp_path):
     paths = read(source).map(embed).save(tmp_path / "out.parquet", partition_by="key")
     numbers = [pq.ParquetFile(path).read()["n"].to_pylist() for path in paths]
     assert numbers == [[*range(0, 16, 2)], [*range(1, 16, 2)]]
-    assert [*map(combining.read_partition_types, paths)] == [{("key", "str")}, {("key", "int")}]
+    assert [*map(file_merging.read_partition_types, paths)] == [{("key", "str")}, {("key", "int")}]

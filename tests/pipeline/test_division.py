@@ -4,7 +4,8 @@ import pytest
 from planning import ACTION, read
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.pipeline.division import (
+from map_reduce.client.pipeline.planning.planner import SaveTarget, plan_pipeline
+from map_reduce.client.pipeline.planning.task_division import (
     BATCHES,
     COMBINER,
     SAVED_FILES,
@@ -12,7 +13,6 @@ from map_reduce.client.pipeline.division import (
     STORED_PARTS,
     decide_division,
 )
-from map_reduce.client.pipeline.planner import SaveTarget, plan_pipeline
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.messages import Progress, StageProgress

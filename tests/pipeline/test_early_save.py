@@ -10,8 +10,8 @@ from waiting import take_time
 
 from map_reduce import Options, ServerInterface, Skip
 from map_reduce.errors import MapError
-from map_reduce.jobs.scheduling.saved_parts import merge_saved_parts
 from map_reduce.messages import OutputPart, PartItems, PartSpan
+from map_reduce.scheduling.jobs.saved_parts import merge_saved_parts
 
 ROWS = [{"n": n * 7 % 3000, "kind": n % 2, "text": f"{n:04}" * 300} for n in range(3000)]
 BAD = 2000

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from map_reduce import Csv, JsonLines, Parquet
-from map_reduce.client.results import arranging
+from map_reduce.client.results import file_layout
 from map_reduce.errors import ConfigError, OutputError
 from map_reduce.writers.file_limits import FileLimits, fill_file
 
@@ -96,7 +96,7 @@ def test_what_cannot_be_limited_is_refused(server, tmp_path, monkeypatch):
             rows.save(tmp_path, bytes_per_file=limit)
     with pytest.raises(ConfigError, match="without save_as"):
         rows.start(save_as="csv").save(tmp_path, rows_per_file=2)
-    monkeypatch.setattr(arranging, "PARTS_MAX", 4)
+    monkeypatch.setattr(file_layout, "PARTS_MAX", 4)
     with pytest.raises(OutputError, match="cannot save 5 files"):
         rows.save(tmp_path, rows_per_file=1)
 

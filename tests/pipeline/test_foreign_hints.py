@@ -15,7 +15,7 @@ from itertools import chain
 import pytest
 
 from map_reduce import Csv, JsonLines, Parquet, Pipeline, reducers
-from map_reduce.client.pipeline.foreign_names import ADVICE, SERVER_ADVICE
+from map_reduce.client.pipeline.method_hints import ADVICE, SERVER_ADVICE
 
 pandas = pytest.importorskip("pandas")
 pyarrow = pytest.importorskip("pyarrow")

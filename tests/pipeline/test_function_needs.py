@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from map_reduce.util.function_needs import FunctionNeeds, find_own_keys, find_union
+from map_reduce.util.column_usage import FunctionNeeds, find_own_keys, find_union
 
 HELPERS = """
 def get_a(row): return row["a"]

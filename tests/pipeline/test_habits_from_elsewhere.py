@@ -7,7 +7,7 @@ import pytest
 
 from map_reduce import Csv, Excel, Files, Options, ServerInterface, reducers
 from map_reduce.cli.output import check_bad_records_file
-from map_reduce.client.pipeline.foreign_names import SERVER_ADVICE
+from map_reduce.client.pipeline.method_hints import SERVER_ADVICE
 from map_reduce.errors import (
     ConfigError,
     FunctionError,

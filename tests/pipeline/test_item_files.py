@@ -14,16 +14,16 @@ import pyarrow.parquet as pq
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.pipeline.saving import save_parts
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import OutputError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.files import Csv, Files, JsonLines, Parquet
-from map_reduce.jobs.scheduling.stored import part_bytes
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import new_digest
+from map_reduce.scheduling.jobs.stored_state import part_bytes
 from map_reduce.writers.columns import PIPELINE
 from map_reduce.writers.formats import item_encoder
 from map_reduce.writers.items import items_to_table

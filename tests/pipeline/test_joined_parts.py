@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from map_reduce import ServerInterface
-from map_reduce.client import submission
-from map_reduce.client.inputs.files import cutting
-from map_reduce.jobs.executor import fetch
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.jobs import submission
+from map_reduce.scheduling.runner import fetch
 
 
 def test_a_sort_of_joined_parts_is_stable(tmp_path, monkeypatch):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX"):
-        monkeypatch.setattr(cutting, name, 20_000)
+        monkeypatch.setattr(text_splits, name, 20_000)
     monkeypatch.setattr(submission, "splits_max_for", lambda slots: 3)
     monkeypatch.setattr(fetch, "PIECE_IN_MEMORY_BYTES_MAX", 0)
     joined, join = [], fetch.NodeInputFetcher._join

@@ -8,7 +8,7 @@ import pytest
 from waiting import take_time
 
 from map_reduce import errors, reducers
-from map_reduce.client.pipeline import later_steps
+from map_reduce.client.pipeline.planning import reduce_fusion
 
 pytestmark = pytest.mark.long
 
@@ -23,7 +23,7 @@ SHUFFLES = {
 
 @pytest.fixture(autouse=True)
 def steps_in_small_reduce_tasks(monkeypatch):
-    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
 
 
 def run(pipeline):

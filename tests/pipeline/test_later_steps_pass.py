@@ -5,8 +5,8 @@ import pytest
 from planning import ACTION, read
 
 from map_reduce import Options, reducers
-from map_reduce.client.pipeline.later_steps import ITEMS_MIN, with_later_steps
-from map_reduce.client.pipeline.planner import plan_pipeline
+from map_reduce.client.pipeline.planning.planner import plan_pipeline
+from map_reduce.client.pipeline.planning.reduce_fusion import ITEMS_MIN, with_later_steps
 from map_reduce.execution.pipeline import plan
 
 COLLECT = plan.StoreItems()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce import Options, PipelineHandle
-from map_reduce.client.pipeline import earlier_runs
+from map_reduce.client.pipeline import upstream_runs
 from map_reduce.errors import ConfigError
 from map_reduce.job import TTL_S_MAX
 from map_reduce.testing import ChaosCluster
@@ -20,7 +20,7 @@ from map_reduce.testing import ChaosCluster
 @pytest.fixture(params=["taken", "planned"])
 def either_way(request, monkeypatch):
     if request.param == "planned":
-        monkeypatch.setattr(earlier_runs, "BEST_ITEMS_MAX", 0)
+        monkeypatch.setattr(upstream_runs, "BEST_ITEMS_MAX", 0)
 
 
 @pytest.mark.long

@@ -4,8 +4,8 @@ import pytest
 from random_pipelines import join_lists
 
 from map_reduce import reducers
-from map_reduce.client.pipeline import join_planner
-from map_reduce.jobs.scheduling import stages
+from map_reduce.client.pipeline.planning import join_planner
+from map_reduce.scheduling.jobs import stages
 
 FEW = [(number, "few") for number in (0, 1, 1, None, -1)]
 MANY = [(number // 2, "x" * 50) for number in range(2000)]

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from map_reduce import Pipeline, ServerInterface
-from map_reduce.client.pipeline.foreign_names import ADVICE
+from map_reduce.client.pipeline.method_hints import ADVICE
 
 METHODS = [name for name in dir(Pipeline) if not name.startswith("_")]
 PACKAGES = {"to_arrow": "pyarrow", "to_pandas": "pandas", "map_batches": "pandas"}

@@ -7,7 +7,7 @@ import pytest
 
 from map_reduce import Options
 from map_reduce.errors import ConfigError, MapError
-from map_reduce.util.text_traps import KEYS_MAX
+from map_reduce.util.key_type_warnings import KEYS_MAX
 
 KINDS = ["inner", "left", "right", "outer", "semi", "anti"]
 SMALL_MEMORY = Options(memory_mb_max=128)

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from map_reduce import Csv, Options, Parquet, reducers
-from map_reduce.client.pipeline import later_steps, pruning, safe_steps
+from map_reduce.client.pipeline.planning import pruning, reduce_fusion, safe_steps
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
-from map_reduce.jobs.scheduling import stages
+from map_reduce.scheduling.jobs import stages
 
 pytestmark = pytest.mark.long
 
@@ -264,7 +264,7 @@ def test_rows_that_cannot_fail_later_are_stored_as_without_the_option(
     read, sales, shops, name, broadcasts, monkeypatch
 ):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
-    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
     plain = SAFE[name](sales, shops)
     skipping = read(plain, options=SKIP)
     assert notes(skipping) == notes(plain)
@@ -282,7 +282,7 @@ def test_a_save_of_simple_cells_needs_no_whole_rows(
     read, tmp_path, cell, is_safe, broadcasts, monkeypatch
 ):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
-    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
     monkeypatch.setattr(pruning, "prune_columns", prune := Mock(wraps=pruning.prune_columns))
     rows = [{"id": 1, "cell": None, "unseen": 0}, {"id": 2, "cell": cell, "unseen": 0}]
     table = read(write(tmp_path / "cells.parquet", rows), options=SKIP)

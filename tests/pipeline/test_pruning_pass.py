@@ -5,7 +5,7 @@ from planning import ACTION, read
 
 from map_reduce import Csv, Options, reducers
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.pruning import prune_columns
+from map_reduce.client.pipeline.planning.pruning import prune_columns
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 

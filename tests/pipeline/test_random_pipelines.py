@@ -16,8 +16,9 @@ from simulated_pipelines import full_memory, simulate_case
 from waiting import take_time
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.pipeline import join_planner, later_steps, runner
-from map_reduce.jobs.scheduling import stages, task_divider
+from map_reduce.client.pipeline import runner
+from map_reduce.client.pipeline.planning import join_planner, reduce_fusion
+from map_reduce.scheduling.jobs import stages, task_divider
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.virtual_cluster import pool
 from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan
@@ -98,13 +99,13 @@ def test_with_bad_records(server, seeds):
 
 @pytest.fixture(autouse=True)
 def steps_in_small_reduce_tasks(monkeypatch):
-    monkeypatch.setattr(later_steps, "ITEMS_MIN", 0)
+    monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
 
 
 @pytest.mark.long
 @seeds(2, 10)
 def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
-    monkeypatch.setattr(later_steps, "with_later_steps", lambda plan, **_: plan)
+    monkeypatch.setattr(reduce_fusion, "with_later_steps", lambda plan, **_: plan)
     for seed in seeds:
         check(draw_case(server, 3000 + 2 * seed + broadcasts), 3000 + 2 * seed + broadcasts)
 

@@ -9,8 +9,8 @@ import pytest
 from random_cells import DRAWS
 
 from map_reduce import Csv, Parquet, reducers
-from map_reduce.client.pipeline import pruning
-from map_reduce.jobs.scheduling import stages
+from map_reduce.client.pipeline.planning import pruning
+from map_reduce.scheduling.jobs import stages
 
 duckdb = pytest.importorskip("duckdb")
 

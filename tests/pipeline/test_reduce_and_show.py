@@ -6,7 +6,7 @@ from decimal import Decimal
 import pytest
 
 from map_reduce import Options, reducers
-from map_reduce.client.pipeline import showing
+from map_reduce.client.pipeline import show
 from map_reduce.errors import FunctionError, InputError, JobError, MapReduceWarning
 
 
@@ -89,14 +89,14 @@ def test_show_aligns_the_cells(read, capsys):
     ],
 )
 def test_show_has_the_columns_of_saved_files(capsys, items, count, text):
-    showing.show_items(items, count)
+    show.show_items(items, count)
     assert capsys.readouterr().out == text
 
 
 def test_show_in_a_notebook(monkeypatch, capsys):
     shown = []
-    monkeypatch.setattr(showing, "get_notebook_display", lambda: lambda d, raw: shown.append(d))
-    showing.show_items([{"<a>": "<b>"}, {}], 1)
+    monkeypatch.setattr(show, "get_notebook_display", lambda: lambda d, raw: shown.append(d))
+    show.show_items([{"<a>": "<b>"}, {}], 1)
     assert shown[0]["text/html"] == (
         "<table><tr><th>&lt;a&gt;</th></tr><tr><td>&lt;b&gt;</td></tr></table><div>… and more</div>"
     )

@@ -7,8 +7,8 @@ import pytest
 
 from map_reduce import Options, counter, reducers
 from map_reduce.errors import BadRecordsError, ConfigError, MapReduceWarning
-from map_reduce.execution.map import holding
-from map_reduce.jobs.scheduling import stages
+from map_reduce.execution.skipping import buffer_limit
+from map_reduce.scheduling.jobs import stages
 
 pytestmark = [
     pytest.mark.long,
@@ -93,7 +93,7 @@ class TestAfterABorder:
         assert run(pipeline) == run(pipeline) == (GOOD, BAD, len(GOOD))
 
     def test_items_that_cannot_wait_for_their_source_stay(self, read, make, monkeypatch):
-        monkeypatch.setattr(holding, "HELD_ITEMS_MAX", 100)
+        monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 100)
         numbers = range(14_999, -1, -1)
         assert run(make(read, numbers).map(check)) == (sorted({*numbers} - {*BAD}), BAD, 14_997)
 

@@ -16,7 +16,7 @@ import pytest
 from simulated_pipelines import simulate_case
 
 from map_reduce.execution.calls import attempt, invocation
-from map_reduce.jobs.scheduling.call_shares import CallShares
+from map_reduce.scheduling.jobs.call_quotas import CallShares
 from map_reduce.testing.virtual_cluster import pool
 from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan
 from simulation.jobs import calls

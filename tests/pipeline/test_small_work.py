@@ -7,8 +7,8 @@ from waiting import eventually
 from map_reduce import Options, ServerInterface, reducers
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import ItemInput
-from map_reduce.client.pipeline.planner import plan_pipeline
-from map_reduce.client.pipeline.small_start import can_begin_small, with_few_chunks
+from map_reduce.client.pipeline.planning.planner import plan_pipeline
+from map_reduce.client.pipeline.planning.small_start import can_begin_small, with_few_chunks
 from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.workers.per_worker import PerWorker, per_worker
 

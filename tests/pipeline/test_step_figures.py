@@ -7,10 +7,10 @@ from waiting import take_time
 from map_reduce import Csv, Options, Parquet, reducers
 from map_reduce.client.pipeline import actions
 from map_reduce.execution.pipeline.step_meter import StepMap
-from map_reduce.jobs.history.entries import PAST_BYTES_MAX, decode_entry, encode_entry
-from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import PastJob, Progress, Tally
 from map_reduce.messages.tally import STEPS_MAX, StepFigures
+from map_reduce.scheduling.history.entries import PAST_BYTES_MAX, decode_entry, encode_entry
+from map_reduce.scheduling.jobs.tally import JobTally
 
 pytestmark = pytest.mark.workers
 

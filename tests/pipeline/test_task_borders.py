@@ -6,11 +6,11 @@ import pytest
 from planning import ACTION, read
 
 from map_reduce import ServerInterface
-from map_reduce.client.pipeline.planner import plan_pipeline
+from map_reduce.client.pipeline.planning.planner import plan_pipeline
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.program import PipelineProgram
-from map_reduce.execution.pipeline.task_borders import shows_borders
+from map_reduce.execution.pipeline.task_boundaries import shows_borders
 from map_reduce.execution.work_stealing import RecordWindow, RemainingRecords
 
 

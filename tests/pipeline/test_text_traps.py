@@ -8,8 +8,8 @@ import pytest
 
 from map_reduce import Csv, Options, reducers
 from map_reduce.errors import MapReduceWarning
-from map_reduce.jobs.scheduling import stages
-from map_reduce.util.text_traps import GroupKeys, check_join_keys, check_ranking
+from map_reduce.scheduling.jobs import stages
+from map_reduce.util.key_type_warnings import GroupKeys, check_join_keys, check_ranking
 
 pytestmark = pytest.mark.workers
 

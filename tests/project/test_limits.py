@@ -17,10 +17,14 @@ import pytest
 from pyro_by_hand import CALL, INVOKE, PING_REQUEST, TOKEN, Hand
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.counters import NAME_CHARACTERS_MAX, counter
+from map_reduce.dht.ring.view import MEMBERS_MAX, MembershipView
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.pyro_server import ConnectionLimits
 from map_reduce.errors import (
     BadKeyError,
     BadPairError,
@@ -33,9 +37,6 @@ from map_reduce.errors import (
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, JsonArray
 from map_reduce.job import Job, Options
-from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.jobs.master.long_poll import HOLDS_MAX, LongPolls
-from map_reduce.jobs.scheduling.partitioning import PARTITIONS_MAX
 from map_reduce.messages import (
     BAD_RECORDS_KEPT_MAX,
     COUNTERS_MAX,
@@ -50,11 +51,10 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.readers.csv.rows import ROW_BYTES_MAX, ROW_LINES_MAX
 from map_reduce.readers.json.array import ITEM_CHARACTERS_MAX
 from map_reduce.readers.split_reader import NESTED_MAX
-from map_reduce.ring.view import MEMBERS_MAX, MembershipView
+from map_reduce.scheduling.jobs.partitioning import PARTITIONS_MAX
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.long_poll import HOLDS_MAX, LongPolls
 from map_reduce.shipping.functions import FUNCTIONS_BYTES_MAX, pickle_functions
-from map_reduce.transport import wire
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.pyro_server import ConnectionLimits
 
 pytestmark = pytest.mark.long
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce._version import describe_this_build
-from map_reduce.ssh_setup.agent import KERNEL_SOURCES
+from map_reduce.cli.ssh_setup.agent import KERNEL_SOURCES
 
 pytestmark = pytest.mark.long
 

@@ -60,16 +60,26 @@ PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
 
 PURE = ("messages", "ring", "blocks", "records", "jobs", "loops")
 DRIVERS = (
-    *("blocks/client_transfer.py", "blocks/repair.py", "blocks/service.py", "blocks/store"),
-    *("blocks/disk_", "blocks/ended_jobs.py", "blocks/tiered_store.py"),
-    *("blocks/building.py", "blocks/kept.py"),
+    *(
+        "dht/blocks/client_transfer.py",
+        "dht/blocks/repair.py",
+        "dht/blocks/service.py",
+        "blocks/store",
+    ),
+    *("blocks/disk_", "dht/blocks/deletion_log.py", "dht/blocks/tiered_store.py"),
+    *("dht/blocks/assembly.py", "dht/blocks/upload_cache.py"),
     *("jobs/executor/", "jobs/history", "jobs/master/"),
-    *("loops/board.py", "loops/journals.py", "loops/lookups.py", "loops/lender.py"),
-    *("loops/lent_loop.py",),
+    *(
+        "scheduling/loops/job_listing.py",
+        "scheduling/loops/journals.py",
+        "scheduling/loops/lookups.py",
+        "scheduling/loops/lender.py",
+    ),
+    *("scheduling/loops/lent_loop.py",),
     *("messages/base.py", "messages/local_files.py"),
-    *("records/repair.py", "records/disk_store.py", "records/service.py"),
-    *("records/parallel.py", "records/replica.py", "records/store.py"),
-    *("ring/service.py",),
+    *("dht/records/repair.py", "dht/records/disk_store.py", "dht/records/service.py"),
+    *("dht/records/parallel.py", "dht/records/replica.py", "dht/records/store.py"),
+    *("dht/ring/service.py",),
 )
 """The code that decides is pure, so that the simulators can run it. Only the modules whose paths
 begin like this know threads, clocks and files."""
@@ -90,8 +100,8 @@ CLOUDPICKLE_NAMES = {name for name in vars(cloudpickle) if re.match("_[A-Za-z]+_
 USERS_SEE = {
     *(
         "client/server_interface.py",
-        "client/handle.py",
-        "client/job_control.py",
+        "client/jobs/handle.py",
+        "client/jobs/job_control.py",
         "counters.py",
         "job.py",
     ),

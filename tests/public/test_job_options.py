@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from map_reduce import Job, Options, Skip
-from map_reduce.client.task_terms import make_task_rules
+from map_reduce.client.jobs.task_settings import make_task_rules
 from map_reduce.errors import ConfigError
 from map_reduce.messages import TaskRules
 

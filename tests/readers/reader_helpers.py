@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
-from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText, Split
@@ -20,7 +20,7 @@ from map_reduce.readers import line_counts, split_reader
 def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None:
     """Make splits and reads so small that small files are cut."""
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        patch.setattr(cutting, name, split_bytes)
+        patch.setattr(text_splits, name, split_bytes)
     patch.setattr(line_counts, "READ_BYTES", read_bytes)
     patch.setattr(split_reader, "PIECE_BYTES", read_bytes)
 

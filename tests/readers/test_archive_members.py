@@ -10,7 +10,7 @@ import pytest
 from reader_helpers import records
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords, WholeFiles
-from map_reduce.client.inputs.recognition.tables import as_table
+from map_reduce.client.inputs.inference.tables import as_table
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")

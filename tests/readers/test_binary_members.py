@@ -11,8 +11,8 @@ from reader_helpers import records, records_of
 
 from map_reduce import WholeFiles
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
-from map_reduce.client.inputs.stable.file_parts import plan_stable_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
+from map_reduce.client.inputs.stable.file_splits import plan_stable_splits
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")

@@ -19,15 +19,15 @@ import pytest
 from reader_helpers import line_records
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
-from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput, describe_record
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
+from map_reduce.readers.storage.compressed_files import detect_packing
 from map_reduce.readers.storage.decompressors import has_long_window
-from map_reduce.readers.storage.unpacking import detect_packing
 from map_reduce.system.machine import read_process_memory
 from map_reduce.system.memory_limits import MemoryBound
 
@@ -234,7 +234,7 @@ TEXT = "\n".join(LINES).encode()
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are cut as if they were large."""
-    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 2000)
+    monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 2000)
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 5000)
 
 

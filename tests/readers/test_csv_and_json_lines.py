@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from reader_helpers import records, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import ClusterError, ConfigError, InputUnreadableError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput, describe_record

@@ -16,8 +16,8 @@ from reader_helpers import records_of
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, maps
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
-from map_reduce.client.inputs.recognition import recognise_inputs, with_columns
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
+from map_reduce.client.inputs.inference import recognise_inputs, with_columns
 from map_reduce.errors import InputError, MapReduceWarning
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.readers.text.lines import Undecodable

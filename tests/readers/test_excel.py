@@ -14,8 +14,8 @@ from reader_helpers import records
 
 from map_reduce import Csv, Excel
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import read_file_blocks
-from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
+from map_reduce.client.inputs.files.text_splits import read_file_blocks
+from map_reduce.client.inputs.inference.table_warnings import warn_of_non_data_rows
 from map_reduce.errors import InputUnreadableError, MapReduceWarning, is_missing_package
 from map_reduce.readers.excel import sheet_rows, workbook_cells, workbook_parts
 

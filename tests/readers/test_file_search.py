@@ -22,8 +22,8 @@ from pyarrow import feather, parquet
 from store_servers import S3Server, WebServer, nothing_kept, s3_server, web_server
 
 from map_reduce.client.inputs.describe import describe_input, describe_inputs
-from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
-from map_reduce.client.inputs.finding.search import FileSearch
+from map_reduce.client.inputs.discovery.search import FileSearch
+from map_reduce.client.inputs.files.text_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.execution.batch_reader import read_batches

@@ -14,8 +14,8 @@ from store_servers import nothing_kept
 
 from map_reduce import ServerInterface
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.results import store_manifest
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
@@ -54,7 +54,7 @@ def test_files_are_found_cut_and_read(
 ) -> None:
     import fsspec
 
-    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     files = fsspec.filesystem("gs", **storage_options, skip_instance_cache=True)
     files.pipe_file("books/logs/a.txt", TEXT)

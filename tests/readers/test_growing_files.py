@@ -13,8 +13,8 @@ import pytest
 from reader_helpers import records_of, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import growing
-from map_reduce.client.inputs.files.cutting import FilePlan, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import growing_files
+from map_reduce.client.inputs.files.text_splits import FilePlan, plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError
 from map_reduce.files import Files
 from map_reduce.server.shared_files import sees_file
@@ -103,7 +103,7 @@ def test_a_line_that_is_being_written_is_read_whole(
 ) -> None:
     """Most programs write a few kilobytes at a time, and so end in the middle of a line."""
     log.write_text("GET /page 200\nGET /pa")
-    real = growing.os.fstat
+    real = growing_files.os.fstat
     looks = []
 
     def growing_fstat(file: int) -> os.stat_result:
@@ -114,7 +114,7 @@ def test_a_line_that_is_being_written_is_read_whole(
                 more.write("ge 200\nGET /pag")
         return status
 
-    monkeypatch.setattr(growing.os, "fstat", growing_fstat)
+    monkeypatch.setattr(growing_files.os, "fstat", growing_fstat)
     plan = plan_of(log)
     monkeypatch.undo()
     assert lines_of(plan) == ["GET /page 200"] * 2

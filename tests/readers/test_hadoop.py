@@ -22,13 +22,13 @@ from store_servers import nothing_kept
 from map_reduce import Csv, Files, JsonLines, Parquet, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
 from map_reduce.errors import InputMissingError, InputUnreadableError, OutputError
 from map_reduce.messages import Storage
-from map_reduce.readers.storage import file_systems, remote, time_limits, uploads
+from map_reduce.readers.storage import file_systems, remote, timeouts, uploads
 
 pytestmark = [
     pytest.mark.slow,
@@ -149,11 +149,11 @@ def test_a_path_that_cannot_be_read_is_named(
 def test_a_node_that_ends_while_its_file_is_read(
     root: str, server: Hadoop, files: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", len(WORDS) // 4)
+    monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", len(WORDS) // 4)
     records = read(f"{root}/words/large.txt")
     lines = [next(records)]
     server.kill_data()
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0.01,))
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0.01,))
     with pytest.raises(InputUnreadableError, match="after several tries: "):
         lines.extend(records)
     assert lines == WORDS.splitlines()[: len(lines)]

@@ -24,8 +24,8 @@ from reader_helpers import records_of
 from store_servers import HdfsServer, nothing_kept, web_server
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.pipeline import saving
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import save
@@ -40,7 +40,7 @@ from map_reduce.execution.pipeline.staging import UPLOAD_BYTES_MIN, StagingWrite
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.files import Csv
 from map_reduce.messages import Split, Storage
-from map_reduce.readers.storage import connections, range_reader, time_limits, uploads
+from map_reduce.readers.storage import connections, range_reader, timeouts, uploads
 from map_reduce.readers.storage import hdfs as storage_hdfs
 from map_reduce.readers.storage.store import RemoteStore
 
@@ -57,9 +57,9 @@ def module_hdfs() -> Iterator[HdfsServer]:
 @pytest.fixture
 def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer:
     """The server, and bounds so small that files are cut and read in many ranges."""
-    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
     monkeypatch.setitem(storage_hdfs._FAST_FAILOVER, "dfs.client.failover.sleep.base.millis", "1")
     module_hdfs.renew()
     return module_hdfs
@@ -110,7 +110,7 @@ def test_a_failed_request_to_a_data_node_is_repeated(
     hdfs: HdfsServer, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections.disconnect()
-    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.3 if how == "silent" else 60)
+    monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.3 if how == "silent" else 60)
     hdfs.files = {"a.txt": b"few"}
     splits = splits_of(hdfs.address("a.txt"))
     hdfs.failing["a.txt"] = 2, how
@@ -159,7 +159,7 @@ class FailingFiles(storage_hdfs.LibhdfsCorrections, LocalFileSystem):
 def test_an_upload_starts_again_if_a_block_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
     files, source, target = FailingFiles(), tmp_path / "source", tmp_path / "target"
     source.write_bytes(TEXT)
     store = RemoteStore(Mock(first=files), "hdfs://node/target", Storage())

@@ -11,7 +11,7 @@ from reader_helpers import records, records_of, shrink
 
 from map_reduce import JsonArray, JsonLines
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import InputUnreadableError
 
 SCALARS = st.sampled_from([None, 12, -1.5e99, "", 'ü"]}\\', "\n, [{", True])

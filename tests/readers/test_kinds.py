@@ -9,7 +9,7 @@ from input_samples import SAMPLES, kinds_of_files
 
 import map_reduce
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import ConfigError, InputEncodingError
 from map_reduce.files import TextRecords, WholeFiles
 from map_reduce.readers.text.lines import Undecodable

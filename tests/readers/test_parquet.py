@@ -19,7 +19,7 @@ import pytest
 from reader_helpers import blocks, records, records_of, shrink
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.sampling.key_ranges import sample_frame_rows

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import TextBlock, read_file_blocks
+from map_reduce.client.inputs.files.text_splits import TextBlock, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.sampling.costs import sample_inputs
 from map_reduce.errors import InputTypeError, InputUnreadableError

@@ -10,12 +10,12 @@ from reader_helpers import records, records_of
 
 from map_reduce import Csv, JsonArray, JsonLines, maps, reducers
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import InputEncodingError, InputUnreadableError, MapReduceWarning
 from map_reduce.readers.detection.contents import format_of_text
 from map_reduce.testing import sequential
 from map_reduce.testing.input_records import recognise_map
-from map_reduce.util.written_numbers import EITHER, UNKNOWN
+from map_reduce.util.number_parsing import EITHER, UNKNOWN
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 

@@ -10,7 +10,7 @@ import pytest
 from reader_helpers import records, records_of
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import InputUnreadableError
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.files import Csv, Files, JsonArray, JsonLines, Parquet

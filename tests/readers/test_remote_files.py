@@ -30,8 +30,8 @@ from store_servers import (
 )
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
-from map_reduce.client.inputs.files.cutting import TextBlock, plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import TextBlock, plan_file_splits, read_file_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import (
     ConfigError,
@@ -44,7 +44,7 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Csv, Files, JsonLines, Parquet, TextRecords, WholeFiles
 from map_reduce.messages import FileTexts, Split
 from map_reduce.readers import split_reader
-from map_reduce.readers.storage import connections, range_reader, time_limits
+from map_reduce.readers.storage import connections, range_reader, timeouts
 from map_reduce.testing.input_records import read_records
 from map_reduce.util.redaction import redact_address
 
@@ -95,14 +95,14 @@ def nobody() -> Iterator[str]:
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that small files are cut, and read in many ranges."""
-    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 100)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MAX", 1500)
 
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
 
 
 def splits_of(data: Any, **how: Any) -> tuple[Split, ...]:
@@ -140,7 +140,7 @@ def test_a_large_file_is_cut_and_lines_have_their_numbers(web: WebServer, s3: S3
 def test_packed_files(
     web: WebServer, monkeypatch: pytest.MonkeyPatch, pack: Any, parts: int
 ) -> None:
-    monkeypatch.setattr(cutting, "SPLIT_BYTES_MIN", 5000)
+    monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 5000)
     web.files["a.log"] = pack(os.urandom(20_000).hex().encode() + b"\n" + TEXT)
     splits = splits_of(web.address("a.log"))
     assert len(splits) == parts
@@ -401,7 +401,7 @@ def test_a_failed_request_to_s3_is_repeated(web: WebServer, how: str) -> None:
 def test_a_failed_request_to_a_web_server_is_repeated(
     web: WebServer, how: str, gives_ranges: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
+    monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
     web.gives_ranges = gives_ranges
     web.files["a.txt"] = TEXT
     files = describe_input(web.address("a.txt"))
@@ -434,7 +434,7 @@ def test_repeated_failures_raise_an_error_that_names_the_address(
     web.files["a.txt"] = TEXT
     splits = splits_of(web.address("a.txt"))
     if how == "silent":
-        monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.2)
+        monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.2)
         connections.disconnect()
     web.failing["a.txt"] = 1000, how
     where = (

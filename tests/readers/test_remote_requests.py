@@ -14,9 +14,9 @@ from pyarrow import parquet
 
 from map_reduce import Parquet
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.execution.batch_reader import read_batches
-from map_reduce.readers.storage import connections, time_limits
+from map_reduce.readers.storage import connections, timeouts
 from map_reduce.readers.tables import files, rows
 
 ADDRESS = "hf://a.parquet"
@@ -64,7 +64,7 @@ def store(table: pa.Table, group_rows: int) -> None:
 
 def read(begins_small: bool = False, skips: bool = False, **options) -> list[dict]:
     found = replace(describe_input(Parquet(ADDRESS, **options)), begins_small=begins_small)
-    splits = cutting.plan_file_splits(replace(found, skip_unreadable=skips), 2).splits
+    splits = text_splits.plan_file_splits(replace(found, skip_unreadable=skips), 2).splits
     return [row for split in splits for batch in read_batches(split, None) for row in batch.values]
 
 
@@ -101,7 +101,7 @@ def test_a_huge_row_group_is_not_held_whole(monkeypatch):
 
 @pytest.mark.parametrize("skips", [False, True])
 def test_a_row_group_is_fetched_by_one_task(monkeypatch, skips):
-    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 100_000)
+    monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 100_000)
     store(TABLE, len(TABLE))
     assert read(begins_small=True, skips=skips) == TABLE.to_pylist()
     assert sum(Hub.sizes) < 1.2 * len(Hub.data)
@@ -109,7 +109,7 @@ def test_a_row_group_is_fetched_by_one_task(monkeypatch, skips):
 
 def test_a_slow_link_gets_smaller_requests(monkeypatch):
     monkeypatch.setattr(Hub, "bytes_max", 100_000)
-    monkeypatch.setattr(time_limits, "PAUSES_S", ())
+    monkeypatch.setattr(timeouts, "PAUSES_S", ())
     store(TABLE, 4000)
     assert read() == TABLE.to_pylist()
 

@@ -18,7 +18,7 @@ from support.waiting import eventually
 
 from map_reduce import Parquet, ServerInterface
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.errors import InputChangedError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.messages.splits import FileText, TextFormat
@@ -91,7 +91,7 @@ def source(s3, sizes, monkeypatch):
         sizes.append(len(response[2]))
         return response
 
-    monkeypatch.setattr(cutting, "REMOTE_SPLIT_BYTES_MIN", 300_000)
+    monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 300_000)
     file = io.BytesIO()
     parquet.write_table(TABLE, file)
     with proxy_for(s3.options) as proxy:
@@ -100,7 +100,7 @@ def source(s3, sizes, monkeypatch):
 
 
 def cut(source) -> tuple[FileText, ...]:
-    return cutting.plan_file_splits(describe_input(source), 8).splits
+    return text_splits.plan_file_splits(describe_input(source), 8).splits
 
 
 def read(splits) -> list[dict]:

@@ -17,12 +17,12 @@ from loopback_only import loopback_only
 from store_servers import nothing_kept
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import InputUnreadableError, OutputError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.messages import FileText, TextFormat
-from map_reduce.readers.storage import connections, remote, time_limits
+from map_reduce.readers.storage import connections, remote, timeouts
 
 pytestmark = pytest.mark.long
 
@@ -32,9 +32,9 @@ TEXT = b"one\ntwo\n"
 @pytest.fixture
 def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of a server that never answers. There the limits are short."""
-    monkeypatch.setattr(time_limits, "ANSWER_S_MAX", 0.1)
-    monkeypatch.setattr(time_limits, "LIST_S_MAX", 0.1)
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.1)
+    monkeypatch.setattr(timeouts, "LIST_S_MAX", 0.1)
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001,))
     with loopback_only(), nothing_kept(), socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
     connections.disconnect()
@@ -103,8 +103,8 @@ def records(address: str) -> list[Any]:
 def test_no_read_waits_forever(mute: str, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def records_in_any_time() -> list[Any]:
         with monkeypatch.context() as patch:
-            patch.setattr(time_limits, "ANSWER_S_MAX", 60)
-            patch.setattr(time_limits, "LIST_S_MAX", 60)
+            patch.setattr(timeouts, "ANSWER_S_MAX", 60)
+            patch.setattr(timeouts, "LIST_S_MAX", 60)
             return records(mute)
 
     assert records_in_any_time() == ["one", "two"]

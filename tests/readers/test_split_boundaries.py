@@ -16,7 +16,7 @@ from reader_helpers import blocks, records_of, shrink
 
 from map_reduce import Csv, Files, JsonArray, JsonLines, TextRecords
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits, read_file_blocks
+from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_file_blocks
 from map_reduce.readers.csv import batches as csv_batches
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.text import line_endings

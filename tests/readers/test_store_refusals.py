@@ -12,7 +12,7 @@ from store_servers import KEY, REGION, SECRET, WebServer, nothing_kept, web_serv
 
 from map_reduce import Files, Options, ServerInterface
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import CredentialsError, MapReduceWarning
 from map_reduce.execution.batch_reader import read_batches
 

@@ -8,7 +8,7 @@ from reader_helpers import records
 
 from map_reduce import Csv, Excel, ServerInterface, maps, reducers
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.recognition.table_warnings import warn_of_non_data_rows
+from map_reduce.client.inputs.inference.table_warnings import warn_of_non_data_rows
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.readers.unique_names import column_letter, name_columns
 

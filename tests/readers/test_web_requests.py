@@ -15,11 +15,11 @@ from loopback_only import loopback_only, refusing
 from store_servers import SECRET, WebServer, nothing_kept, web_server
 
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import InputChangedError, InputUnreadableError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.files import Files
-from map_reduce.readers.storage import range_reader, store, time_limits
+from map_reduce.readers.storage import range_reader, store, timeouts
 from map_reduce.readers.storage.remote import read_remote_file
 from map_reduce.readers.storage.web_environment import find_proxy
 
@@ -66,7 +66,7 @@ def sites():
 
 @pytest.fixture
 def web(sites, monkeypatch):
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
     sites[0].renew()
     return sites[0]
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from map_reduce.dht.records.paxos import Acceptor, BackOff, Persist, Proposer, Reply
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.transport.effects import AskAll
+from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Replica
-from map_reduce.records.paxos import Acceptor, BackOff, Persist, Proposer, Reply
-from map_reduce.records.record import Birth
-from map_reduce.transport.effects import AskAll
-from map_reduce.transport.peers import perform
 
 
 def replica(number: int, identity: int = 0) -> Replica:

@@ -3,6 +3,7 @@
 import pytest
 from register_cluster import member, replica
 
+from map_reduce.dht.records.paxos import Acceptor, Held, Persist, Reply
 from map_reduce.messages import No, Ping
 from map_reduce.messages.records import (
     NO_BALLOT,
@@ -15,7 +16,6 @@ from map_reduce.messages.records import (
     RecordHeld,
     RecordState,
 )
-from map_reduce.records.paxos import Acceptor, Held, Persist, Reply
 
 ME = replica(1, identity=77)
 STATE = RecordState(b"value", ((ME,),), 0, 1, ())

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from register_cluster import replica
 
+from map_reduce.dht.records.record import Birth
 from map_reduce.errors import ProtocolError
 from map_reduce.messages.identifiers import sha256
-from map_reduce.records.record import Birth
 
 MEMBERS = tuple(replica(number) for number in range(1, 6))
 BIRTH = Birth(b"specification", b"never used before", MEMBERS)

@@ -9,12 +9,9 @@ from faulty_folder import FaultyFolder
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.errors import ConfigError
-from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.records import Ballot, RecordState, Replica
-from map_reduce.records import disk_store
-from map_reduce.records.disk_store import JOURNAL, SET_ASIDE, DiskRecordStore, open_records
-from map_reduce.records.journal_format import (
+from map_reduce.dht.records import disk_store
+from map_reduce.dht.records.disk_store import JOURNAL, SET_ASIDE, DiskRecordStore, open_records
+from map_reduce.dht.records.journal_format import (
     ENTRIES_AT,
     MAGIC,
     DamagedJournal,
@@ -24,7 +21,10 @@ from map_reduce.records.journal_format import (
     encode_mark,
     encode_start,
 )
-from map_reduce.records.paxos import Held
+from map_reduce.dht.records.paxos import Held
+from map_reduce.errors import ConfigError
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Ballot, RecordState, Replica
 
 ME = Member(Address("n", 1), 1)
 
@@ -231,7 +231,7 @@ def test_a_folder_has_one_owner_at_a_time(tmp_path):
 
 def test_a_folder_is_free_once_its_owner_was_killed(tmp_path):
     program = (
-        "import sys; from pathlib import Path; from map_reduce.records.disk_store import "
+        "import sys; from pathlib import Path; from map_reduce.dht.records.disk_store import "
         "open_records; s = open_records(Path(sys.argv[1])); print(s.identity, flush=True); "
         "sys.stdin.read()"
     )

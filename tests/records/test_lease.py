@@ -3,8 +3,7 @@
 import pytest
 from register_cluster import Cluster, member, proposer
 
-from map_reduce.errors import ProtocolError
-from map_reduce.records.lease import (
+from map_reduce.dht.records.lease import (
     Lease,
     change_payload,
     fenced,
@@ -13,6 +12,7 @@ from map_reduce.records.lease import (
     take_over_lease,
     write_as_owner,
 )
+from map_reduce.errors import ProtocolError
 
 A, B = member(1), member(2)
 

@@ -10,11 +10,11 @@ import pytest
 from pyro_by_hand import PATIENCE_S, TOKEN
 from waiting import eventually
 
+from map_reduce.dht.records.parallel import ParallelRequester
+from map_reduce.dht.transport.peers import Peers
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.messages import Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.parallel import ParallelRequester
-from map_reduce.transport.peers import Peers
-from map_reduce.transport.pyro import PyroTransport
 
 ANYWHERE = Address("127.0.0.1", 0)
 

@@ -1,12 +1,12 @@
-"""Reading and changing records, rule by rule (the rules are in ``records/paxos.py``)."""
+"""Reading and changing records, rule by rule (the rules are in ``dht/records/paxos.py``)."""
 
 import pytest
 from register_cluster import Cluster, proposer, replica
 
+from map_reduce.dht.records.paxos import Acceptor, ChangeOutcome
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages import No
 from map_reduce.messages.records import AcceptRecord, GetRecord, PrepareRecord, RecordState, Replica
-from map_reduce.records.paxos import Acceptor, ChangeOutcome
 from simulation.records.mutants import SkipsIdentityWrite
 
 MINORITY = {1}

@@ -4,7 +4,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from register_cluster import replica
 
-from map_reduce.records.quorums import distinct_members, is_quorum, may_become_quorum, next_config
+from map_reduce.dht.records.quorums import (
+    distinct_members,
+    is_quorum,
+    may_become_quorum,
+    next_config,
+)
 
 R = [replica(number) for number in range(1, 9)]
 replicas = st.lists(st.sampled_from(R), unique=True)

@@ -5,6 +5,7 @@ import re
 import pytest
 from register_cluster import member, replica
 
+from map_reduce.dht.transport import wire
 from map_reduce.messages import MESSAGES, Request
 from map_reduce.messages.records import (
     NO_BALLOT,
@@ -23,7 +24,6 @@ from map_reduce.messages.records import (
     RecordState,
     ReplicaIs,
 )
-from map_reduce.transport import wire
 
 BALLOT = Ballot(2, 3, member(1))
 STATE = RecordState(b"\x00v", ((replica(1, 2**63 - 1),), (replica(2),)), 1, 4, (BALLOT,))

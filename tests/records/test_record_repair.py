@@ -4,10 +4,10 @@ import pytest
 from record_ring import GONE_AFTER_S, STEP_S, RecordRing
 from waiting import eventually
 
-from map_reduce.records import repair_plan, tombstones
-from map_reduce.records.disk_store import open_records
-from map_reduce.records.paxos import Held
-from map_reduce.records.store import MemoryRecordStore
+from map_reduce.dht.records import repair_plan, tombstones
+from map_reduce.dht.records.disk_store import open_records
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.records.store import MemoryRecordStore
 
 
 def write(ring, record, value):

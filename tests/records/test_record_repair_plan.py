@@ -2,12 +2,12 @@
 
 from register_cluster import Cluster, proposer, replica
 
+from map_reduce.dht.records import repair_plan, tombstones
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.records.record import Record
+from map_reduce.dht.records.repair_plan import ReconfigurationPlanner, ReplicaTracker
+from map_reduce.dht.records.tombstones import TombstoneChecks, find_expired_names
 from map_reduce.messages.records import NO_BALLOT, Ballot, RecordState
-from map_reduce.records import repair_plan, tombstones
-from map_reduce.records.paxos import Held
-from map_reduce.records.record import Record
-from map_reduce.records.repair_plan import ReconfigurationPlanner, ReplicaTracker
-from map_reduce.records.tombstones import TombstoneChecks, find_expired_names
 
 N = [replica(number) for number in range(8)]
 

@@ -9,15 +9,15 @@ import pytest
 from record_ring import RecordRing
 from transport_in_memory import MemoryTransport
 
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.records.replica import LocalReplica
+from map_reduce.dht.records.service import Records
+from map_reduce.dht.records.store import MemoryRecordStore
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import Refused, Undecided, Unreachable
 from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.messages.records import AcceptRecord, GetRecord, Replica
-from map_reduce.records.paxos import Held
-from map_reduce.records.record import Birth
-from map_reduce.records.replica import LocalReplica
-from map_reduce.records.service import Records
-from map_reduce.records.store import MemoryRecordStore
-from map_reduce.transport.peers import Peers
 
 
 @contextmanager

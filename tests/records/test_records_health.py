@@ -5,6 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.dht.records import health as health_module
+from map_reduce.dht.records.health import answer_list, records_health
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Unreachable
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
@@ -16,11 +21,6 @@ from map_reduce.messages.records import (
     RecordState,
     Replica,
 )
-from map_reduce.records import health as health_module
-from map_reduce.records.health import answer_list, records_health
-from map_reduce.records.paxos import Held
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 
 MEMBERS = [Member(Address("n", port), 1) for port in range(1, 8)]
 REPLICAS = [Replica(member.address, member.address.port) for member in MEMBERS]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from map_reduce.dht.ring.invariants import RingStates, index_by_member
+from map_reduce.dht.ring.member import RingMember
+from map_reduce.dht.ring.view import MEMBERS_MAX
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import NotListening
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member, distance
-from map_reduce.ring.invariants import RingStates, index_by_member
-from map_reduce.ring.member import RingMember
-from map_reduce.ring.view import MEMBERS_MAX
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 from simulation.ring.judge import neighbours_snapshot
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.dht.ring.known_peers import REMEMBERED_MAX, Acquaintances
 from map_reduce.messages.identifiers import Address, Member, distance
-from map_reduce.ring.acquaintances import REMEMBERED_MAX, Acquaintances
 
 VIEW_MAX = 64
 ME = Member(Address("me", 1), 1)

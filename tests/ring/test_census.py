@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from small_ring import SmallRing, settled
 
+from map_reduce.dht.ring.census import census
+from map_reduce.dht.ring.invariants import compare_with_ideal, find_violations
+from map_reduce.dht.transport.peers import perform
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.census import census
-from map_reduce.ring.invariants import compare_with_ideal, find_violations
 from map_reduce.testing.chaos_bootstrap import is_rightly_cut_off
-from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(12)

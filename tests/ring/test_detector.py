@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from map_reduce.dht.ring.failure_detector import FailureDetector
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.detector import FailureDetector
 
 PEER = Member(Address("peer", 1), 5)
 LATER = Member(Address("peer", 1), 6)

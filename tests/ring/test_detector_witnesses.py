@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from map_reduce.dht.ring.failure_detector import FailureDetector
 from map_reduce.messages import Account
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.detector import FailureDetector
 
 PEER, *OTHERS = (Member(Address("peer", port), 5) for port in range(1, 9))
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.dht.ring.fingers import FingerTable
 from map_reduce.messages.identifiers import RING_SIZE, Address, Identifier, Member, distance
-from map_reduce.ring.fingers import FingerTable
 
 CROWD = [Member(Address("peer", port), 1) for port in range(64)]
 

@@ -7,11 +7,11 @@ from collections import Counter
 import pytest
 from small_ring import SmallRing, settled
 
+from map_reduce.dht.ring.member import QUIET_PARTNERS, QUIET_ROUNDS, RingMember
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import GetNeighbours, Gossip, Message, Ping
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.member import QUIET_PARTNERS, QUIET_ROUNDS, RingMember
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 
 
 def run_round(ring: SmallRing) -> dict[RingMember, list[Ask]]:

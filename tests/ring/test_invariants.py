@@ -7,15 +7,15 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.messages import Neighbours
-from map_reduce.messages.identifiers import Address, Member, between
-from map_reduce.ring.invariants import (
+from map_reduce.dht.ring.invariants import (
     RingStates,
     compare_with_ideal,
     find_violations,
     index_by_member,
     principals,
 )
+from map_reduce.messages import Neighbours
+from map_reduce.messages.identifiers import Address, Member, between
 from simulation.ring.judge import lost_principals, unverified_pointers
 from simulation.ring.world import in_ring_order
 

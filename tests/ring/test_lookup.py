@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from small_ring import SmallRing, settled
 
+from map_reduce.dht.ring.lookup import ASKS_MAX, LISTED_FAILURES_MAX, lookup
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Unreachable
 from map_reduce.messages import Message, No, Route
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
-from map_reduce.ring.lookup import ASKS_MAX, LISTED_FAILURES_MAX, lookup
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
 
 ADDRESSES = [Address("node", port) for port in range(24)]

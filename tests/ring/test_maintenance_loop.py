@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from small_ring import SmallRing
 
+from map_reduce.dht.ring.member import REUNITE_S_MAX
+from map_reduce.dht.ring.service import RingService
 from map_reduce.errors import Unreachable
 from map_reduce.messages import FindSuccessor
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.member import REUNITE_S_MAX
-from map_reduce.ring.service import RingService
 
 A, B = Address("a", 1), Address("b", 1)
 
@@ -44,7 +44,7 @@ def test_rings_that_begin_together_soon_become_one() -> None:
 
 
 def test_a_node_joins_a_ring_whose_members_answer_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("map_reduce.ring.service.JOIN_RETRY_S", 0.0)
+    monkeypatch.setattr("map_reduce.dht.ring.service.JOIN_RETRY_S", 0.0)
     ring = SmallRing()
     first, second = driven(ring, A), driven(ring, B)
     first.create()

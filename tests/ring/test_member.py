@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from small_ring import SmallRing, settled
 
+from map_reduce.dht.ring.invariants import compare_with_ideal, find_violations, is_ideal
+from map_reduce.dht.ring.member import MemberStatus
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Refused, Unreachable
 from map_reduce.messages import Busy, Done, GetNeighbours, Neighbours, No, Notify, Ping, Pong
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring.invariants import compare_with_ideal, find_violations, is_ideal
-from map_reduce.ring.member import MemberStatus
-from map_reduce.transport import Ask
-from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(6)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.dht.ring.placement import CHOICES, BlockPlacement
 from map_reduce.messages import names
 from map_reduce.messages.identifiers import Address, Member, distance, identifier_of
-from map_reduce.ring.placement import CHOICES, BlockPlacement
 
 
 def members(count):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from map_reduce.blocks.service import BlockBalancer
+from map_reduce.dht.blocks.service import BlockBalancer
+from map_reduce.dht.ring.placement import CHOICES, BlockPlacement
 from map_reduce.messages import AttemptId, names
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.placement import CHOICES, BlockPlacement
 
 MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 

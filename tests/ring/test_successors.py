@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.dht.ring.successors import covers_whole_ring, truncate_successors
 from map_reduce.messages.identifiers import Address, Member, distance
-from map_reduce.ring.successors import covers_whole_ring, truncate_successors
 from simulation.ring.world import in_ring_order
 
 MEMBERS = [Member(address, 1) for address in in_ring_order(8)]

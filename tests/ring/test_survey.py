@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from small_ring import SmallRing, settled
 
+from map_reduce.dht.ring.placement import majority, replica_group
+from map_reduce.dht.ring.survey import survey
+from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.placement import majority, replica_group
-from map_reduce.ring.survey import survey
-from map_reduce.transport.peers import perform
 from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(12)

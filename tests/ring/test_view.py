@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
+from map_reduce.dht.ring.view import SECTORS, TOMBSTONES_MAX, MembershipView
 from map_reduce.messages import Sighting
 from map_reduce.messages.identifiers import Address, Member, distance
-from map_reduce.ring.view import SECTORS, TOMBSTONES_MAX, MembershipView
 
 ME = Member(Address("me", 1), 1)
 CROWD = [Member(Address("peer", port), life) for port in range(30) for life in (1, 2)]

@@ -2,13 +2,13 @@
 
 from types import SimpleNamespace
 
-from map_reduce.blocks.deletions import DeletedJobs
-from map_reduce.blocks.store import MemoryBlockStore
-from map_reduce.blocks.writer import BlockWriter
+from map_reduce.dht.blocks.deletions import DeletedJobs
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.writer import BlockWriter
+from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import BlockRef, EndedJob, PutPiece
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.server.handlers import block_handlers
-from map_reduce.transport.peers import perform
 
 
 def test_a_block_that_was_admitted_before_the_deletion_is_deleted_too():

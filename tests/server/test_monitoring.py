@@ -17,13 +17,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from map_reduce.errors import ConfigError, Unreachable
-from map_reduce.jobs.executor.work_totals import WorkCounter
 from map_reduce.messages import Counts, Failed, Failure, MapOutput, OutputPart, ReduceOutput
 from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.runner.work_totals import WorkCounter
 from map_reduce.server import monitoring
 from map_reduce.server.configs import NodeConfig, parse_metrics_address
 from map_reduce.server.monitoring import MonitoringServer
-from map_reduce.server.vitals import Vitals
+from map_reduce.server.snapshot import Vitals
 from map_reduce.session import local_cluster
 from map_reduce.session.local_cluster import LocalCluster
 

@@ -13,8 +13,8 @@ from unittest import mock
 
 import pytest
 
-from map_reduce.blocks.disk_space import DiskSpace, DiskSpaceMonitor
 from map_reduce.client.cluster.findings import diagnose_nodes
+from map_reduce.dht.blocks.disk_space import DiskSpace, DiskSpaceMonitor
 from map_reduce.errors import NotTrusted
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server import node_count

@@ -10,11 +10,14 @@ from typing import Any
 import pytest
 
 from map_reduce import reducers
-from map_reduce.blocks import disk_space
-from map_reduce.blocks.disk_space import DiskSpaceMonitor
-from map_reduce.blocks.repair import BlockRepair, RepairPace
-from map_reduce.blocks.store import MemoryBlockStore
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.dht.blocks import disk_space
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.repair import BlockRepair, RepairPace
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.transport.clock import MonotonicClock
+from map_reduce.dht.transport.peers import Peers
+from map_reduce.dht.transport.standalone import StandaloneTransport
 from map_reduce.errors import NotListening
 from map_reduce.messages import (
     BlockRef,
@@ -32,9 +35,6 @@ from map_reduce.messages.identifiers import Address, Member, digest_of, identifi
 from map_reduce.server.clustered import build_ring
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.standalone import StandaloneRepair, StandaloneRing
-from map_reduce.transport.clock import MonotonicClock
-from map_reduce.transport.peers import Peers
-from map_reduce.transport.standalone import StandaloneTransport
 
 ME = Member(Address("embedded", 1), 7)
 JOB = f"{3:064x}"

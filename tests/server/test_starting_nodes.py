@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from map_reduce._version import PYTHON, VERSION
+from map_reduce.dht.ring import service
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import NotListening
 from map_reduce.messages import Cluster, GetCluster, Message, No, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.ring import service
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
-from map_reduce.transport.pyro import PyroTransport
 
 ANYWHERE = Address("127.0.0.1", 0)
 

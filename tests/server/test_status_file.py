@@ -15,7 +15,6 @@ from message_samples import sample
 from map_reduce import ServerInterface
 from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.errors import JobLostError
-from map_reduce.jobs.executor.printed_lines import PrintedLines
 from map_reduce.messages import (
     GetJob,
     GetNode,
@@ -28,6 +27,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.timeouts import SHOWN_S_MAX
+from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.server.status_file import (
     LINES_MAX,
     VIEWER_FILE,

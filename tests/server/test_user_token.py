@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from certificate_folders import make_folder
 
+from map_reduce.dht.transport.credentials import Certificates, Token
 from map_reduce.errors import ConfigError
 from map_reduce.server.tokens import credentials, token_path, user_token
-from map_reduce.transport.credentials import Certificates, Token
 
 
 @pytest.fixture

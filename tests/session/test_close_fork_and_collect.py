@@ -14,14 +14,14 @@ from memory_ring import MemoryRing
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 from waiting import hang
 
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.submission import submit
 from map_reduce.errors import ClusterError, JobLostError, JobTimeoutError, Unreachable
 from map_reduce.job import Job
-from map_reduce.jobs.master.master import JobMaster
-from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.scheduling.master.master import JobMaster
+from map_reduce.scheduling.master.registry import MasterRegistry
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 

@@ -17,16 +17,16 @@ from certificate_folders import FOREIGN_AUTHORITY, make_folder
 from pyro_by_hand import PATIENCE_S, PIECE_REQUEST, PING_REQUEST
 from waiting import eventually
 
+from map_reduce.dht.transport.connection_pool import DirectDialer
+from map_reduce.dht.transport.credentials import Certificates
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import NoNodeError, NotListening, NotTrusted, Unreachable
 from map_reduce.messages import Done
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import ClusterFile, SshRoute, find_cluster, write_cluster_file
 from map_reduce.session import tunnel as tunnel_module
 from map_reduce.session.tunnel import Tunnel
-from map_reduce.transport.connection_pool import DirectDialer
-from map_reduce.transport.credentials import Certificates
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.roles import Role
 
 
 class Site:

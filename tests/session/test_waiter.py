@@ -7,7 +7,7 @@ import threading
 from waiting import eventually
 
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.jobs.master.changes import ChangeListeners
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.session.waiter import ChangeWaiter
 
 LONG_S = 60.0

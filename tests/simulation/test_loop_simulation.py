@@ -4,12 +4,12 @@ import math
 
 import pytest
 
-from map_reduce.jobs.scheduling.call_budget import CallBudget
-from map_reduce.jobs.scheduling.call_shares import CallShares
-from map_reduce.loops import lanes, lender
-from map_reduce.loops.batches import BatchScheduler
-from map_reduce.loops.lanes import LaneScheduler
-from map_reduce.loops.ledger import LoopLedger
+from map_reduce.scheduling.jobs.call_budget import CallBudget
+from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.loops import call_streams, lender
+from map_reduce.scheduling.loops.batches import BatchScheduler
+from map_reduce.scheduling.loops.call_streams import LaneScheduler
+from map_reduce.scheduling.loops.ledger import LoopLedger
 from map_reduce.workers.pool.fair_queue import FairQueue
 from simulation.loops.plan import draw_plan
 from simulation.loops.run import run_plan
@@ -39,7 +39,7 @@ MUTANTS = {
     "calls are charged": (CallBudget, "_free", 1000, "L5", 9),
     "cleared lanes are settled": (LaneScheduler, "settle_calls", do_nothing, "L6", 133),
     "waiting results are bounded": (LoopLedger, "_is_held_back", do_nothing, "L7", 3),
-    "lanes queue few large items": (lanes, "AHEAD_BYTES_MAX", math.inf, "L7", 9),
+    "lanes queue few large items": (call_streams, "AHEAD_BYTES_MAX", math.inf, "L7", 9),
     "absent scripts are cleared": (lender, "SCRIPT_ABSENT_S", 1800, "L8", 0),
     "events wake their request": (lender.Lender, "has_events", do_nothing, "L9", 2),
     "batches make room": (BatchScheduler, "_find_blocker", do_nothing, "L10", 15),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.ring.member import RingMember
+from map_reduce.dht.ring.member import RingMember
 from map_reduce.testing.virtual_cluster.plan import PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.membership.__main__ import main

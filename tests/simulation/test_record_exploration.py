@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.records.paxos import Proposer
+from map_reduce.dht.records.paxos import Proposer
 from simulation.records.__main__ import main
 from simulation.records.explore import SCENARIOS, Explorer
 from simulation.records.mutants import MUTANTS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.ring.member import RingMember
+from map_reduce.dht.ring.member import RingMember
 from simulation.ring import mutants
 from simulation.ring.explore import explore
 from simulation.ring.small_ring import SmallRing, SmallState

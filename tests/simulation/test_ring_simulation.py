@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from map_reduce.ring.member import RingMember
+from map_reduce.dht.ring.member import RingMember
 from map_reduce.testing.virtual_cluster.plan import shrink
 from simulation.__main__ import main
 from simulation.ring import mutants

@@ -6,10 +6,10 @@ import functools
 
 import pytest
 
+from map_reduce.dht.ring.fingers import FingerTable
+from map_reduce.dht.ring.invariants import compare_with_ideal
+from map_reduce.dht.ring.view import MEMBERS_MAX
 from map_reduce.messages.identifiers import Address, Identifier
-from map_reduce.ring.fingers import FingerTable
-from map_reduce.ring.invariants import compare_with_ideal
-from map_reduce.ring.view import MEMBERS_MAX
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.ring.plan import RingRunSettings, draw_plan
 from simulation.ring.run import run_plan

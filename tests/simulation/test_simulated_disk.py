@@ -9,7 +9,7 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from map_reduce.blocks.disk_store import DiskBlockStore
+from map_reduce.dht.blocks.disk_store import DiskBlockStore
 from map_reduce.errors import MapReduceError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import digest_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.blocks import anti_entropy, transfer
+from map_reduce.dht.blocks import anti_entropy, transfer
 from simulation import stages
 from simulation.blocks import judge
 

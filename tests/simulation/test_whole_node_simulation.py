@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.jobs.master.registry import MasterRegistry
+from map_reduce.scheduling.master.registry import MasterRegistry
 from simulation.jobs.mutants import mutated
 from simulation.together import draw_plan, main, run_plan
 

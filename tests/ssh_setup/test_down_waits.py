@@ -3,9 +3,9 @@
 import pytest
 from waiting import eventually
 
-from map_reduce.ssh_setup import membership
-from map_reduce.ssh_setup.hosts import SshHost
-from map_reduce.ssh_setup.state import Deployment
+from map_reduce.cli.ssh_setup import membership
+from map_reduce.cli.ssh_setup.hosts import SshHost
+from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.ssh_setup.agent import OWNER_VARIABLE
-from map_reduce.ssh_setup.fleet import Fleet
-from map_reduce.ssh_setup.hosts import HostError, SshHost
-from map_reduce.ssh_setup.state import Deployment
+from map_reduce.cli.ssh_setup.agent import OWNER_VARIABLE
+from map_reduce.cli.ssh_setup.fleet import Fleet
+from map_reduce.cli.ssh_setup.hosts import HostError, SshHost
+from map_reduce.cli.ssh_setup.state import Deployment
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="hosts run Linux")
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from map_reduce.cli.ssh_setup.fleet import Fleet
+from map_reduce.cli.ssh_setup.hosts import SshHost, merge_hosts, parse_hosts_file
+from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.errors import ConfigError
-from map_reduce.ssh_setup.fleet import Fleet
-from map_reduce.ssh_setup.hosts import SshHost, merge_hosts, parse_hosts_file
-from map_reduce.ssh_setup.state import Deployment
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="hosts run Linux")
 

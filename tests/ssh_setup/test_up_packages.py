@@ -8,10 +8,11 @@ from importlib.metadata import PathDistribution
 import pytest
 
 from map_reduce.cli import main
-from map_reduce.ssh_setup import package_choice, release, requirements, state
-from map_reduce.ssh_setup.agent import KERNEL_SOURCES, describe_platform, unpack_wheel
-from map_reduce.ssh_setup.hosts import HostError
-from map_reduce.ssh_setup.planning import HostPlatform
+from map_reduce.cli.ssh_setup import package_choice, requirements, state
+from map_reduce.cli.ssh_setup import wheels as release
+from map_reduce.cli.ssh_setup.agent import KERNEL_SOURCES, describe_platform, unpack_wheel
+from map_reduce.cli.ssh_setup.hosts import HostError
+from map_reduce.cli.ssh_setup.planning import HostPlatform
 
 pytestmark = pytest.mark.long
 pytest.importorskip("pip")
@@ -256,7 +257,8 @@ def test_programs_and_data_of_a_package_work_on_the_host(laptop, tmp_path):
 def test_the_scope_is_remembered_until_a_flag_changes_it(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(
-        "map_reduce.ssh_setup.up.bring_up", lambda wanted, *_: state.save_deployment(wanted) or []
+        "map_reduce.cli.ssh_setup.up.bring_up",
+        lambda wanted, *_: state.save_deployment(wanted) or [],
     )
     scopes = []
     for flags in ([], ["--same-packages"], [], ["--packages=none"], [], ["--packages=extras"]):

@@ -9,19 +9,19 @@ import msgspec
 import pytest
 
 from map_reduce._version import PYTHON
-from map_reduce.errors import ConfigError
-from map_reduce.ssh_setup import planning
-from map_reduce.ssh_setup.agent import StepError, unpack_wheel
-from map_reduce.ssh_setup.hosts import SshHost, merge_hosts, parse_host, parse_hosts_file
-from map_reduce.ssh_setup.planning import ClosedPort, HostFacts, HostPlatform, NodeSetup
-from map_reduce.ssh_setup.requirements import read_requirements
-from map_reduce.ssh_setup.ssh import (
+from map_reduce.cli.ssh_setup import planning
+from map_reduce.cli.ssh_setup.agent import StepError, unpack_wheel
+from map_reduce.cli.ssh_setup.hosts import SshHost, merge_hosts, parse_host, parse_hosts_file
+from map_reduce.cli.ssh_setup.planning import ClosedPort, HostFacts, HostPlatform, NodeSetup
+from map_reduce.cli.ssh_setup.requirements import read_requirements
+from map_reduce.cli.ssh_setup.ssh import (
     NO_PYTHON_STATUS,
     HostUnreachableError,
     explain_exit,
     ssh_command,
 )
-from map_reduce.ssh_setup.state import Deployment
+from map_reduce.cli.ssh_setup.state import Deployment
+from map_reduce.errors import ConfigError
 
 LINUX = HostPlatform("linux", "x86_64", (2, 28))
 SETUP = NodeSetup("new", {})

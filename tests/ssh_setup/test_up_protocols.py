@@ -6,9 +6,9 @@ import socket
 import pytest
 
 from map_reduce.cli.entry_point import main
-from map_reduce.ssh_setup.planning import apply_flags
-from map_reduce.ssh_setup.state import STATE_NAME, Deployment, deployment_folder
-from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
+from map_reduce.cli.ssh_setup.planning import apply_flags
+from map_reduce.cli.ssh_setup.state import STATE_NAME, Deployment, deployment_folder
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 
 
 @pytest.fixture

@@ -5,10 +5,10 @@ import stat
 
 import pytest
 
+from map_reduce.cli.ssh_setup import state
+from map_reduce.cli.ssh_setup.planning import apply_flags, expose_to_workers
+from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.errors import ConfigError
-from map_reduce.ssh_setup import state
-from map_reduce.ssh_setup.planning import apply_flags, expose_to_workers
-from map_reduce.ssh_setup.state import Deployment
 
 
 def test_a_name_alone_takes_this_machines_value_each_time_that_it_is_given(monkeypatch):

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
-from map_reduce.transport.certificates import CertificateAndKey, issue, new_authority, now
-from map_reduce.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
-from map_reduce.transport.roles import Role
+from map_reduce.dht.transport.certificates import CertificateAndKey, issue, new_authority, now
+from map_reduce.dht.transport.credentials import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+from map_reduce.dht.transport.roles import Role
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 AUTHORITY = new_authority()

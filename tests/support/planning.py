@@ -2,7 +2,7 @@
 
 from typing import Any, NoReturn
 
-from map_reduce.client.pipeline import collection, steps
+from map_reduce.client.pipeline import pipeline, steps
 from map_reduce.client.pipeline.sources import PipelineSource
 
 ACTION = steps.Step("collect()", "job.py:1", ())
@@ -21,4 +21,4 @@ class _RunnerWithoutServer:
 def read(data: Any, options: Any = None) -> Any:
     """Return the pipeline that ``server.read`` would return."""
     runner: Any = _RunnerWithoutServer()
-    return collection.read(runner, data, options)
+    return pipeline.read(runner, data, options)

@@ -10,11 +10,11 @@ import struct
 import threading
 from collections.abc import Callable
 
+from map_reduce.dht.transport.credentials import Token
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.pyro_server import ConnectionLimits, ConnectionStage
 from map_reduce.messages import Done, GetPiece, Message, Piece, Ping, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.credentials import Token
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.pyro_server import ConnectionLimits, ConnectionStage
 
 PATIENCE_S = 30.0
 

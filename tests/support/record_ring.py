@@ -8,16 +8,16 @@ from functools import partial
 
 from transport_in_memory import MemoryNetwork, MemoryTransport
 
+from map_reduce.dht.records.effects import execute_record_effect
+from map_reduce.dht.records.record import Birth, Record
+from map_reduce.dht.records.repair import RecordRepair
+from map_reduce.dht.records.replica import LocalReplica
+from map_reduce.dht.records.service import Records
+from map_reduce.dht.records.store import MemoryRecordStore, RecordStore
+from map_reduce.dht.transport.clock import MonotonicClock
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.messages import Message, No, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.effects import execute_record_effect
-from map_reduce.records.record import Birth, Record
-from map_reduce.records.repair import RecordRepair
-from map_reduce.records.replica import LocalReplica
-from map_reduce.records.service import Records
-from map_reduce.records.store import MemoryRecordStore, RecordStore
-from map_reduce.transport.clock import MonotonicClock
-from map_reduce.transport.peers import Peers
 
 GONE_AFTER_S = 30.0
 STEP_S = 3.0

@@ -14,13 +14,13 @@ import threading
 import time
 from functools import partial
 
+from map_reduce.dht.transport import Handler, ToHold, wire
+from map_reduce.dht.transport.roles import Caller, Role
+from map_reduce.dht.transport.threads import DaemonThreadPool
+from map_reduce.dht.transport.wire import answer, request_hold
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreachable
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import Handler, ToHold, wire
-from map_reduce.transport.roles import Caller, Role
-from map_reduce.transport.threads import DaemonThreadPool
-from map_reduce.transport.wire import answer, request_hold
 
 THIS_PROCESS = Caller(Role.NODE, "in this process")
 """The caller of requests that do not leave the process."""

@@ -12,8 +12,8 @@ import pytest
 from map_reduce import Options, ServerInterface
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
-from map_reduce.client.inputs.files import growing
-from map_reduce.client.inputs.stable import file_scans
+from map_reduce.client.inputs.files import growing_files
+from map_reduce.client.inputs.stable import content_chunking
 from map_reduce.files import Csv, Parquet
 from map_reduce.messages import TextFormat
 from map_reduce.messages.cache import derive_key
@@ -48,7 +48,7 @@ def test_the_cache_sees_a_change_that_keeps_size_and_times(server, tmp_path, mon
     fstat, path = os.fstat, tmp_path / "in.txt"
     monkeypatch.setattr(os, "fstat", lambda descriptor: Created(fstat(descriptor)))
     if not IS_WINDOWS:
-        monkeypatch.setattr(file_scans, "changed_at_ns", lambda status: 0)
+        monkeypatch.setattr(content_chunking, "changed_at_ns", lambda status: 0)
     for word in ("old", "new"):
         path.write_bytes(f"{word}\n".encode())
         os.utime(path, (1e9, 1e9))
@@ -121,9 +121,13 @@ def test_partitions_of_parquet_with_long_paths(server, deep):
 def test_a_last_line_is_completed_if_its_writer_cannot_be_seen(tmp_path, monkeypatch):
     path = tmp_path / "log"
     path.write_bytes(b"one\ntw")
-    monkeypatch.setattr(growing, "CAN_SEE_WRITERS", False)
-    monkeypatch.setattr(growing, "QUIET_S", 600)
+    monkeypatch.setattr(growing_files, "CAN_SEE_WRITERS", False)
+    monkeypatch.setattr(growing_files, "QUIET_S", 600)
     with open(path, "ab", buffering=0) as log, open_file(str(path)) as file:
         clock = SimpleNamespace(time=time.time, sleep=lambda seconds: log.write(b"o\nthr"))
-        monkeypatch.setattr(growing, "time", clock)  # the threads of the shared server sleep too
-        assert growing.snapshot_file(str(path), file, TextFormat())[0].end == len(b"one\ntwo\n")
+        monkeypatch.setattr(
+            growing_files, "time", clock
+        )  # the threads of the shared server sleep too
+        assert growing_files.snapshot_file(str(path), file, TextFormat())[0].end == len(
+            b"one\ntwo\n"
+        )

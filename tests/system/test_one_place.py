@@ -16,7 +16,12 @@ NOT_ON_WINDOWS = (
     *("workers/child/forkserver.py", "workers/child/preload.py", "workers/oom_guard.py"),
     *("workers/pool/forkserver_client.py", "workers/stream_pipes.py"),
     # Nodes and their clients
-    *("cli/init_process.py", "client/cluster/stop.py", "records/parallel.py", "server/serve.py"),
+    *(
+        "cli/init_process.py",
+        "client/cluster/stop.py",
+        "dht/records/parallel.py",
+        "server/serve.py",
+    ),
     *("server/node_count.py", "session/cluster_command.py", "testing/cluster.py"),
     *("transport/", "workers/user.py"),
     # `up`, the tunnel and engines

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.client.inputs.finding import local_search
+from map_reduce.client.inputs.discovery import local_search
 from map_reduce.client.results.save import file_name
 from map_reduce.readers.tables.partition_columns import name_partition_folder
 from map_reduce.system import paths

@@ -18,9 +18,9 @@ import pytest
 import serpent
 from pyro_by_hand import PATIENCE_S, TOKEN, Hand, Node, Transports
 
+from map_reduce.dht.transport.credentials import Credentials
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.credentials import Credentials
-from map_reduce.transport.pyro import PyroTransport
 
 
 @pytest.fixture

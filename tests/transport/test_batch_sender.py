@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.batching import ITEMS_MAX, SENDERS_MAX, BatchSender, answer_each
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, ProtocolError, Unreachable
-from map_reduce.jobs.master.orders import Orders
-from map_reduce.jobs.scheduling.effects import Start, Stop
-from map_reduce.jobs.scheduling.events import AttemptRefused, AttemptTaken
 from map_reduce.messages import (
     Answers,
     AttemptId,
@@ -26,9 +26,9 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport import wire
-from map_reduce.transport.batching import ITEMS_MAX, SENDERS_MAX, BatchSender, answer_each
-from map_reduce.transport.peers import Peers
+from map_reduce.scheduling.jobs.effects import Start, Stop
+from map_reduce.scheduling.jobs.events import AttemptRefused, AttemptTaken
+from map_reduce.scheduling.master.orders import Orders
 
 ME = Member(Address("me", 1), 1)
 NODE, OTHER = Member(Address("node", 2), 1), Member(Address("other", 3), 1)

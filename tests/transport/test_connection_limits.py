@@ -24,18 +24,18 @@ from pyro_by_hand import (
 )
 from waiting import eventually
 
-from map_reduce.errors import ClusterError, Unreachable
-from map_reduce.messages import Done
-from map_reduce.messages.identifiers import Address
-from map_reduce.transport import wire
-from map_reduce.transport.channel import BODY_BYTES_MAX
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.pyro_server import (
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.channel import BODY_BYTES_MAX
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.pyro_server import (
     ConnectionLimits,
     ConnectionServer,
     ConnectionStage,
     ServedChannel,
 )
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import Done
+from map_reduce.messages.identifiers import Address
 
 
 def silent(hand: Hand) -> None:

@@ -15,11 +15,8 @@ import pytest
 from certificate_folders import AUTHORITY, FOREIGN_AUTHORITY, LOOPBACK, make_folder, write_folder
 from pyro_by_hand import PATIENCE_S, PIECE_REQUEST, PING_REQUEST, Impostor, Transports
 
-from map_reduce.errors import ConfigError, NotTrusted, Unreachable
-from map_reduce.messages import Done, Message, No, Notify, Request
-from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.certificates import issue, new_authority
-from map_reduce.transport.credentials import (
+from map_reduce.dht.transport.certificates import issue, new_authority
+from map_reduce.dht.transport.credentials import (
     AUTHORITIES_NAME,
     KEY_NAME,
     Certificates,
@@ -27,8 +24,11 @@ from map_reduce.transport.credentials import (
     _stamp_files,
     load,
 )
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.roles import Role
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.roles import Role
+from map_reduce.errors import ConfigError, NotTrusted, Unreachable
+from map_reduce.messages import Done, Message, No, Notify, Request
+from map_reduce.messages.identifiers import Address, Member
 
 ANYWHERE = Address("127.0.0.1", 0)
 Serve = Callable[..., Address]
@@ -165,7 +165,7 @@ def test_a_client_listens_nowhere(client: PyroTransport) -> None:
 def test_names_are_listened_on_and_called(
     transport: Transports, tmp_path: Path, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from map_reduce.transport import resolver
+    from map_reduce.dht.transport import resolver
 
     def look_up(host: str) -> tuple[str, ...]:
         return {"node1.test": ("127.0.0.1",)}[host]
@@ -307,10 +307,10 @@ def test_a_caller_that_gives_up_is_not_taken_for_one_without_certificates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # The caller leaves only after its greeting has begun.
-    monkeypatch.setattr("map_reduce.transport.pyro_server.has_left", lambda sock: False)
+    monkeypatch.setattr("map_reduce.dht.transport.pyro_server.has_left", lambda sock: False)
     node = serve(make_folder(tmp_path / "n1"))
     with (
-        caplog.at_level(logging.DEBUG, "map_reduce.transport"),
+        caplog.at_level(logging.DEBUG, "map_reduce.dht.transport"),
         socket.create_connection((node.host, node.port), PATIENCE_S) as caller,
     ):
         caller.sendall(first_of_tls() + end)
@@ -358,7 +358,7 @@ def test_renewed_certificates_are_used_for_new_connections(
     kept = first._pool.take(address)
     assert kept is not None
     first._pool.give(kept)
-    with caplog.at_level(logging.INFO, "map_reduce.transport"):
+    with caplog.at_level(logging.INFO, "map_reduce.dht.transport"):
         make_folder(node, authority=FOREIGN_AUTHORITY)
         with pytest.raises(NotTrusted):
             transport(certificates).call(address, PING_REQUEST, PATIENCE_S)

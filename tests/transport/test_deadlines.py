@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from map_reduce.dht.transport.deadlines import ALLOWANCE_S_MAX, LoadAllowance, ResponseTimeAllowance
+from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import Unreachable
-from map_reduce.jobs.master.leases import LeasePolicy
 from map_reduce.messages import AttemptsRunning, Done, Ping
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import LEASE_TIMES_MAX, RENEWALS_PER_LEASE, RENEWALS_PER_S_MAX
-from map_reduce.transport.deadlines import ALLOWANCE_S_MAX, LoadAllowance, ResponseTimeAllowance
-from map_reduce.transport.peers import Peers
+from map_reduce.scheduling.master.leases import LeasePolicy
 
 TIMEOUT_S = 0.5
 LEASE_S = 1.5

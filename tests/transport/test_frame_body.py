@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.errors import ProtocolError
-from map_reduce.transport.frame_body import (
+from map_reduce.dht.transport.frame_body import (
     GREETING_HEAD,
     RESULT_HEAD,
     call_head,
@@ -17,6 +16,7 @@ from map_reduce.transport.frame_body import (
     read_greeting,
     read_result,
 )
+from map_reduce.errors import ProtocolError
 
 names = st.text("abcdefghijklmnopqrstuvwxyz_.0123456789", max_size=20)
 

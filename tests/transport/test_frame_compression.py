@@ -12,6 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from pyro_by_hand import INVOKE, RESULT, Hand
 
+from map_reduce.dht.transport import channel, pyro_server
+from map_reduce.dht.transport.channel import BODY_BYTES_MAX, Channel
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import (
     BlockRef,
@@ -24,10 +28,6 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, digest_of
-from map_reduce.transport import channel, pyro_server
-from map_reduce.transport.channel import BODY_BYTES_MAX, Channel
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.roles import Role
 
 COMPRESSED = 2
 PATIENCE_S = 60.0

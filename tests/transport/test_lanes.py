@@ -8,8 +8,8 @@ import threading
 import pytest
 from waiting import eventually
 
+from map_reduce.dht.transport.peer_queues import LaneExecutor
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport.lanes import LaneExecutor
 
 A, B, C = (Address(name, 1) for name in "abc")
 WAIT_S = 30

@@ -6,7 +6,7 @@ import hypothesis.strategies as st
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from map_reduce.transport.batching import Outbox, PeerBatch
+from map_reduce.dht.transport.batching import Outbox, PeerBatch
 
 PEERS = st.sampled_from("abc")
 ITEMS_MAX, BYTES_MAX, SENDERS_MAX = 4, 100, 2

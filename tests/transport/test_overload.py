@@ -20,14 +20,14 @@ from pyro_by_hand import (
 )
 from waiting import eventually
 
+from map_reduce.dht.transport import connection_pool, wire
+from map_reduce.dht.transport.connection_pool import DirectDialer
+from map_reduce.dht.transport.peers import Peers
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.pyro_server import ConnectionServer, ServedChannel
 from map_reduce.errors import NotListening, Unreachable
 from map_reduce.messages import Done, Ping
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import connection_pool, wire
-from map_reduce.transport.connection_pool import DirectDialer
-from map_reduce.transport.peers import Peers
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.pyro_server import ConnectionServer, ServedChannel
 
 SHORT_S = 0.01
 CALLS = 20

@@ -40,9 +40,9 @@ from pyro_by_hand import (
     Node,
 )
 
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.channel import BODY_BYTES_MAX
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import wire
-from map_reduce.transport.channel import BODY_BYTES_MAX
 
 
 def encoded(value: dict[str, str] | list[object]) -> dict[int, bytes]:

@@ -12,8 +12,13 @@ import pytest
 from Pyro4.message import Message as PyroMessage
 from pyro_by_hand import INVOKE, RESULT, Hand
 
+from map_reduce.dht.transport.channel import (
+    BODY_BYTES_MAX,
+    FIRST_STEP_BYTES,
+    Channel,
+    ConnectionLost,
+)
 from map_reduce.errors import ProtocolError
-from map_reduce.transport.channel import BODY_BYTES_MAX, FIRST_STEP_BYTES, Channel, ConnectionLost
 
 PATIENCE_S = 30.0
 

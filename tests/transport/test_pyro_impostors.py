@@ -28,11 +28,11 @@ from pyro_by_hand import (
 )
 from waiting import take_time
 
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.channel import BODY_BYTES_MAX
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ProtocolError, Unreachable
 from map_reduce.messages import Done, Piece, Request
-from map_reduce.transport import wire
-from map_reduce.transport.channel import BODY_BYTES_MAX
-from map_reduce.transport.pyro import PyroTransport
 
 
 def instead_of_a_greeting(answer: bytes, proves: bool) -> Callable[[socket.socket], None]:

@@ -27,16 +27,16 @@ from pyro_by_hand import (
 )
 from waiting import eventually
 
+from map_reduce.dht.transport import connection_pool, pyro_server, wire
+from map_reduce.dht.transport.channel import Frame
+from map_reduce.dht.transport.connection_pool import Connection
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.pyro_server import ConnectionLimits
 from map_reduce.errors import ProtocolError, Unreachable
-from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.jobs.master.long_poll import LongPolls
 from map_reduce.messages import Done, GetJob, Message, Ping, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import connection_pool, pyro_server, wire
-from map_reduce.transport.channel import Frame
-from map_reduce.transport.connection_pool import Connection
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.pyro_server import ConnectionLimits
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.long_poll import LongPolls
 
 LONG_S = 3600.0
 HELD = Request("", None, GetJob("a job", hold_s=LONG_S))

@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 import pytest
 
+from map_reduce.dht.transport import Handler
+from map_reduce.dht.transport.connection_pool import Connection
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef, Done, Message, No, Ping, PutPiece, Request
 from map_reduce.messages.identifiers import DIGEST_BYTES, PIECE_BYTES, Address
-from map_reduce.transport import Handler
-from map_reduce.transport.connection_pool import Connection
-from map_reduce.transport.pyro import PyroTransport
 
 PATIENCE_S = 30.0
 REF = BlockRef("a block", 4, bytes(DIGEST_BYTES))

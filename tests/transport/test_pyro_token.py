@@ -26,11 +26,11 @@ from pyro_by_hand import (
     proof_by_hand,
 )
 
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.credentials import Token
 from map_reduce.errors import ConfigError, NotTrusted, Unreachable
 from map_reduce.messages import Done
 from map_reduce.messages.identifiers import Address
-from map_reduce.transport import wire
-from map_reduce.transport.credentials import Token
 
 OTHER = Token(bytes(32))
 

@@ -16,14 +16,14 @@ import pytest
 from certificate_folders import make_folder
 from waiting import eventually
 
+from map_reduce.dht.transport.credentials import Certificates
+from map_reduce.dht.transport.handshake import BulkPlane
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.pyro_server import ConnectionLimits
+from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreachable
 from map_reduce.messages import Done, GetPiece, Message, No, Ping, Request
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.credentials import Certificates
-from map_reduce.transport.handshake import BulkPlane
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.pyro_server import ConnectionLimits
-from map_reduce.transport.roles import Role
 
 PATIENCE_S = 30.0
 ANYWHERE = Address("127.0.0.1", 0)
@@ -105,7 +105,7 @@ def test_a_node_refuses_connections_until_it_serves(
 def test_on_macos_a_node_leaves_a_given_port_unbound_until_it_serves(
     client: PyroTransport, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("map_reduce.transport.pyro.IS_MACOS", True)
+    monkeypatch.setattr("map_reduce.dht.transport.pyro.IS_MACOS", True)
     starting = transport()
     address = starting.listen(find_free_address())
     with socket.socket() as other:
@@ -118,7 +118,7 @@ def test_on_macos_a_node_leaves_a_given_port_unbound_until_it_serves(
 def test_on_macos_a_node_keeps_a_port_that_the_system_chose(
     transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("map_reduce.transport.pyro.IS_MACOS", True)
+    monkeypatch.setattr("map_reduce.dht.transport.pyro.IS_MACOS", True)
     address = transport().listen(ANYWHERE)
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
         other.bind((address.host, address.port))
@@ -216,7 +216,7 @@ def test_a_node_soon_closes_all_but_a_few_idle_connections(
     serves: bool,
     kept: list[int],
 ) -> None:
-    monkeypatch.setattr("map_reduce.transport.pyro.LASTING_CONNECTIONS_MAX", 2)
+    monkeypatch.setattr("map_reduce.dht.transport.pyro.LASTING_CONNECTIONS_MAX", 2)
     caller = transport()
     if serves:
         caller.listen(ANYWHERE)
@@ -225,7 +225,7 @@ def test_a_node_soon_closes_all_but_a_few_idle_connections(
     for address in addresses:
         caller.call(address, PING, PATIENCE_S)
     assert len(caller._pool._idle) == 4
-    monkeypatch.setattr("map_reduce.transport.connection_pool.SURPLUS_IDLE_S_MAX", 0.0)
+    monkeypatch.setattr("map_reduce.dht.transport.connection_pool.SURPLUS_IDLE_S_MAX", 0.0)
     caller.call(addresses[-1], PING, PATIENCE_S)
     eventually(lambda: [*map(connection_threads, addresses)] == kept)
     assert caller.call(addresses[0], PING, PATIENCE_S) == No("here")
@@ -330,9 +330,9 @@ def run_python(script: str, *options: str, **environment: str) -> str:
 
 def test_the_library_imports_pyro4_only_with_its_transport() -> None:
     run_python(
-        "import sys, map_reduce, map_reduce.transport\n"
+        "import sys, map_reduce, map_reduce.dht.transport\n"
         "assert 'Pyro4' not in sys.modules\n"
-        "import map_reduce.transport.pyro\n"
+        "import map_reduce.dht.transport.pyro\n"
         "assert 'Pyro4' in sys.modules\n"
     )
 
@@ -340,8 +340,8 @@ def test_the_library_imports_pyro4_only_with_its_transport() -> None:
 EXCHANGE = """
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages import BlockRef, Piece, Ping, PutPiece, Request
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.credentials import Token
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.credentials import Token
 server, client = PyroTransport(Token(bytes(32))), PyroTransport(Token(bytes(32)))
 address = server.listen(Address("127.0.0.1", 0))
 server.serve(lambda request: Piece(bytes(1 << 20), 1))
@@ -416,8 +416,8 @@ def test_it_is_pyro4_a_plain_proxy_can_call_a_node(transport: Transports, tmp_pa
     script = f"""
 import Pyro4, Pyro4.util
 from map_reduce.messages import Ping, Request
-from map_reduce.transport import wire
-from map_reduce.transport.frame_body import (
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.frame_body import (
     GREETING_HEAD, SERIALIZER_ID, call_head, read_greeting, read_result
 )
 class Opaque(Pyro4.util.SerializerBase):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from map_reduce.dht.transport.roles import Caller, Role, explain_denial, normalize_host
 from map_reduce.messages import (
     MESSAGES,
     BlockParts,
@@ -22,7 +23,6 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import DIGEST_BYTES, Address, Member
-from map_reduce.transport.roles import Caller, Role, explain_denial, normalize_host
 
 JOB = "0123456789abcdef" * 4
 CLIENT = Caller(Role.CLIENT, "bob", frozenset())

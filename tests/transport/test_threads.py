@@ -8,7 +8,7 @@ import threading
 import pytest
 from waiting import eventually
 
-from map_reduce.transport.threads import DaemonThreadPool, PeriodicThread
+from map_reduce.dht.transport.threads import DaemonThreadPool, PeriodicThread
 
 
 def test_calls_run_at_the_same_time_up_to_the_bound():

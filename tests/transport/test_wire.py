@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from message_samples import sample
 
+from map_reduce.dht.transport import Ask, wire
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import (
     MESSAGES,
@@ -31,7 +32,6 @@ from map_reduce.messages import (
     Request,
 )
 from map_reduce.messages.blocks import PIECE_BYTES_MAX
-from map_reduce.transport import Ask, wire
 
 
 def values(kind: Any) -> st.SearchStrategy[Any]:

@@ -6,27 +6,27 @@ from typing import get_args
 
 import pytest
 
+from map_reduce.cli.ssh_setup.agent import OWNER_VARIABLE
 from map_reduce.messages.splits import Storage
 from map_reduce.readers.storage.store_errors import read_error
-from map_reduce.ssh_setup.agent import OWNER_VARIABLE
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 
 def test_a_script_installs_for_itself():
-    assert advice.install("lz4") == "run pip install lz4"
+    assert hints.install("lz4") == "run pip install lz4"
 
 
 def test_a_node_of_up_names_the_flags_of_up_and_no_pip(monkeypatch):
     monkeypatch.setenv(OWNER_VARIABLE, "/srv/node")
-    assert "list lz4 in a file for `map-reduce up --requirements FILE`" in advice.install("lz4")
-    assert "pip" not in advice.install("lz4")
-    assert advice.set_variable("HF_TOKEN") == "run `map-reduce up --env HF_TOKEN`"
+    assert "list lz4 in a file for `map-reduce up --requirements FILE`" in hints.install("lz4")
+    assert "pip" not in hints.install("lz4")
+    assert hints.set_variable("HF_TOKEN") == "run `map-reduce up --env HF_TOKEN`"
 
 
 def test_only_a_secret_name_has_to_be_listed(monkeypatch):
-    monkeypatch.setenv(advice.ORIGIN_VARIABLE, "manual")
-    assert advice.set_variable("MODE") == "set MODE for every node"
-    assert "MR_WORKER_VARIABLES" in advice.set_variable("HF_TOKEN")
+    monkeypatch.setenv(hints.ORIGIN_VARIABLE, "manual")
+    assert hints.set_variable("MODE") == "set MODE for every node"
+    assert "MR_WORKER_VARIABLES" in hints.set_variable("HF_TOKEN")
 
 
 @pytest.mark.parametrize(
@@ -45,19 +45,19 @@ def test_only_a_secret_name_has_to_be_listed(monkeypatch):
     ],
 )
 def test_a_store_that_denies_access_names_the_way_to_pass_keys(origin, scheme, text, monkeypatch):
-    monkeypatch.setenv(advice.ORIGIN_VARIABLE, origin)
+    monkeypatch.setenv(hints.ORIGIN_VARIABLE, origin)
     assert text in str(read_error(f"{scheme}://books/a", PermissionError(), Storage(), 1))
 
 
-@pytest.mark.parametrize("origin", get_args(advice.ClusterOrigin))
+@pytest.mark.parametrize("origin", get_args(hints.ClusterOrigin))
 def test_only_a_cluster_of_up_is_told_to_run_up(origin, monkeypatch):
-    monkeypatch.setenv(advice.ORIGIN_VARIABLE, origin)
+    monkeypatch.setenv(hints.ORIGIN_VARIABLE, origin)
     texts = (
-        advice.install("lz4"),
-        advice.match_packages(origin),
-        advice.set_variable("MODE"),
-        advice.on_machines(),
-        advice.upgrade_nodes(origin),
-        advice.upgrade_nodes(origin, at_once=True),
+        hints.install("lz4"),
+        hints.match_packages(origin),
+        hints.set_variable("MODE"),
+        hints.on_machines(),
+        hints.upgrade_nodes(origin),
+        hints.upgrade_nodes(origin, at_once=True),
     )
     assert {"map-reduce up" in text for text in texts} == {origin == "up"}

@@ -10,7 +10,7 @@ from random import gauss
 
 import pytest
 
-from map_reduce.util.function_needs import FunctionNeeds
+from map_reduce.util.column_usage import FunctionNeeds
 from map_reduce.util.harmless import HarmlessValues, is_flat
 
 WORD = re.compile(r"\w+")

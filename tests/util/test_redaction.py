@@ -26,10 +26,10 @@ from map_reduce.client.history.sources import find_past_job
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.errors import MapReduceError
-from map_reduce.jobs.history.entries import encode_entry
-from map_reduce.jobs.history.store import CURRENT_FILE, History
 from map_reduce.messages import PastJob, Progress
-from map_reduce.readers.storage import time_limits
+from map_reduce.readers.storage import timeouts
+from map_reduce.scheduling.history.entries import encode_entry
+from map_reduce.scheduling.history.store import CURRENT_FILE, History
 from map_reduce.util.redaction import mask_arguments, public_name, redact, redact_arguments
 
 HIDDEN = "c0ffee5ec2e7"
@@ -74,7 +74,7 @@ def error_text(data: object) -> str:
 def test_errors_and_logs_of_an_address(
     web: WebServer, link: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001,))
     caplog.set_level("DEBUG")
     with refusing() as nobody:
         paths = ("missing", "busy", "reset", "circle", "moved", "echo", "echo/*.txt", "no/*.txt")

@@ -14,7 +14,7 @@ from worker_orders import order, result_of, start
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.fair_queue import FairQueue
-from map_reduce.workers.pool.slot_shares import GPU_TURN_S, TURN_S
+from map_reduce.workers.pool.fair_shares import GPU_TURN_S, TURN_S
 
 TICK_S = 0.125
 

@@ -14,7 +14,7 @@ from changes_by_tasks import CHANGES, leave_a_child, leave_a_thread, state
 from worker_orders import SLEEP, order, process_of, process_pool, run, start, wait_until_gone
 
 from map_reduce.messages import Checked
-from map_reduce.workers.child import leftovers
+from map_reduce.workers.child import reuse_check
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 pytestmark = pytest.mark.long
@@ -81,17 +81,17 @@ def _close_descriptor_1() -> None:
 
 
 def _leave_files_open() -> None:
-    for _ in range(leftovers.FILES_MAX + 1):
+    for _ in range(reuse_check.FILES_MAX + 1):
         os.open(os.devnull, os.O_RDONLY)
 
 
 def _leave_threads() -> None:
-    for _ in range(leftovers.THREADS_MAX):
+    for _ in range(reuse_check.THREADS_MAX):
         leave_a_thread()
 
 
 def _leave_children() -> None:
-    for _ in range(leftovers.CHILDREN_MAX):
+    for _ in range(reuse_check.CHILDREN_MAX):
         leave_a_child()
     if os.fork() == 0:
         signal.pause()

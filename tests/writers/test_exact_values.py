@@ -27,7 +27,7 @@ import pytest
 
 from map_reduce import maps, reducers
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.sampling.key_ranges import sample_frame_rows
 from map_reduce.client.results.destinations import open_destination
@@ -349,7 +349,7 @@ def test_the_sample_of_a_frame_has_no_bad_records() -> None:
 IN_A_NEW_PROCESS = """
 import sys
 from map_reduce.client.inputs.describe import describe_input as read_input
-from map_reduce.client.inputs.files.cutting import plan_file_splits as file_plan
+from map_reduce.client.inputs.files.text_splits import plan_file_splits as file_plan
 from map_reduce.files import Parquet
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batch_reader import read_batches as batches_of

@@ -135,7 +135,7 @@ def test_a_frame_without_values_adds_no_places_to_the_others():
 @pytest.mark.parametrize("in_list", [False, True])
 @pytest.mark.parametrize(("value", "is_restored"), [(0.5, True), (0.1, False), (1e300, False)])
 def test_a_stale_note_does_not_round_floats(value, is_restored, in_list):
-    from map_reduce.writers.type_notes import restore_batch, with_note
+    from map_reduce.writers.type_metadata import restore_batch, with_note
 
     own, kind = pa.float32(), pa.float64()
     if in_list:

@@ -12,9 +12,9 @@ from map_reduce.client.cache.combiners import describe_combining
 from map_reduce.client.cache.feeds import CachedFeed, with_part
 from map_reduce.client.cache.lookup import CacheLookup, CacheUse
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.inputs.seeding import describe_job_places
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.inputs.stable.contents import format_for_keys
-from map_reduce.client.seeding import describe_job_places
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from map_reduce._version import PYTHON
 from map_reduce.cache.stages import StageStore
-from map_reduce.client.cache.code import StageCode
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
+from map_reduce.client.cache.plan_fingerprints import StageCode
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.execution.pipeline import plan
 from map_reduce.job import Skip

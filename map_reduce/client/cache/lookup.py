@@ -22,14 +22,14 @@ from map_reduce.client.cache.feeds import (
     measure_ranges,
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
-from map_reduce.client.cache.namesakes import Namesakes
-from map_reduce.client.cache.old_refusals import without_refusals
+from map_reduce.client.cache.legacy_rejections import without_refusals
+from map_reduce.client.cache.renamed_functions import Namesakes
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
 from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.job import Options
-from map_reduce.jobs.scheduling.partitioning import CELLS_MAX, partitions_for
 from map_reduce.messages import CachedInput, CachedSplit, CachePlan, ObjectTokens, get_split_bytes
 from map_reduce.messages.entry_names import OutputName
+from map_reduce.scheduling.jobs.partitioning import CELLS_MAX, partitions_for
 from map_reduce.session.cluster import Session
 
 FEWER_PARTITIONS_MAX = 4

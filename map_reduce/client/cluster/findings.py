@@ -15,11 +15,11 @@ from msgspec.structs import asdict
 
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
 from map_reduce.client.cluster.ring_report import RingReport
-from map_reduce.client.formatting import format_timestamp, short_id
+from map_reduce.client.reporting.formatting import format_timestamp, short_id
+from map_reduce.dht.records.health import RecordsHealth
+from map_reduce.dht.ring.census import SilentMember
 from map_reduce.messages import ENDED, HealthProblem, MissingNode, NodeStatus, names
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.records.health import RecordsHealth
-from map_reduce.ring.census import SilentMember
 from map_reduce.server.health import advise
 from map_reduce.util.plurals import format_count
 

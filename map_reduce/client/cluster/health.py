@@ -16,10 +16,10 @@ from map_reduce.client.cluster.findings import (
     format_findings,
 )
 from map_reduce.client.cluster.ring_report import RingReport, survey_ring
+from map_reduce.dht.ring.census import SilentMember
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Member
-from map_reduce.ring.census import SilentMember
 from map_reduce.session.cluster import Session
 
 

@@ -10,6 +10,7 @@ from functools import partial
 import msgspec
 
 from map_reduce.client.progress import keep_counts
+from map_reduce.dht.ring.placement import replica_group
 from map_reduce.errors import (
     ClusterError,
     JobLostError,
@@ -31,7 +32,6 @@ from map_reduce.messages import (
     StreamPosition,
 )
 from map_reduce.messages.identifiers import Address, Member, identifier_of
-from map_reduce.ring.placement import replica_group
 from map_reduce.session.cluster import Session
 
 RETRY_S, RETRY_S_MAX = 0.02, 0.5

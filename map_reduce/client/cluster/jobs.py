@@ -10,8 +10,8 @@ import msgspec
 
 from map_reduce.client.cluster.status import fetch_node_statuses
 from map_reduce.client.explain import JobReport
-from map_reduce.client.formatting import SHORT_ID_LENGTH, format_missing_nodes, printable
 from map_reduce.client.progress import WORKING, JobProgress, StageInfo, list_stages
+from map_reduce.client.reporting.formatting import SHORT_ID_LENGTH, format_missing_nodes, printable
 from map_reduce.errors import (
     ClusterError,
     ConfigError,

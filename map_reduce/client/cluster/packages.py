@@ -14,7 +14,7 @@ from map_reduce.messages import GetPackages, NodePackages
 from map_reduce.messages.identifiers import Member
 from map_reduce.server.discovery import find_origin
 from map_reduce.session.cluster import Session
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 log = logging.getLogger(__name__)
 
@@ -86,14 +86,14 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
     ]
     versions = [*describe_versions(own, nodes, "this environment")]
     silent = [member for member in members if member not in answers]
-    cure = advice.match_packages(read_origin(answers))
+    cure = hints.match_packages(read_origin(answers))
     return EnvironmentDifferences(len(nodes), versions, missing, silent, cure)
 
 
-def read_origin(answers: Mapping[Member, NodePackages]) -> advice.ClusterOrigin:
+def read_origin(answers: Mapping[Member, NodePackages]) -> hints.ClusterOrigin:
     """Return how the cluster of these nodes was made. Older nodes do not say it."""
     named = next((answer.origin for answer in answers.values() if answer.origin), "")
-    return advice.parse_origin(named, find_origin(member.address for member in answers))
+    return hints.parse_origin(named, find_origin(member.address for member in answers))
 
 
 def describe_versions(

@@ -7,7 +7,7 @@ from typing import Any
 from map_reduce.client.cluster.findings import without_rule
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_report import RingReport
-from map_reduce.client.formatting import address_column_width, format_cluster
+from map_reduce.client.reporting.formatting import address_column_width, format_cluster
 from map_reduce.messages import Place
 from map_reduce.messages.identifiers import Member
 

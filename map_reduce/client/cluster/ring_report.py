@@ -10,21 +10,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from map_reduce.blocks.health import ArcHealth, BlocksHealth, count_block_copies
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.errors import ClusterError
-from map_reduce.messages import GetNode, NodeStatus
-from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
-from map_reduce.records.health import RecordsHealth, records_health
-from map_reduce.ring.census import Census, census
-from map_reduce.ring.invariants import (
+from map_reduce.dht.blocks.health import ArcHealth, BlocksHealth, count_block_copies
+from map_reduce.dht.records.health import RecordsHealth, records_health
+from map_reduce.dht.ring.census import Census, census
+from map_reduce.dht.ring.invariants import (
     compare_with_ideal,
     find_violations,
     principals,
 )
+from map_reduce.dht.transport.peers import perform
+from map_reduce.errors import ClusterError
+from map_reduce.messages import GetNode, NodeStatus
+from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
 from map_reduce.server.discovery import find_cluster
 from map_reduce.session.cluster import Session
-from map_reduce.transport.peers import perform
 
 
 @dataclass(frozen=True)

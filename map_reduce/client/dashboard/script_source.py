@@ -17,7 +17,7 @@ from map_reduce.client.dashboard.sources import (
 from map_reduce.client.dashboard.views import job_entry, job_page_view
 from map_reduce.client.history.records import status_to_past_job
 from map_reduce.client.history.sources import find_past_job, open_script_history
-from map_reduce.client.task_output import DuplicateLineFilter, task_label
+from map_reduce.client.reporting.task_output import DuplicateLineFilter, task_label
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError
 from map_reduce.messages import ENDED
 from map_reduce.server.status_file import JobPrints, ReportedJob, ScriptJobs, read_status_files

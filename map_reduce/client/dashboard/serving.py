@@ -16,7 +16,7 @@ from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
 from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.client.dashboard.server import DashboardServer
 from map_reduce.client.dashboard.sources import ClusterSource
-from map_reduce.client.formatting import format_cluster
+from map_reduce.client.reporting.formatting import format_cluster
 from map_reduce.errors import NoNodeError
 from map_reduce.server.status_file import current_command
 from map_reduce.session.cluster import Session

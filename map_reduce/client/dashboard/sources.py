@@ -27,7 +27,6 @@ from map_reduce.client.dashboard.views import (
     past_job_entry,
     ring_view,
 )
-from map_reduce.client.formatting import format_missing_nodes, short_id
 from map_reduce.client.history.logs import JobLog, LogLine
 from map_reduce.client.history.records import status_to_past_job
 from map_reduce.client.history.sources import (
@@ -37,8 +36,8 @@ from map_reduce.client.history.sources import (
     find_past_job,
     list_past_lines,
 )
+from map_reduce.client.reporting.formatting import format_missing_nodes, short_id
 from map_reduce.errors import ClusterError, JobLostError, Unreachable
-from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import (
     ENDED,
     CancelJob,
@@ -55,6 +54,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
 
 ASKED_MAX = 100

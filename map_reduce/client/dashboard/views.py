@@ -11,15 +11,15 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client import step_table
 from map_reduce.client.cluster.findings import without_rule
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import usage_fields
 from map_reduce.client.explain import Explanation, explain_measured
 from map_reduce.client.history.records import build_job_report
 from map_reduce.client.progress import JobProgress, format_position, is_open, list_shown
-from map_reduce.client.progress_bar import format_counts
-from map_reduce.client.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
+from map_reduce.client.reporting import step_table
+from map_reduce.client.reporting.progress_bar import format_counts
+from map_reduce.client.reporting.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
 from map_reduce.messages import (
     Failure,
     JobLine,

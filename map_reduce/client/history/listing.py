@@ -14,14 +14,6 @@ import msgspec
 from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
 from map_reduce.client.cluster.health import ClusterHealth, check_health, explaining_outage
 from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
-from map_reduce.client.formatting import (
-    format_duration,
-    format_phase,
-    format_size,
-    format_timestamp,
-    printable,
-    short_id,
-)
 from map_reduce.client.history.sources import (
     ClusterHistory,
     HistorySource,
@@ -31,6 +23,14 @@ from map_reduce.client.history.sources import (
     open_script_history,
 )
 from map_reduce.client.progress import format_calls, format_position, format_share_done, list_stages
+from map_reduce.client.reporting.formatting import (
+    format_duration,
+    format_phase,
+    format_size,
+    format_timestamp,
+    printable,
+    short_id,
+)
 from map_reduce.errors import (
     NoNodeError,
 )

@@ -11,9 +11,13 @@ from typing import NamedTuple
 
 from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.formatting import printable
 from map_reduce.client.history.records import find_any_job, find_script_record
-from map_reduce.client.task_output import COMPARED_LINES_MAX, DuplicateLineFilter, task_label
+from map_reduce.client.reporting.formatting import printable
+from map_reduce.client.reporting.task_output import (
+    COMPARED_LINES_MAX,
+    DuplicateLineFilter,
+    task_label,
+)
 from map_reduce.errors import (
     ClusterError,
     JobLostError,

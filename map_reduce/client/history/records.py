@@ -15,13 +15,6 @@ from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import JobInfo, find_job, list_cluster_jobs, resolve_job_id
 from map_reduce.client.explain import Explanation, JobReport, explain_measured
-from map_reduce.client.failures import to_exception
-from map_reduce.client.formatting import (
-    format_duration,
-    format_timestamp,
-    printable,
-    short_id,
-)
 from map_reduce.client.history.replay import FailedCall, list_failed_calls
 from map_reduce.client.history.sources import (
     ClusterHistory,
@@ -32,7 +25,6 @@ from map_reduce.client.history.sources import (
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.job_warnings import list_warnings
 from map_reduce.client.progress import (
     WORKING,
     JobProgress,
@@ -40,15 +32,23 @@ from map_reduce.client.progress import (
     format_calls,
     format_share_done,
 )
-from map_reduce.client.stage_table import format_stage_lines
-from map_reduce.client.step_table import format_step_lines, list_steps
+from map_reduce.client.reporting.failures import to_exception
+from map_reduce.client.reporting.formatting import (
+    format_duration,
+    format_timestamp,
+    printable,
+    short_id,
+)
+from map_reduce.client.reporting.job_warnings import list_warnings
+from map_reduce.client.reporting.stage_table import format_stage_lines
+from map_reduce.client.reporting.step_table import format_step_lines, list_steps
 from map_reduce.errors import (
     JobLostError,
     MapReduceError,
     NoNodeError,
 )
-from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import ENDED, Failure, Figures, JobStatus, PastJob, Progress, Tally
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
 
 CANDIDATES_MAX = 1000

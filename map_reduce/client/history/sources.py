@@ -11,9 +11,6 @@ from map_reduce.errors import (
     ClusterError,
     ProtocolError,
 )
-from map_reduce.jobs.history.entries import decode_entry, redact_entry
-from map_reduce.jobs.history.store import History
-from map_reduce.jobs.scheduling.job_failures import SCRIPT_ABSENT
 from map_reduce.messages import (
     GetPastJobs,
     ListPastJobs,
@@ -23,6 +20,9 @@ from map_reduce.messages import (
     PastJobs,
 )
 from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.history.entries import decode_entry, redact_entry
+from map_reduce.scheduling.history.store import History
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.server.configs import NodeConfig
 from map_reduce.session.cluster import Session
 from map_reduce.util.redaction import redact_links

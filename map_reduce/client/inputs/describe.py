@@ -181,7 +181,7 @@ def _list_files(
     names: dict[str, str],
     storage_options: Mapping[str, Any] | None = None,
 ) -> FileInput:
-    from map_reduce.client.inputs.finding import listing  # late: it loads the readers
+    from map_reduce.client.inputs.discovery import listing  # late: it loads the readers
 
     options = listing.encode_storage_options(storage_options)
     return listing.list_files(paths, text_format, skip_unreadable, names, options)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from map_reduce.dht.transport.threads import try_start_thread
 from map_reduce.errors import Unreachable
 from map_reduce.messages import LARGE_BYTES_MIN, BlockRef
 from map_reduce.session.cluster import Session
-from map_reduce.transport.threads import try_start_thread
-from map_reduce.util.advice import format_mib, mentions_full_disk
+from map_reduce.util.hints import format_mib, mentions_full_disk
 
 WAITING_BYTES_MAX = 16 << 20
 WAITING_BLOCKS_MAX = 256

@@ -11,6 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from map_reduce.client.inputs.inference.notices import (
+    KINDS_WITH_PARTS,
+    describe_guesses,
+    tell_recognised,
+)
 from map_reduce.client.inputs.items.chunking import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import (
     AnyInput,
@@ -19,11 +24,7 @@ from map_reduce.client.inputs.kinds import (
     RingInput,
     collect_converters,
 )
-from map_reduce.client.inputs.recognition.notices import (
-    KINDS_WITH_PARTS,
-    describe_guesses,
-    tell_recognised,
-)
+from map_reduce.dht.transport.threads import map_at_once
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     BlockRef,
@@ -42,11 +43,10 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
-from map_reduce.transport.threads import map_at_once
 
 if TYPE_CHECKING:
-    from map_reduce.client.function_check import FunctionCheck
-    from map_reduce.client.inputs.files.cutting import FilePlan, TextBlock
+    from map_reduce.client.checks.function_check import FunctionCheck
+    from map_reduce.client.inputs.files.text_splits import FilePlan, TextBlock
     from map_reduce.client.inputs.sampling.costs import SampleInput
     from map_reduce.client.inputs.stable.contents import SplitContent
 
@@ -73,9 +73,9 @@ class SplitInput(NamedTuple):
 def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
     """Whether it is known before splitting that an input has work for several slots."""
     if isinstance(source, FileInput):
-        from map_reduce.client.inputs.files import cutting
+        from map_reduce.client.inputs.files import text_splits
 
-        return source.size_bytes > cutting.SPLIT_BYTES_MIN
+        return source.size_bytes > text_splits.SPLIT_BYTES_MIN
     if isinstance(source, ItemInput):
         return (source.length or 0) > SINGLE_TASK_CHUNKS * items_per_chunk
     return isinstance(source, RingInput) and len(source.splits) > 1
@@ -145,9 +145,9 @@ class InputSplitter:
             return source
         _check_table_rows(source)
         if source.format.rows.kind in KINDS_WITH_PARTS:
-            from map_reduce.client.inputs.recognition import part_notices
+            from map_reduce.client.inputs.inference import selection_notices
 
-            part_notices.tell_chosen_part(self._session, source)
+            selection_notices.tell_chosen_part(self._session, source)
         if not source.pipes:
             return source
         self._session.expect_work()
@@ -172,12 +172,12 @@ class InputSplitter:
     def count_lines(
         self, readers: Sequence[Member], parts: Sequence[FileText]
     ) -> dict[FileText, LineCount]:
-        """Have these nodes count the lines of large files; see ``node_counts.py``."""
+        """Have these nodes count the lines of large files; see ``remote_line_counts.py``."""
         if self._counter is None or not (readers and parts):
             return {}
-        from map_reduce.client.inputs.files import node_counts
+        from map_reduce.client.inputs.files import remote_line_counts
 
-        return node_counts.count_on_nodes(self._counter, readers, parts)
+        return remote_line_counts.count_on_nodes(self._counter, readers, parts)
 
     def store(self, source: ItemInput | FileInput) -> RingInput:
         """Store an entire input in blocks that outlive a job. If the splits are stable, their
@@ -229,10 +229,10 @@ class InputSplitter:
         if not self._stable:
             yield from source.chunks or item_chunks(source, self._slots, items_per_chunk)
             return
-        from map_reduce.client.inputs.stable import item_parts
+        from map_reduce.client.inputs.stable import item_splits
 
-        for chunk in source.chunks or item_parts.stable_chunks(source, items_per_chunk):
-            contents.append(item_parts.describe_chunk(chunk, is_of_map=bool(source.chunks)))
+        for chunk in source.chunks or item_splits.stable_chunks(source, items_per_chunk):
+            contents.append(item_splits.describe_chunk(chunk, is_of_map=bool(source.chunks)))
             yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:
@@ -255,11 +255,11 @@ class InputSplitter:
             yield chunk.in_block(self._put(chunk.data))
 
     def _split_sample(self, source: SampleInput) -> Iterator[Split]:
-        from map_reduce.client.inputs.files import cutting
+        from map_reduce.client.inputs.files import text_splits
 
         self._check()
         for piece in source.pieces:
-            if isinstance(piece, cutting.TextBlock):
+            if isinstance(piece, text_splits.TextBlock):
                 yield self._store_text(piece)
             elif isinstance(piece, InlineItems) and len(piece.data) > SPEC_INLINE_BYTES_MAX:
                 yield piece.in_block(self._put(piece.data))
@@ -271,14 +271,14 @@ class InputSplitter:
                 yield piece
 
     def _store_files(self, files: FileInput, *, lasting: bool = False) -> RingInput:
-        from map_reduce.client.inputs.files import cutting
-        from map_reduce.client.inputs.stable import file_parts
+        from map_reduce.client.inputs.files import text_splits
+        from map_reduce.client.inputs.stable import file_splits
 
         splits: list[Split] = []
         contents: list[SplitContent | None] = []
         unread: list[UnreadFile] = []
-        block_bytes = file_parts.BLOCK_BYTES if self._stable else 0
-        for block in cutting.read_file_blocks(files, self._slots, block_bytes):
+        block_bytes = file_splits.BLOCK_BYTES if self._stable else 0
+        for block in text_splits.read_file_blocks(files, self._slots, block_bytes):
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
@@ -286,7 +286,7 @@ class InputSplitter:
                     tell_recognised(self._session, block.path, describe_guesses(block.format))
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
-                    contents.append(file_parts.describe_block(block))
+                    contents.append(file_splits.describe_block(block))
         splits += _unread_splits(unread)
         described = self._one_for_each(splits, contents)
         return RingInput(tuple(splits), described, converters=files.converters)
@@ -298,14 +298,14 @@ class InputSplitter:
     def _split_files(self, files: FileInput) -> SplitInput:
         plan: FilePlan | None = None
         if self._stable:
-            from map_reduce.client.inputs.stable import file_parts
+            from map_reduce.client.inputs.stable import file_splits
 
-            plan, contents = file_parts.plan_stable_splits(files)
+            plan, contents = file_splits.plan_stable_splits(files)
             readers = self._find_readers(plan.stamps, plan.splits)
         else:
-            from map_reduce.client.inputs.files import cutting
+            from map_reduce.client.inputs.files import text_splits
 
-            cuts, contents = cutting.FileCuts(files, self._slots, self._file_bytes), ()
+            cuts, contents = text_splits.FileCuts(files, self._slots, self._file_bytes), ()
             readers = self._find_readers(cuts.stamps, cuts.parts())
             if readers.nodes and (readers.are_all or self._hides_splits):
                 count = partial(self.count_lines, readers.nodes)
@@ -313,10 +313,10 @@ class InputSplitter:
             elif readers.nodes:  # sums of floats, batches and saved files are as if it was sent
                 plan = cuts.plan_as_blocks()
         if plan is None or not readers.nodes:
-            from map_reduce.client.inputs.files import sending
+            from map_reduce.client.inputs.files import upload_policy
 
             if self._counter is not None:
-                sending.tell_of_sending(self._session, files, readers.reason)
+                upload_policy.tell_of_sending(self._session, files, readers.reason)
             self._check()
             return self._split_source(self._store_files(files))
         self._readers = readers.nodes
@@ -339,10 +339,10 @@ class InputSplitter:
             return FileReaders(readers, are_all)
         if check is None or session.uses_engine:
             return FileReaders(reason="the engine's workers do not see it on the same device")
-        from map_reduce.client.inputs.files import sending
+        from map_reduce.client.inputs.files import upload_policy
 
         able = [*filter(check.can_run_job, answers)]
-        reason = sending.find_reason_to_send(session, splits, able, readers)
+        reason = upload_policy.find_reason_to_send(session, splits, able, readers)
         if reason or self._stable or not (are_all or self._is_awaited):
             return FileReaders(reason=reason)
         return FileReaders(readers, are_all)
@@ -365,7 +365,7 @@ class InputSplitter:
 
 def _check_table_rows(files: FileInput) -> None:
     if files.format.rows.kind:  # not for plain lines
-        from map_reduce.client.inputs.recognition import table_warnings
+        from map_reduce.client.inputs.inference import table_warnings
 
         table_warnings.warn_of_non_data_rows(files)
 

@@ -14,9 +14,8 @@ from functools import cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
-from map_reduce.client.iteration import while_open
-from map_reduce.client.job_control import EarlierJob
-from map_reduce.client.monitor import JobMonitor
+from map_reduce.client.jobs.job_control import EarlierJob
+from map_reduce.client.jobs.monitor import JobMonitor
 from map_reduce.client.pipeline import explain, steps
 from map_reduce.client.pipeline.arguments import (
     check_count,
@@ -24,24 +23,25 @@ from map_reduce.client.pipeline.arguments import (
     find_user_line,
     name_call,
 )
-from map_reduce.client.pipeline.compiling import compile_plan, has_limit_or_persist
-from map_reduce.client.pipeline.division import decide_division
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import (
     as_rows,
     warn_if_table_is_read_as_lines,
     with_table_inputs,
 )
-from map_reduce.client.pipeline.planner import BEST_ITEMS_MAX, Planned, SaveTarget
+from map_reduce.client.pipeline.planning.compiler import compile_plan, has_limit_or_persist
+from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, Planned, SaveTarget
+from map_reduce.client.pipeline.planning.task_division import decide_division
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.client.tracebacks import with_short_tracebacks
+from map_reduce.client.reporting.iteration_errors import while_open
+from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.keys import as_written
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
 from map_reduce.readers.storage.local import is_address
-from map_reduce.util import text_traps
+from map_reduce.util import key_type_warnings
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.util.user_warnings import one_run
@@ -93,7 +93,7 @@ class Actions(Generic[T_co]):
     if not TYPE_CHECKING:  # type checkers would accept any name
 
         def __getattr__(self, name: str) -> Any:
-            from map_reduce.client.pipeline.foreign_names import advise_on_method
+            from map_reduce.client.pipeline.method_hints import advise_on_method
 
             # A lookup of an unset _step also ends up here, and must not recurse.
             is_grouped = name != "_step" and isinstance(self._step, steps.GroupStep)
@@ -226,7 +226,7 @@ class Actions(Generic[T_co]):
         Rome     12
         … and more
         """
-        from map_reduce.client.pipeline import showing
+        from map_reduce.client.pipeline import show as showing
 
         count = check_count("show", n)
         showing.show_items(self.take(count + 1), count)
@@ -359,7 +359,7 @@ class Actions(Generic[T_co]):
         >>> server.read([{"city": "Rome"}]).aggregate("city", sales=reducers.count).schema()
         {'city': None, 'sales': <class 'int'>}
         """
-        from map_reduce.client.pipeline.known_columns import CLASSES, find_schema
+        from map_reduce.client.pipeline.planning.known_columns import CLASSES, find_schema
 
         columns = find_schema(self._step).columns
         return {column.name: CLASSES.get(column.type) for column in columns} or None
@@ -465,7 +465,7 @@ class Actions(Generic[T_co]):
         """Start a run whose tasks write files."""
         typed = UNKNOWN
         if format == "parquet":
-            from map_reduce.client.pipeline.known_columns import find_saved_types
+            from map_reduce.client.pipeline.planning.known_columns import find_saved_types
 
             schema = schema or _find_schema(self._step)
             has_types = any(column.is_typed for column in schema.columns)
@@ -603,8 +603,10 @@ class Actions(Generic[T_co]):
             if isinstance(action, steps.SortStep):  # a preview of sorted items
                 handle._hide_summary()
             pairs, where = handle.stream(), f"{action.name} at {action.place}"
-            best = [*islice(pairs, text_traps.KEYS_MAX)]
-            text_traps.check_best(best, as_written(key), where)  # each task can have had too few
+            best = [*islice(pairs, key_type_warnings.KEYS_MAX)]
+            key_type_warnings.check_best(
+                best, as_written(key), where
+            )  # each task can have had too few
         try:
             for pair in pairs:
                 best.append(pair)
@@ -619,6 +621,8 @@ class Actions(Generic[T_co]):
 
 
 def _find_schema(last: steps.Step) -> Schema:
-    from map_reduce.client.pipeline.known_columns import find_table_schema  # late: few need it
+    from map_reduce.client.pipeline.planning.known_columns import (
+        find_table_schema,  # late: few need it
+    )
 
     return find_table_schema(last)

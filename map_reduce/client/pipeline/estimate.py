@@ -13,7 +13,7 @@ from typing import NamedTuple, cast
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.planner import Planned
+from map_reduce.client.pipeline.planning.planner import Planned
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.calls.function import ITEMS, MISSING_ITEMS
@@ -118,7 +118,7 @@ def _offer_stored_answers(runner: PipelineRunner, planned: Planned, options: Opt
     """Warn as the real run would, which has all steps and another name than the dry ones."""
     if options.caching is None:
         return []
-    from map_reduce.client.cache.calls import describe_steps
+    from map_reduce.client.cache.call_keys import describe_steps
     from map_reduce.client.cache.lookup import CacheLookup
 
     runner.session.check_usable()

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from map_reduce.client.formatting import format_duration
-from map_reduce.client.idle_slots import Reason
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.planner import Planned
+from map_reduce.client.pipeline.planning.planner import Planned
 from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.client.reporting.formatting import format_duration
+from map_reduce.client.reporting.idle_slots import Reason
 from map_reduce.execution.pipeline import plan
 from map_reduce.messages import JobStatus
 from map_reduce.reducers.dicts import _DictReducer

@@ -10,12 +10,12 @@ from itertools import chain, islice, takewhile
 from typing import Any, Generic, Literal, TypeVar, cast
 
 from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
-from map_reduce.client.job_control import JobControl
-from map_reduce.client.progress_bar import ProgressBar
+from map_reduce.client.jobs.job_control import JobControl
+from map_reduce.client.jobs.result_reader import PREVIEW_BYTES_MAX
+from map_reduce.client.reporting.progress_bar import ProgressBar
+from map_reduce.client.reporting.tracebacks import ShortTraceback, with_short_tracebacks
 from map_reduce.client.results.fetch import fetch_ahead, read_part_lists, saved_format
-from map_reduce.client.results.reader import PREVIEW_BYTES_MAX
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
-from map_reduce.client.tracebacks import ShortTraceback, with_short_tracebacks
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.shipping.items import unpickle_next
@@ -51,9 +51,9 @@ class PipelineHandle(JobControl, Generic[T]):
     """Returns what is known of the columns. It can read headers and samples of the input."""
 
     def __await__(self) -> Generator[Any, None, list[T]]:
-        from map_reduce.client import awaiting
+        from map_reduce.client.jobs import async_wait
 
-        return awaiting.await_result(self).__await__()
+        return async_wait.await_result(self).__await__()
 
     def __iter__(self) -> Iterator[T]:
         return self.stream()

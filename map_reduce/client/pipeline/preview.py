@@ -19,7 +19,9 @@ from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.inference import table_warnings, warn_of_named_partitions
+from map_reduce.client.inputs.inference.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import (
     AnyInput,
@@ -28,18 +30,16 @@ from map_reduce.client.inputs.kinds import (
     ItemInput,
     collect_converters,
 )
-from map_reduce.client.inputs.recognition import table_warnings, warn_of_named_partitions
-from map_reduce.client.inputs.recognition.notices import describe_guesses, tell_recognised
 from map_reduce.client.inputs.sampling.costs import SampleInput
-from map_reduce.client.job_control import EarlierJob, JobControl
-from map_reduce.client.job_warnings import list_warnings
-from map_reduce.client.pipeline.flows import find_head
-from map_reduce.client.pipeline.frames import with_record_batches
+from map_reduce.client.jobs.job_control import EarlierJob, JobControl
+from map_reduce.client.pipeline.detected_formats import recognise_feed
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.planner import Planned
-from map_reduce.client.pipeline.recognition import recognise_feed
+from map_reduce.client.pipeline.planning.flows import find_head
+from map_reduce.client.pipeline.planning.frames import with_record_batches
+from map_reduce.client.pipeline.planning.planner import Planned
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.client.reporting.job_warnings import list_warnings
 from map_reduce.execution.pipeline.plan import (
     CallItems,
     Feed,
@@ -51,8 +51,8 @@ from map_reduce.execution.pipeline.plan import (
     keep_batch,
 )
 from map_reduce.job import Options, Skip
-from map_reduce.jobs.scheduling.tally import JobTally
 from map_reduce.messages import PartItems, Split, StageInput, Tally, UnreadFile, UnreadFiles
+from map_reduce.scheduling.jobs.tally import JobTally
 from map_reduce.shipping.items import pickle_items
 from map_reduce.util.user_warnings import warn
 
@@ -199,7 +199,7 @@ class _Preview:
 
     def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
         """Yield the items of a stage with ``dedupe``. A round calls only what none before has."""
-        from map_reduce.client.pipeline.dedupe import call_once, take_answers
+        from map_reduce.client.pipeline.planning.dedupe import call_once, take_answers
         from map_reduce.execution.pipeline import equal_items
 
         stage, once, size = self._stages[number], call_once(call), call.batch_size
@@ -265,7 +265,7 @@ class _Preview:
 
     def _report_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
-            if isinstance(piece, cutting.TextBlock):
+            if isinstance(piece, text_splits.TextBlock):
                 tell_recognised(self._runner.session, piece.path, describe_guesses(piece.format))
 
     def _read_earlier(
@@ -355,14 +355,14 @@ def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
         count = min(ROUND_GROWTH * count, PIECES_MAX)
 
 
-def _pieces(data: AnyInput, batch_size: int) -> Iterator[cutting.TextBlock | Split]:
+def _pieces(data: AnyInput, batch_size: int) -> Iterator[text_splits.TextBlock | Split]:
     """Yield an input from its beginning, and read it only as far as it is taken."""
     if isinstance(data, ItemInput):
         yield from item_chunks(replace(data, length=None, multiple=batch_size), slots=1)
     elif isinstance(data, FileInput):
         if data.format.rows.kind:
             table_warnings.warn_of_non_data_rows(data)
-        for block in cutting.read_file_blocks(data, slots=1, block_bytes=PIECE_BYTES):
+        for block in text_splits.read_file_blocks(data, slots=1, block_bytes=PIECE_BYTES):
             yield UnreadFiles((block,)) if isinstance(block, UnreadFile) else block
     else:
         yield from data.splits

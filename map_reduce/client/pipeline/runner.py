@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
-from map_reduce.client.failures import check_picklable
-from map_reduce.client.formatting import printable
-from map_reduce.client.idle_slots import watch_idle_slots
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
+from map_reduce.client.inputs.inference import list_inferred_types, warn_of_named_partitions
 from map_reduce.client.inputs.kinds import FileInput, ItemInput
-from map_reduce.client.inputs.recognition import list_inferred_types, warn_of_named_partitions
-from map_reduce.client.job_control import JobControl
+from map_reduce.client.jobs.job_control import JobControl
+from map_reduce.client.jobs.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.client.pipeline.arguments import warn_of_unused_version
-from map_reduce.client.pipeline.division import Division, decide_division
-from map_reduce.client.pipeline.flows import NAME_CHARACTERS_MAX
+from map_reduce.client.pipeline.detected_formats import recognise_plan
 from map_reduce.client.pipeline.handle import PipelineHandle
-from map_reduce.client.pipeline.planner import CallColumns, Planned
-from map_reduce.client.pipeline.recognition import recognise_plan
-from map_reduce.client.pipeline.small_start import with_few_chunks
+from map_reduce.client.pipeline.planning.flows import NAME_CHARACTERS_MAX
+from map_reduce.client.pipeline.planning.planner import CallColumns, Planned
+from map_reduce.client.pipeline.planning.small_start import with_few_chunks
+from map_reduce.client.pipeline.planning.task_division import Division, decide_division
 from map_reduce.client.pipeline.sources import PipelineSource
-from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
+from map_reduce.client.reporting.failures import check_picklable
+from map_reduce.client.reporting.formatting import printable
+from map_reduce.client.reporting.idle_slots import watch_idle_slots
 from map_reduce.errors import (
     FunctionError,
     shortened,
@@ -42,7 +42,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.util.redaction import redact_links
 
 if TYPE_CHECKING:
-    from map_reduce.client.cache.reuse import PipelineCache
+    from map_reduce.client.pipeline.cache_plan import PipelineCache
     from map_reduce.client.pipeline.steps import SourceFacts
     from map_reduce.execution.pipeline.staging import Staging
 
@@ -158,7 +158,7 @@ class PipelineRunner:
         self.session.check_usable()
         plan = planned.plan
         sources = cast("Sequence[PipelineSource]", planned.sources)
-        from map_reduce.client.cache import reuse
+        from map_reduce.client.pipeline import cache_plan
 
         names: dict[str, str] = {}
         inputs = [
@@ -168,7 +168,7 @@ class PipelineRunner:
         plan, inputs = recognise_plan(self.session, plan, inputs)
         name = name_plan(plan, sources[0].name)
         source_names = [source.name for source in sources]
-        return reuse.PipelineCache(self.session, plan, inputs, source_names, options, name)
+        return cache_plan.PipelineCache(self.session, plan, inputs, source_names, options, name)
 
     def submit(
         self,
@@ -222,9 +222,9 @@ class PipelineRunner:
                 _pin(data, pins)
             try:
                 if options.cache:
-                    from map_reduce.client.cache import reuse
+                    from map_reduce.client.pipeline import cache_plan
 
-                    cache = reuse.PipelineCache(
+                    cache = cache_plan.PipelineCache(
                         self.session, plan, inputs, source_names, options, job.name, call_columns
                     )
                     keyed = tuple(cache.add_call_keys(stages.stages))

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs.finding.listing import encode_storage_options
+from map_reduce.client.inputs.discovery.listing import encode_storage_options
 from map_reduce.client.results.destinations import locate_folder
 from map_reduce.client.results.fetch import fetch_ahead, open_parts
 from map_reduce.client.results.publishing import Destination
@@ -131,7 +131,7 @@ def _open_files(
     rule = JOB if parts[0].is_as_job else PIPELINE
     if parts[0].span is None:
         return NewFiles(destination, format, header, rule)
-    from map_reduce.client.results.arranging import ArrangingDestination  # late: it imports csv
+    from map_reduce.client.results.file_layout import ArrangingDestination  # late: it imports csv
 
     limits = partitions.written_limits(parts)
     joining = ArrangingDestination.for_divided_tasks(destination, format, limits)

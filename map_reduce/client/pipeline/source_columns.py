@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.client.inputs import recognition
+from map_reduce.client.inputs import inference
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files.cutting import open_input, to_blocks
+from map_reduce.client.inputs.files.text_splits import open_input, to_blocks
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError
 from map_reduce.files import Csv, Files, Parquet
@@ -151,7 +151,7 @@ def _read_csv(files: FileInput, names: tuple[str, ...]) -> Schema:
     from map_reduce.readers.csv.cell_types import ZONED
 
     if (cells := files.format.rows.cells) is not None and cells.is_inferred:
-        cells = recognition.with_types(None, files).format.rows.cells
+        cells = inference.with_types(None, files).format.rows.cells
     columns = {name: Column(name, "str") for name in names}
     for typed in cells.types if cells else ():
         if name := find_name(typed.name, names):
@@ -176,7 +176,7 @@ def _read_table(file: Any, whole: Any) -> Schema:
 
 def _from_file(field: Any) -> Column:
     """Return a column with the class of the values that are read, and the type of the file."""
-    from map_reduce.writers.type_notes import restored_type
+    from map_reduce.writers.type_metadata import restored_type
 
     column, kind = _from_arrow(field), restored_type(field)
     if kind == field.type:
@@ -187,7 +187,7 @@ def _from_file(field: Any) -> Column:
 def _from_arrow(field: Any) -> Column:
     import pyarrow as pa
 
-    from map_reduce.writers.type_notes import without_note
+    from map_reduce.writers.type_metadata import without_note
 
     kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
     if pa.types.is_null(kind):

@@ -12,12 +12,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
 from map_reduce.client.inputs.describe import describe_input, searching_here
+from map_reduce.client.inputs.inference import list_inferred_types, with_columns, with_types
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
-from map_reduce.client.inputs.recognition import list_inferred_types, with_columns, with_types
+from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.errors import InputError, shortened, with_article
 from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.files import Csv, Files, Parquet
@@ -103,7 +103,7 @@ class PipelineSource:
         return isinstance(data, Csv) or (isinstance(data, Parquet) and not data.batches)
 
     def describe_columns(self, feed: Feed) -> tuple[str, ...]:
-        """Return some lines on the columns that a feed reads (``pruning.py``)."""
+        """Return some lines on the columns that a feed reads (``planning/pruning.py``)."""
         return ()
 
     def schema(self, *, with_types: bool) -> Schema:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
-from map_reduce.client import seeding
+from map_reduce.client.inputs import seeding
 from map_reduce.client.inputs.files.line_numbers import uses_key
 from map_reduce.client.inputs.splitter import SplitInput
-from map_reduce.client.submission import PipelineStages, SubmittedJob, submit
+from map_reduce.client.jobs.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.errors import FunctionError
 from map_reduce.execution.pipeline.job_stages import CALL_STAGE, STORE_STAGE, JobProgram
 from map_reduce.job import Job
@@ -25,7 +25,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.functions import functions_of, mark_sums, pickle_functions
 
 if TYPE_CHECKING:
-    from map_reduce.client.cache import calls as cached_calls
+    from map_reduce.client.cache import call_keys as cached_calls
     from map_reduce.client.cache.lookup import CacheLookup
     from map_reduce.execution.seeding import SeededMap
 
@@ -58,7 +58,7 @@ def submit_in_stages(
     )
     code = ""
     if job.options.caching is not None:
-        from map_reduce.client.cache import calls as cached_calls
+        from map_reduce.client.cache import call_keys as cached_calls
         from map_reduce.client.cache.jobs import open_lookup
 
         lookup = open_lookup(session, job)

@@ -15,10 +15,10 @@ from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
 from map_reduce.util.schema import Schema
 
 HELPER = "seeding"
-"""The name of the steps that ``placing.py`` adds. They have no numbers."""
+"""The name of the steps that ``planning/seed_paths.py`` adds. They have no numbers."""
 
 DEDUPE = "dedupe"
-"""The name of those that ``dedupe.py`` adds."""
+"""The name of those that ``planning/dedupe.py`` adds."""
 
 _WithFunction = (
     plan.MapItems
@@ -152,7 +152,7 @@ class LimitStep(Step, frozen=True, eq=False):
 
 
 class PersistStep(Step, frozen=True, eq=False):
-    """``persisted`` has its items. The planner never gets this step: see ``earlier_runs.py``."""
+    """``persisted`` has its items. The planner never gets this step: see ``upstream_runs.py``."""
 
     persisted: Any
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from map_reduce.client.inputs.finding.listing import encode_storage_options, local_path
+from map_reduce.client.inputs.discovery.listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.publishing import Destination, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
@@ -35,7 +35,7 @@ def open_destination(
     place = open_place(folder, storage_options, options)
     if options == SaveOptions():
         return place
-    from map_reduce.client.results.arranging import ArrangingDestination  # late: it imports csv
+    from map_reduce.client.results.file_layout import ArrangingDestination  # late: it imports csv
 
     return ArrangingDestination(place, format, options)
 

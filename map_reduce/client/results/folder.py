@@ -12,13 +12,13 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from map_reduce.client.inputs.finding.saved_folders import (
+from map_reduce.client.inputs.discovery.saved_folders import (
     MANIFEST,
     STAGING,
     is_unfinished,
     parse_manifest,
 )
-from map_reduce.client.results import marks
+from map_reduce.client.results import save_markers
 from map_reduce.client.results.publishing import PART, SavePlace, is_file_error
 from map_reduce.errors import OutputError
 from map_reduce.readers.detection.names import is_system_file
@@ -154,11 +154,13 @@ class FolderDestination(SavePlace):
         return _list_partitioned(self._path)
 
     def _find_unmarked(self, names: Sequence[str]) -> str | None:
-        path = marks.find_unmarked(self._path, map(self._path.joinpath, names))
+        path = save_markers.find_unmarked(self._path, map(self._path.joinpath, names))
         return path.relative_to(self._path).as_posix() if path else None
 
     def _prepare(self, replaced: Sequence[str]) -> None:
-        marks.mark(self._path, self._written.values(), map(self._path.joinpath, self.earlier))
+        save_markers.mark(
+            self._path, self._written.values(), map(self._path.joinpath, self.earlier)
+        )
         if replaced:  # after a power cut, these may be the only copies
             for path in self._written.values():
                 sync_path(path)

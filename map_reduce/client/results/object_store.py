@@ -14,15 +14,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.client.inputs.finding.saved_folders import STAGING
-from map_reduce.client.results import marks
+from map_reduce.client.inputs.discovery.saved_folders import STAGING
+from map_reduce.client.results import save_markers
 from map_reduce.client.results.publishing import SavePlace, is_file_error
 from map_reduce.client.results.single_file import check_replaceable, is_folder_error
 from map_reduce.client.results.store_manifest import HEARTBEAT, StoreManifest, contested
 from map_reduce.errors import InputError, OutputError
 from map_reduce.messages import Storage
 from map_reduce.readers.detection.names import is_system_file
-from map_reduce.readers.storage import changes, remote, time_limits, uploads
+from map_reduce.readers.storage import conditional_writes, remote, timeouts, uploads
 from map_reduce.readers.storage.file_status import strong_version, version_checksum
 from map_reduce.readers.storage.hdfs import is_unfinished
 from map_reduce.readers.storage.store import OBJECT_STORES, S3Store
@@ -98,7 +98,7 @@ class StoreDestination(SavePlace):
 
     def _open(self) -> Path:
         folder = tempfile.TemporaryDirectory(prefix="map-reduce-save-")
-        self._threads = ThreadPoolExecutor(changes.THREADS, "map-reduce-save")
+        self._threads = ThreadPoolExecutor(conditional_writes.THREADS, "map-reduce-save")
         return Path(self._cleanup.enter_context(folder))
 
     def _prepare(self, replaced: Sequence[str]) -> None:
@@ -120,7 +120,7 @@ class StoreDestination(SavePlace):
         if not self._is_s3:
             self._marked = self._read_note()
         names = [name for name in names if self._marked.get(name) != self._stamps[name]]
-        with ThreadPoolExecutor(changes.THREADS, "map-reduce-save") as threads:
+        with ThreadPoolExecutor(conditional_writes.THREADS, "map-reduce-save") as threads:
             for name, is_marked in zip(names, threads.map(self._has_metadata, names), strict=True):
                 if not is_marked:
                     return name
@@ -128,12 +128,16 @@ class StoreDestination(SavePlace):
         return None
 
     def _has_metadata(self, name: str) -> bool:
-        return self._is_s3 and self._store.call("metadata", self._key(name)) == marks.METADATA
+        return (
+            self._is_s3 and self._store.call("metadata", self._key(name)) == save_markers.METADATA
+        )
 
     def _read_note(self) -> dict[str, str]:
         if "/" in self._path:  # nothing is beside a bucket
             with contextlib.suppress(FileNotFoundError, PermissionError, ValueError):
-                return dict(json.loads(self._store.call("cat_file", marks.note_of(self._path))))
+                return dict(
+                    json.loads(self._store.call("cat_file", save_markers.note_of(self._path)))
+                )
         return {}
 
     def _write_note(self) -> None:
@@ -147,7 +151,7 @@ class StoreDestination(SavePlace):
             }
             if stamps and "/" in self._path:
                 self._store.call(
-                    "pipe_file", marks.note_of(self._path), json.dumps(stamps).encode()
+                    "pipe_file", save_markers.note_of(self._path), json.dumps(stamps).encode()
                 )
         except Exception as error:  # noqa: BLE001  the results are good without it
             log.info("no later save can overwrite %s: %s", self, self._describe(error))
@@ -157,7 +161,7 @@ class StoreDestination(SavePlace):
 
     def _upload(self, name: str, staged: ReachableFile | None) -> uploads.PendingFile:
         """Upload an entire file, or else move it inside the store, but do not commit it."""
-        options = {"Metadata": marks.METADATA} if self._is_s3 else {}
+        options = {"Metadata": save_markers.METADATA} if self._is_s3 else {}
         path, key, check = self._written[name], self._key(name), self._check_not_stopped
         if staged is not None:
             destination, _, folder = staged.file.folder.rpartition("/")
@@ -181,9 +185,11 @@ class StoreDestination(SavePlace):
             # s3fs commits an empty file with a plain write, which a save that takes over cannot
             # abort. So it needs a condition, or it could empty a file of that save.
             self._store.repeat(file.discard)
-            create = partial(self._store.call, "touch", self._key(name), Metadata=marks.METADATA)
+            create = partial(
+                self._store.call, "touch", self._key(name), Metadata=save_markers.METADATA
+            )
             with contextlib.suppress(FileExistsError):  # the manifest tells if this save counts
-                changes.send_if(create, IfNoneMatch="*")
+                conditional_writes.send_if(create, IfNoneMatch="*")
         else:
             self._store.repeat(file.commit)
         del self._uploads[name]
@@ -214,7 +220,7 @@ class StoreDestination(SavePlace):
         is_recursive = False
         has_partitions = any("=" in info["name"].removeprefix(path) for info in entries)
         if has_partitions and not folder and self._address.partition("://")[0] in OBJECT_STORES:
-            found = self._store.call("find", path, detail=True, seconds=time_limits.LIST_S_MAX)
+            found = self._store.call("find", path, detail=True, seconds=timeouts.LIST_S_MAX)
             is_recursive = not self._store.repeat(partial(self._store.can_omit_keys, path, found))
             if is_recursive:
                 entries = [info for key, info in found.items() if key != path]
@@ -242,7 +248,7 @@ class StoreDestination(SavePlace):
     def _delete(self, names: Iterable[str]) -> None:
         # If this save is taken for dead, a newer file can have the name when the request arrives.
         versions = {self._key(name): self._stamps[name] for name in names}
-        changes.delete(self._store, [*versions], self._manifest.check_held, versions)
+        conditional_writes.delete(self._store, [*versions], self._manifest.check_held, versions)
 
     def _describe(self, error: Exception) -> str:
         return describe_store_error(error, self._store.storage, self._address)
@@ -284,7 +290,7 @@ class StoreFile(StoreDestination):
             file: Any = upload.result()
             self.check()
             if self._is_s3 and not self._overwrites:
-                changes.send_if(commit, mode="xb")
+                conditional_writes.send_if(commit, mode="xb")
             else:
                 commit()
             self._uploads.clear()

@@ -11,7 +11,7 @@ their folder, and always lists the files that must go if the save ends at that m
 
 So one write of the manifest decides a save. To repair a folder is to delete the listed files. A
 save does that when it ends, and the next one does it for a save that was killed. Only files with
-the mark of a save (``marks.py``) are replaced.
+the mark of a save (``save_markers.py``) are replaced.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from map_reduce.client.inputs.finding.saved_folders import MANIFEST, is_unfinished
+from map_reduce.client.inputs.discovery.saved_folders import MANIFEST, is_unfinished
 from map_reduce.errors import MapReduceError, OutputError
 from map_reduce.writers.formats import COMPRESSIONS, FORMATS
 

@@ -1,4 +1,4 @@
-"""Publishes one file, with the mark by which a later save recognises it (``marks.py``)."""
+"""Publishes one file, with the mark by which a later save recognises it (``save_markers.py``)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from map_reduce.client.results import marks
+from map_reduce.client.results import save_markers
 from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.publishing import UNMARKED, Destination
 from map_reduce.errors import OutputError
@@ -40,7 +40,7 @@ class LocalFile(FolderDestination):
             [written] = self._written.values()
             if self._target.exists():
                 written.chmod(self._target.stat().st_mode)
-            marks.mark(self._target, [written], [self._target])  # the rename can still fail
+            save_markers.mark(self._target, [written], [self._target])  # the rename can still fail
             replace_file(written, self._target)
         return [self._shown]
 
@@ -49,7 +49,7 @@ class LocalFile(FolderDestination):
             if self._target.is_dir():
                 raise is_folder_error(self)
             if self._target.exists():
-                is_ours = not marks.find_unmarked(self._target, [self._target])
+                is_ours = not save_markers.find_unmarked(self._target, [self._target])
                 check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
 
     def _remove_folder(self) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
-from map_reduce.client.inputs.finding.saved_folders import STAGING
+from map_reduce.client.inputs.discovery.saved_folders import STAGING
 from map_reduce.errors import InputError, OutputError
 from map_reduce.execution.pipeline.staging import TOKEN, StagedFile
 from map_reduce.messages import Storage
@@ -189,7 +189,7 @@ def remove_staging(folder: str, storage: Storage) -> None:
 
 
 def _remove_from_store(store: RemoteStore) -> None:
-    from map_reduce.readers.storage import changes, uploads
+    from map_reduce.readers.storage import conditional_writes, uploads
     from map_reduce.readers.storage.store import OBJECT_STORES
 
     with contextlib.suppress(FileNotFoundError):  # it is missing, or there was only the token
@@ -197,6 +197,6 @@ def _remove_from_store(store: RemoteStore) -> None:
             store.call("rm_file", token)
         uploads.abort_uploads(store, store.path)
         if store.address.partition("://")[0] in OBJECT_STORES:
-            changes.delete(store, store.call("ls", store.path, detail=False))
+            conditional_writes.delete(store, store.call("ls", store.path, detail=False))
         else:
             store.call("rm", store.path, recursive=True)

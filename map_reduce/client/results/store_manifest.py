@@ -14,8 +14,8 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 
-from map_reduce.client.inputs.finding.saved_folders import MANIFEST, parse_manifest
-from map_reduce.readers.storage import changes, hdfs, uploads
+from map_reduce.client.inputs.discovery.saved_folders import MANIFEST, parse_manifest
+from map_reduce.readers.storage import conditional_writes, hdfs, uploads
 from map_reduce.readers.storage.file_status import strong_version
 from map_reduce.readers.storage.store import RemoteStore
 
@@ -83,9 +83,9 @@ class StoreManifest:
         self.close()
         unfinished = filter(hdfs.is_unfinished, self._list_files())
         keys = [f"{self._folder}/{name}" for name in unfinished]
-        changes.delete(self._store, keys, self.check_held)
+        conditional_writes.delete(self._store, keys, self.check_held)
         self.check_held()
-        changes.delete_if(self._store, self._key, self._version)
+        conditional_writes.delete_if(self._store, self._key, self._version)
 
     def close(self) -> None:
         self._closed.set()
@@ -113,7 +113,7 @@ class StoreManifest:
     def _put(self, names: Collection[str], version: str | None) -> None:
         text = f"save {os.urandom(16).hex()}\n{json.dumps([*names])}\n".encode()
         try:
-            self._version = changes.write_if(self._store, self._key, text, version)
+            self._version = conditional_writes.write_if(self._store, self._key, text, version)
         except FileExistsError:
             version = self._ask_version()
             if not self._is_stored(text):

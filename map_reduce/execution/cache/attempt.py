@@ -23,7 +23,6 @@ from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from map_reduce.execution.bad_record_file import BadRecordFile
 from map_reduce.execution.cache.output_file import (
     OutputSummary,
     append_summary,
@@ -40,6 +39,7 @@ from map_reduce.execution.cache.outputs import (
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.progress import ProgressTracker, return_none
+from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.cache import CachedRange, CachedSplit
 from map_reduce.messages.entry_names import ADDED_UP, OutputName
@@ -48,7 +48,7 @@ from map_reduce.messages.splits import SplitGroup, get_split_block, get_split_by
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, rank_errors
 from map_reduce.messages.work import Counts, MapOutput, MapWork
 from map_reduce.pickling.aliases import adopt_tokens
-from map_reduce.readers.storage.stamps import is_unchanged
+from map_reduce.readers.storage.checksums import is_unchanged
 from map_reduce.system.files import delete_file
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import join_warnings

@@ -27,29 +27,29 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
-from map_reduce.execution.calls.answer_channel import AnswerChannel
 from map_reduce.execution.calls.batch_calls import BatchCall
-from map_reduce.execution.calls.batch_search import BadItemSearch
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
-from map_reduce.execution.calls.earlier_calls import EarlierCalls
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction, NotCalled
-from map_reduce.execution.calls.in_script import ScriptInvoker, temporary_event_loop
+from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
+from map_reduce.execution.calls.lookup_channel import AnswerChannel
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
-from map_reduce.execution.calls.pacing import Pacer
-from map_reduce.execution.calls.pieces import PieceCutter
+from map_reduce.execution.calls.partial_outputs import PieceCutter
+from map_reduce.execution.calls.previous_outcomes import EarlierCalls
 from map_reduce.execution.calls.printing import divert_streams, write_printed
+from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
-from map_reduce.execution.calls.used_answers import UsedAnswers
+from map_reduce.execution.calls.shared_results import UsedAnswers
+from map_reduce.execution.error_causes import interrupts_script
 from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.faults import interrupts_script
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.record_steps import SEPARATION_ADVICE
+from map_reduce.execution.skipping.batch_search import BadItemSearch
+from map_reduce.execution.skipping.record_steps import SEPARATION_ADVICE
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
@@ -361,7 +361,7 @@ class AttemptCalls:
         """Look at the failure of a record that can be skipped, and mark it if it is final.
 
         Raises:
-            UserCodeFailure: all calls fail (``jobs/scheduling/breaker.py``).
+            UserCodeFailure: all calls fail (``scheduling/jobs/circuit_breaker.py``).
         """
         self._mark_if_final(failure)
         if not failure.is_final or failure.is_further_item:

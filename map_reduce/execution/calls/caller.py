@@ -6,7 +6,7 @@
 
 A record counts against the allowance until it has an outcome. So if a service fails, its records
 wait, and no further ones are begun. While it is busy, calls also wait for the pace of their step
-(``jobs/scheduling/call_pace.py``).
+(``scheduling/jobs/call_rate.py``).
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from collections.abc import Callable
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.calls.in_script import ScriptInvoker
+from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
-from map_reduce.execution.calls.pacing import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.calls.printing import collect_printed
+from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.tally import Failures

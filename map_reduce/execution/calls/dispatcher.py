@@ -14,17 +14,17 @@ from typing import NamedTuple
 
 from map_reduce.errors import JobCancelledError
 from map_reduce.execution.calls.batch_calls import BatchCall
-from map_reduce.execution.calls.batch_search import BadItemSearch
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.calls.in_script import ScriptInvoker
+from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.journal import JournalWriter
 from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
-from map_reduce.execution.calls.pacing import Pacer
+from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.skipping.batch_search import BadItemSearch
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.tally import Failures
 

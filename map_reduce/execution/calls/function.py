@@ -24,7 +24,8 @@ class NotCalled(NamedTuple):
 
 
 class FailedItem(NamedTuple):
-    """Stands among the results of a batch for an item that has none (``batch_search.py``)."""
+    """Stands among the results of a batch for an item that has none
+    (``execution/skipping/batch_search.py``)."""
 
     error: BaseException
 

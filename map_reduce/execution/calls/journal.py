@@ -1,7 +1,7 @@
 """Writes the outcomes of calls to files, and finds them there again.
 
 A repeated attempt finds an outcome by the number of its record. The node also copies successful
-calls into the cache, where a later run finds them (``stored_answers.py``).
+calls into the cache, where a later run finds them (``cached_results.py``).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import BinaryIO
 import msgspec
 
 from map_reduce.errors import ConfigError
-from map_reduce.messages.answers import AnswerKey
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
+from map_reduce.messages.call_cache import AnswerKey
 from map_reduce.messages.entry_names import journal_name
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.system import require_module
@@ -34,7 +34,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
         origin: a digest of where the record comes from.
         pickled: the function's result, or its exception if it ``has_failed``. Secrets in it
             are concealed (``util/secret_values.py``).
-        answer_id: tells this outcome from all others (``used_answers.py``). Earlier releases have
+        answer_id: tells this outcome from all others (``shared_results.py``). Earlier releases have
             stored none, so their rows get one when they are read.
     """
 

@@ -13,13 +13,13 @@ from map_reduce.counters import Origin
 from map_reduce.errors import CounterError, FunctionError, shown
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.execution.calls.printing import Printed
+from map_reduce.execution.error_causes import Fault, classify, interrupts_script
 from map_reduce.execution.error_text import (
     RECORD_CHARACTERS_MAX,
     exception_chain,
     format_error,
     sanitize_text,
 )
-from map_reduce.execution.faults import Fault, classify, interrupts_script
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord
 from map_reduce.pickling import dumps
@@ -28,7 +28,7 @@ from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
 
 if TYPE_CHECKING:
-    from map_reduce.execution.calls.stored_answers import FoundAnswer
+    from map_reduce.execution.calls.cached_results import FoundAnswer
 
 log = logging.getLogger(__name__)
 

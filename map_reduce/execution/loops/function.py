@@ -44,7 +44,8 @@ class LoopFunction:
 
     def list_key_values(self, number: int, item: Any, place: str = "") -> list[Any]:
         """Return the values whose digest identifies an item's answer, as in a pipeline
-        (``execution/calls/earlier_calls.py``). A ``place`` replaces that of :meth:`find_place`."""
+        (``execution/calls/previous_outcomes.py``). A ``place`` replaces that of
+        :meth:`find_place`."""
         if self.seeder is None:
             return [item]
         if self.has_version:

@@ -14,16 +14,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.execution.calls.answer_channel import AnswerChannel
 from map_reduce.execution.calls.journal import JournalRow, make_answer_id
+from map_reduce.execution.calls.lookup_channel import AnswerChannel
 from map_reduce.execution.calls.outcomes import RecordCall
-from map_reduce.execution.loops.answers import FedItem
+from map_reduce.execution.loops.call_results import FedItem
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.serialization import dumps
-from map_reduce.messages.answers import AnswerKey, is_script_digest
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.lanes import FeedLane
+from map_reduce.messages.call_cache import AnswerKey, is_script_digest
+from map_reduce.messages.call_streams import FeedLane
 from map_reduce.pickling import markers
 
 if TYPE_CHECKING:
@@ -123,15 +123,15 @@ class CallLinker:
 
     def _look_up(self, wanted: list[tuple[LinkedCall, bytes, Sequence[Any]]]) -> None:
         """Give each call the answer under a digest, which was made of these values."""
-        from map_reduce.execution.calls import stored_answers  # late: as above
+        from map_reduce.execution.calls import cached_results  # late: as above
 
         # Its own digester keeps the tokens of this process from competing with the script's.
         find, digester = self._channel.find, self._make_digester()
-        lookup = stored_answers.AnswerLookup(
+        lookup = cached_results.AnswerLookup(
             find, digester, self._tokens, pickle.loads, self._digester
         )
         questions = [
-            stored_answers.Question(AnswerKey(digest, call.origin_digest), values)
+            cached_results.Question(AnswerKey(digest, call.origin_digest), values)
             for call, digest, values in wanted
         ]
         while questions:

@@ -2,7 +2,7 @@
 
 With a cache, each message follows a journal with its successful calls, which the node stores before
 it passes the message on. After a crash, it finds the others in the open journal
-(``loops/journals.py``).
+(``scheduling/loops/journals.py``).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.printing import write_printed
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.lanes import ItemAnswer, ItemOutcome, LaneAnswers
+from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswers
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed
 from map_reduce.pickling import PROCESS

@@ -1,4 +1,5 @@
-"""Runs the calls of ``server.executor`` in a worker. ``client/items/packing.py`` makes them.
+"""Runs the calls of ``server.executor`` in a worker. ``client/executors/call_pickling.py`` makes
+them.
 
 Each call has its own copy of its function and arguments, and each outcome is a pickle of its own.
 So a call that raises, or that cannot be unpickled, does not affect the others in its batch. Only
@@ -19,6 +20,7 @@ from typing import Any
 
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError, shown
+from map_reduce.execution.error_causes import interrupts_script
 from map_reduce.execution.error_text import (
     RECORD_CHARACTERS_MAX,
     explain_limit,
@@ -26,14 +28,13 @@ from map_reduce.execution.error_text import (
     sanitize_text,
     user_frames,
 )
-from map_reduce.execution.faults import interrupts_script
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.call_results import CallResultPickler
 from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.pickler import dump_bytes
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
-from map_reduce.util.advice import own_origin
+from map_reduce.util.hints import own_origin
 from map_reduce.util.running_task import running_task
 
 PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))

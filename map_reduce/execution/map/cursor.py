@@ -15,7 +15,6 @@ from typing import Any
 
 from map_reduce.counters import Origin
 from map_reduce.errors import MapError, MapReduceError
-from map_reduce.execution.bad_record_file import TaskInput
 from map_reduce.execution.batches import (
     KEY_UNIT,
     Batch,
@@ -30,6 +29,7 @@ from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordPlace, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
+from map_reduce.execution.skipping.record_file import TaskInput
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 from map_reduce.execution.work_stealing import RemainingRecords
 from map_reduce.messages.splits import Split, is_keyed

@@ -12,7 +12,8 @@ The steps of a pipeline make such a stream of each batch (``pipeline/fusion.py``
 
 Everything else happens between batches or chunks: checking memory, spilling, combining, and
 changing the collector. Their size follows the growth of memory (:class:`BatchSizer`). Skipping bad
-records (``skipping.py``) and noting each record for a crash report wrap the map function.
+records (``execution/skipping/single_pass.py``) and noting each record for a crash report wrap the
+map function.
 
 Rows that were read as cells need no call. They are grouped, and come as a stream of pairs
 (``column_groups.py``).
@@ -36,7 +37,7 @@ from map_reduce.execution.map.collectors.contract import (
 )
 from map_reduce.execution.map.collectors.general import EARLY_PAIRS_MIN, GroupCollector
 from map_reduce.execution.map.cursor import BatchEndedEarly, SplitCursor
-from map_reduce.execution.map.explain import NO_PAIR, PAIR_TYPES, map_failure
+from map_reduce.execution.map.map_errors import NO_PAIR, PAIR_TYPES, map_failure
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.step_failures import StepFailure

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from map_reduce.counters import TaskFunction
-from map_reduce.execution.bad_records import BadRecordFilter, Caution
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.functions import LoadedFunctions, has_optional_combiner
@@ -37,11 +36,12 @@ from map_reduce.execution.map.collectors.sums import SumTableCollector
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.mapper import BATCH_RECORDS_MAX, Mapper
-from map_reduce.execution.map.unfinished import ChangeDetector
+from map_reduce.execution.map.mutable_values import ChangeDetector
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.spill import Spiller
+from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
 from map_reduce.maps import Fields
 from map_reduce.messages.splits import is_remote_file, without_columns
 from map_reduce.messages.work import MapWork, WholeWork
@@ -183,7 +183,7 @@ class MapPhase:
         else:
             mapping = begin_task(function)
             if note is not None:
-                from map_reduce.execution.map.wrappers import TracingMap
+                from map_reduce.execution.skipping.map_wrappers import TracingMap
 
                 mapping = TaskFunction(TracingMap(mapping.call, cursor, note), mapping.end)
         segments = Mapper(mapping, cursor, collector, context, self._tracker, grouper).run()
@@ -197,16 +197,16 @@ class MapPhase:
         bad_records: BadRecordFilter,
     ) -> TaskFunction:
         """Return the map function with the wrappers that skip bad records."""
-        from map_reduce.execution.map import good_records, rereading, skipping, wrappers
+        from map_reduce.execution.skipping import good_records, map_wrappers, rereading, single_pass
 
         functions = self._functions
         split = self._work.split
         tracker = self._tracker
-        steps = wrappers.begin_steps(function, has_batches=not self._checks_pairs)
+        steps = map_wrappers.begin_steps(function, has_batches=not self._checks_pairs)
         if self._checks_pairs:
             groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
             checks = {"sorts": functions.sorts, "pickling": bad_records.pickling}
-            head = wrappers.CheckedHead(steps, cursor, groups, self._note, **checks)
+            head = map_wrappers.CheckedHead(steps, cursor, groups, self._note, **checks)
             steps = steps._replace(head=head)
         is_bad = partial(bad_records.is_bad_file, was_read=is_remote_file(split))
         read = partial(read_batches, split, self._block, keep_bad=True, is_bad=is_bad)
@@ -214,18 +214,18 @@ class MapPhase:
         context = good_records.SkipContext(
             bad_records,
             tracker,
-            partial(wrappers.begin_steps, function, has_batches=False),
+            partial(map_wrappers.begin_steps, function, has_batches=False),
             partial(rereading.Rereader, split, read, tracker, functions.step, sizer),
             self._is_narrow,
             functions.limit,
             None if self._checks_pairs else self._note,
         )
-        return skipping.skip_bad_records(steps, cursor, context)
+        return single_pass.skip_bad_records(steps, cursor, context)
 
     def _new_grouper(self, fields: Fields | FigureFields) -> ColumnGrouper:
         bound_bytes = self._spiller.gauge.bound_bytes
         if isinstance(fields, FigureFields):
-            from map_reduce.execution.map.figure_groups import FigureGrouper
+            from map_reduce.execution.map.aggregate_groups import FigureGrouper
 
             return FigureGrouper(fields, self._functions, bound_bytes)
         from map_reduce.execution.map.column_groups import ColumnGrouper

@@ -2,7 +2,7 @@
 
 The stage that saves would have one map task for each large part of the shuffle before it. The
 reduce task runs that very task on its own output, so the files are the same. The master then takes
-them as results (``jobs/scheduling/saved_parts.py``).
+them as results (``scheduling/jobs/saved_parts.py``).
 
 A part is stored as usual, and left to the last stage,
 

@@ -1,4 +1,5 @@
-"""Lets the equal items of a step with ``dedupe`` share a call (``client/pipeline/dedupe.py``).
+"""Lets the equal items of a step with ``dedupe`` share a call
+(``client/pipeline/planning/dedupe.py``).
 
 Items are equal if the cache would take them as equal: their contents and types are the same. An
 *answer* is the pickled result of a call, so each item gets a copy of its own.

@@ -21,12 +21,12 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
-from map_reduce.execution.faults import allow_retry, can_report_failure
+from map_reduce.execution.error_causes import allow_retry, can_report_failure
+from map_reduce.execution.pipeline.current_step import running_as
 from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
-from map_reduce.execution.pipeline.step_marks import running_as
-from map_reduce.execution.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
+from map_reduce.execution.skipping.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 
 ITEMS_AT_FIRST = 1 << 4

@@ -1,5 +1,5 @@
 """Holds what a worker prepares once for the tasks of a join: its table, the columns for a merge
-(``side_columns.py``), and the checks of its keys (``text_traps.py``)."""
+(``side_columns.py``), and the checks of its keys (``key_type_warnings.py``)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from map_reduce.execution.pipeline.fusion import Lookup
 from map_reduce.execution.pipeline.keys import KeyFunction, as_written
 from map_reduce.execution.pipeline.packing import unpack_item
 from map_reduce.execution.pipeline.side_inputs import read_sample, read_table
-from map_reduce.util import text_traps
-from map_reduce.util.text_traps import has_empty_cell
+from map_reduce.util import key_type_warnings
+from map_reduce.util.key_type_warnings import has_empty_cell
 
 
 class BroadcastJoin:
@@ -30,7 +30,7 @@ class BroadcastJoin:
         else:
             self._table = read_table(path, is_packed)
         keys = self._table.first
-        self._some_keys = [*islice(keys, 0, None, len(keys) // text_traps.KEYS_MAX + 1)]
+        self._some_keys = [*islice(keys, 0, None, len(keys) // key_type_warnings.KEYS_MAX + 1)]
         has_tuples = any(type(key) is tuple for key in self._some_keys)
         self._empty_keys = {*filter(has_empty_cell, keys)} if has_tuples else keys.keys() & {""}
 
@@ -72,7 +72,7 @@ class BroadcastJoin:
             keeps_unmatched=operation.keeps_unmatched,
             is_left=operation.is_left,
             extra=extra,
-            count_unchecked=lambda: text_traps.KEYS_MAX - len(seen),
+            count_unchecked=lambda: key_type_warnings.KEYS_MAX - len(seen),
         )
 
     def _watch_empty_keys(self, get_key: KeyFunction, where: str) -> KeyFunction:
@@ -81,7 +81,9 @@ class BroadcastJoin:
         def watched(item: Any) -> Any:
             nonlocal untold
             if (key := get_key(item)) in untold:
-                text_traps.tell(text_traps.describe_empty_match(key, self._key, where))
+                key_type_warnings.tell(
+                    key_type_warnings.describe_empty_match(key, self._key, where)
+                )
                 untold = set()
             return key
 
@@ -91,7 +93,9 @@ class BroadcastJoin:
         order = 1 if operation.is_left else -1
         lefts, rights = (seen, self._some_keys)[::order]
         keys = (as_written(operation.key), self._key)[::order]
-        text_traps.tell(text_traps.check_join_keys(lefts, rights, keys, operation.label.text))
+        key_type_warnings.tell(
+            key_type_warnings.check_join_keys(lefts, rights, keys, operation.label.text)
+        )
 
 
 class ShuffledJoin:
@@ -103,10 +107,12 @@ class ShuffledJoin:
         self._output, self._key, where = output, keys[0], output.label.text
         paths = [samples[side] for side in output.sides]
         lefts, rights = ([key for key, weight in read_sample(path) if weight] for path in paths)
-        some = text_traps.spread(lefts), text_traps.spread(rights)
-        self._warnings = text_traps.check_join_keys(*some, keys, where)
+        some = key_type_warnings.spread(lefts), key_type_warnings.spread(rights)
+        self._warnings = key_type_warnings.check_join_keys(*some, keys, where)
         for key in islice({*filter(has_empty_cell, lefts)}.intersection(rights), 1):
-            self._warnings += text_traps.describe_empty_match(key, keys[0], where)  # it can be hot
+            self._warnings += key_type_warnings.describe_empty_match(
+                key, keys[0], where
+            )  # it can be hot
         if output.known:
             self._seen = [*map(side_columns.read_noted_columns, paths)]
 
@@ -115,11 +121,13 @@ class ShuffledJoin:
         left, right = (partial(map, unpack_item) if one else iter for one in are_packed)
         unpackers: tuple[Any, Any] = left, right
         output, how = self._output, self._output.how
-        text_traps.tell(self._warnings)
+        key_type_warnings.tell(self._warnings)
 
         def join(key: Any, values: list[Any]) -> Iterable[Any]:
             if has_empty_cell(key) and values[0][0] != values[-1][0]:  # the tags of both sides
-                text_traps.tell(text_traps.describe_empty_match(key, self._key, output.label.text))
+                key_type_warnings.tell(
+                    key_type_warnings.describe_empty_match(key, self._key, output.label.text)
+                )
             return joins.join_group(how, unpackers, key, values)
 
         if not output.known:

@@ -30,8 +30,8 @@ from map_reduce.execution.pipeline.plan import (
 )
 from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample
 from map_reduce.execution.shuffle.keys import PLAIN, canonical_form
+from map_reduce.util.key_type_warnings import KEYS_MAX
 from map_reduce.util.ordering import is_missing, is_nan
-from map_reduce.util.text_traps import KEYS_MAX
 
 RIGHT, LEFT = 0, 1
 """The tags of shuffled items, in the order in which they reach a reduce task."""
@@ -66,7 +66,7 @@ def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunctio
     """Return the function that gives an item's key, or None if that matches nothing.
 
     Args:
-        seen: gets the first keys, for ``text_traps.py``.
+        seen: gets the first keys, for ``key_type_warnings.py``.
     """
     get_key, has_columns = key_function(key), isinstance(key, tuple)
 

@@ -24,10 +24,10 @@ from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.packing import unpack_items
 from map_reduce.execution.pipeline.plan import LaterSteps
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.record_steps import StepCount
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import are_plain
 from map_reduce.execution.shuffle.serialization import PIECE_BYTES, load
+from map_reduce.execution.skipping.record_steps import StepCount
 from map_reduce.execution.stages import StageTask
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.work import OutputPart

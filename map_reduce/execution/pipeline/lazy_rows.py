@@ -61,7 +61,7 @@ class RowNarrower:
         if not _is_lazy(items):
             return False
         if not self._rows:
-            from map_reduce.util.function_needs import find_own_keys  # late: it reads bytecode
+            from map_reduce.util.column_usage import find_own_keys  # late: it reads bytecode
 
             self._names = find_own_keys(self._function)
         drops_most = 2 * passed <= self._rows

@@ -27,9 +27,9 @@ from map_reduce.execution.shuffle.serialization import (
 )
 from map_reduce.messages.work import OutputPart
 from map_reduce.system.files import delete_file
+from map_reduce.util.key_type_warnings import KEYS_MAX
 from map_reduce.util.native import kinds_of
 from map_reduce.util.ordering import IncomparableError, in_order
-from map_reduce.util.text_traps import KEYS_MAX
 
 SAMPLED_KEYS_MAX = 512
 SAMPLE_BYTES_MAX = 32 << 10

@@ -25,7 +25,7 @@ from typing import Any, BinaryIO
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.execution.pipeline.waiting_rows import WaitingRows
+from map_reduce.execution.pipeline.row_spool import WaitingRows
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages.base import msgpack_decoder

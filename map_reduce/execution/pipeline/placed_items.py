@@ -1,4 +1,4 @@
-"""Runs operations on items that carry their places (``client/pipeline/placing.py``)."""
+"""Runs operations on items that carry their places (``client/pipeline/planning/seed_paths.py``)."""
 
 from __future__ import annotations
 

@@ -166,7 +166,7 @@ def drop_key(pair: tuple[Any, Any]) -> Any:
 
 
 class PlaceRecords(ItemOperation, frozen=True):
-    """Gives each record of a source its place (``placing.py``)."""
+    """Gives each record of a source its place (``seed_paths.py``)."""
 
     places: InputPlaces
 

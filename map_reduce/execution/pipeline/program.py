@@ -15,28 +15,28 @@ from map_reduce.counters import TaskFunction
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
+from map_reduce.execution.pipeline.current_step import running_as
 from map_reduce.execution.pipeline.fusion import ItemChain
 from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.result_rules import apply_rule, make_picker
-from map_reduce.execution.pipeline.step_marks import running_as
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
-from map_reduce.execution.pipeline.task_borders import shows_borders
+from map_reduce.execution.pipeline.task_boundaries import shows_borders
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.record_steps import (
+from map_reduce.execution.reduce.file_writers import open_file_writer
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.skipping.record_steps import (
     Batcher,
     DividedMap,
     DivisibleMap,
     ItemSkipper,
     StepCount,
 )
-from map_reduce.execution.reduce.file_writers import open_file_writer
-from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.readers.columns.cells import FigureFields
-from map_reduce.util import text_traps
+from map_reduce.util import key_type_warnings
 from map_reduce.util.user_warnings import Warnings
 from map_reduce.writers.columns import JOB, PIPELINE
 
@@ -296,7 +296,9 @@ class _StageProgram:
         if task.input is not None:
             sample = task.samples[output.sample]
             bounds = partial(self._once, 0, partial(sorting.find_bounds, sample, task.partitions))
-            text_traps.tell(self._once("warnings", partial(self._check_sort, output, sample)))
+            key_type_warnings.tell(
+                self._once("warnings", partial(self._check_sort, output, sample))
+            )
         return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
 
     def _check_sort(self, output: plan.SortGroups, sample: Path) -> Warnings:
@@ -311,7 +313,9 @@ class _StageProgram:
                 output.sample - 2
             ]  # it has chosen the best items, by the user's key
         keys, key = sorting.sampled_keys(sample), _written_key(stage)
-        return text_traps.check_ranking(text_traps.spread(keys), key, output.label.text)
+        return key_type_warnings.check_ranking(
+            key_type_warnings.spread(keys), key, output.label.text
+        )
 
     def _join_reduce(self, output: plan.JoinGroups, task: StageTask) -> Callable[..., Any]:
         from map_reduce.execution.pipeline.join_tasks import ShuffledJoin
@@ -335,7 +339,7 @@ class _StageProgram:
             return None
         if border.rule != "checked":
             return ItemSkipper(border)
-        from map_reduce.execution.pipeline.item_checks import can_encode, give_plain_totals
+        from map_reduce.execution.skipping.item_checks import can_encode, give_plain_totals
 
         output = self._stage.output
         if isinstance(output, plan.ReduceGroups | plan.CountGroups):
@@ -383,10 +387,12 @@ class _StageProgram:
             if not keys.has_room:
                 return fused.many(items)
             pairs = iter(fused.many(items))
-            return itertools.chain(map(note, itertools.islice(pairs, text_traps.KEYS_MAX)), pairs)
+            return itertools.chain(
+                map(note, itertools.islice(pairs, key_type_warnings.KEYS_MAX)), pairs
+            )
 
         def end() -> fusion.ItemPairs:
-            text_traps.tell(keys.check())
+            key_type_warnings.tell(keys.check())
             return fused.end()
 
         return fused._replace(many=many, end=end)
@@ -482,7 +488,7 @@ class _StageProgram:
                 if batchers is not None and chain.batcher is not None:
                     batchers.append(chain.batcher)
             elif isinstance(operation, plan.RecutBatches):
-                from map_reduce.execution.pipeline.batch_borders import cut_by_content
+                from map_reduce.execution.pipeline.batch_boundaries import cut_by_content
 
                 chain = cut_by_content(operation.size, label, chain)
             elif isinstance(operation, plan.KeepFrames):
@@ -577,7 +583,8 @@ class _StageProgram:
 def _divide(
     operations: tuple[plan.ItemOperation, ...], has_batches: bool
 ) -> tuple[tuple[plan.ItemOperation, ...], ...]:
-    """Return the operations of the head, the batched ones, and the rest (``record_steps.py``)."""
+    """Return the operations of the head, the batched ones, and the rest
+    (``skipping/record_steps.py``)."""
     batched = rest = len(operations)
     for number, operation in reversed([*enumerate(operations)]):
         is_batched = isinstance(operation, plan.MapBatches)
@@ -674,7 +681,7 @@ def _written_key(stage: plan.PlannedStage) -> Any:
     return as_written(getattr(stage.operations[-1], "key", None))
 
 
-def _watch_groups(stage: plan.PlannedStage) -> text_traps.GroupKeys | None:
+def _watch_groups(stage: plan.PlannedStage) -> key_type_warnings.GroupKeys | None:
     """Return the check for the keys of a shuffle, if a step of the user groups by them."""
     where = stage.output.label.text
     if isinstance(stage.output, plan.JoinGroups | plan.SortGroups) or not where.startswith("step "):
@@ -682,7 +689,7 @@ def _watch_groups(stage: plan.PlannedStage) -> text_traps.GroupKeys | None:
     last = next((feed.operations[-1] for feed in stage.feeds if feed.operations), None)
     pairing = getattr(last, "function", last)
     has_key = issubclass(type(pairing), plan.PlanFunction | plan.KeyItems)
-    return text_traps.GroupKeys(
+    return key_type_warnings.GroupKeys(
         as_written(getattr(pairing, "key", None)) if has_key else None, where
     )
 
@@ -756,7 +763,9 @@ def _choose_writer(
         case plan.WriteFiles():
             writer = partial(open_file_writer, output.format, PIPELINE, schema=output.schema)
         case plan.StoreBest():
-            look = partial(text_traps.check_best, key=_written_key(stage), where=output.label.text)
+            look = partial(
+                key_type_warnings.check_best, key=_written_key(stage), where=output.label.text
+            )
             writer = partial(
                 outputs.BestWriter, count=output.count, reverse=output.reverse, look=look
             )

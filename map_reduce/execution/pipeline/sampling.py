@@ -1,7 +1,8 @@
 """Chooses the items of a sample.
 
-The choice depends on the seed and on the place of each item (``client/pipeline/placing.py``), and
-not on a generator of random numbers. So it is the same however the items are divided into tasks.
+The choice depends on the seed and on the place of each item
+(``client/pipeline/planning/seed_paths.py``), and not on a generator of random numbers. So it is the
+same however the items are divided into tasks.
 """
 
 from __future__ import annotations

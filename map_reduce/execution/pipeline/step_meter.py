@@ -21,9 +21,9 @@ from msgspec.structs import replace
 
 from map_reduce.errors import shortened
 from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.current_step import ROWS_READ, find_running_label
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
-from map_reduce.execution.pipeline.step_marks import ROWS_READ, find_running_label
-from map_reduce.execution.record_steps import StepCount
+from map_reduce.execution.skipping.record_steps import StepCount
 from map_reduce.messages.tally import StepFigures
 from map_reduce.messages.work import Counts
 from map_reduce.util.redaction import redact_links

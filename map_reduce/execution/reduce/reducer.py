@@ -17,7 +17,6 @@ from typing import Any
 
 from map_reduce.counters import PlainSum
 from map_reduce.errors import ReduceError
-from map_reduce.execution.bad_records import BadRecordFilter, Caution
 from map_reduce.execution.error_text import describe_key
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
@@ -29,17 +28,18 @@ from map_reduce.execution.reduce.hash_check import check_hashes
 from map_reduce.execution.reduce.mergers import merge
 from map_reduce.execution.reduce.output_writer import ResultWriter, TextWriter, write_lines
 from map_reduce.execution.reduce.totals import PartitionTotals
-from map_reduce.execution.reduce.wrappers import (
+from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
+from map_reduce.execution.shuffle.ranges import sorted_keys
+from map_reduce.execution.shuffle.segments import Segment, SegmentHeader
+from map_reduce.execution.shuffle.serialization import load, read_iterator
+from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
+from map_reduce.execution.skipping.reduce_wrappers import (
     SKIPPED,
     FlatteningReduce,
     SkippingReduce,
     TracingReduce,
     reduce_failure,
 )
-from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
-from map_reduce.execution.shuffle.ranges import sorted_keys
-from map_reduce.execution.shuffle.segments import Segment, SegmentHeader
-from map_reduce.execution.shuffle.serialization import load, read_iterator
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native import compiled

@@ -28,7 +28,7 @@ from map_reduce.errors import FunctionError, MapReduceError
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.objects import is_pickled_as_list
 from map_reduce.pickling.process_state import PreparationError
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.native import compiled
 
 SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
@@ -100,7 +100,7 @@ def load(
     except ModuleNotFoundError as error:
         raise kind(
             f"{description} cannot be unpickled: they need the module {error.name!r}, which is not "
-            f"installed on this node; {advice.match_packages(advice.own_origin())}. If it is your "
+            f"installed on this node; {hints.match_packages(hints.own_origin())}. If it is your "
             "own module, import it at the top of the script, so that it is sent to the nodes"
         ) from error
     except (ImportError, AttributeError) as error:

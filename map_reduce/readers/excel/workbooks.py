@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from map_reduce.errors import InputUnreadableError, MapReduceError, did_you_mean, shortened
 from map_reduce.readers.excel.workbook_parts import WorkbookParts
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 if TYPE_CHECKING:
     from map_reduce.readers.excel.workbook_cells import NumberedRow, WorkbookCells
@@ -44,7 +44,7 @@ class Sheet:
             from map_reduce.readers.excel.workbook_cells import WorkbookCells
         except ImportError as error:
             raise InputUnreadableError(
-                f"to read Excel files, {advice.install('openpyxl')} ({error})"
+                f"to read Excel files, {hints.install('openpyxl')} ({error})"
             ) from error
         self._path = path
         with _reporting_damage(path):

@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from map_reduce.messages.splits import Storage
-from map_reduce.readers.storage import time_limits
+from map_reduce.readers.storage import timeouts
 from map_reduce.readers.storage.file_systems import file_system_class, open_file_system
 from map_reduce.readers.storage.hdfs import SCHEMES, as_builtin_error
 from map_reduce.util.redaction import WEB_SCHEMES
@@ -41,7 +41,7 @@ class PendingRequest(Generic[T]):
     ) -> None:
         self.cancel = future.cancel
         self._answer = future
-        self._seconds = seconds or time_limits.ANSWER_S_MAX
+        self._seconds = seconds or timeouts.ANSWER_S_MAX
         self._progress = progress
         self._seen = progress()
         self._until_s = time.monotonic() + self._seconds
@@ -111,14 +111,12 @@ def connect_file_system(scheme: str, encoded: bytes) -> Any:
     """Create a file system from its options as JSON, with our time limits."""
     options = msgspec.json.decode(encoded)
     if scheme in SCHEMES:
-        return open_file_system(
-            scheme, options, (time_limits.CONNECT_S_MAX, time_limits.ANSWER_S_MAX)
-        )
+        return open_file_system(scheme, options, (timeouts.CONNECT_S_MAX, timeouts.ANSWER_S_MAX))
     if scheme in WEB_SCHEMES:
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(
-            None, sock_connect=time_limits.CONNECT_S_MAX, sock_read=time_limits.ANSWER_S_MAX
+            None, sock_connect=timeouts.CONNECT_S_MAX, sock_read=timeouts.ANSWER_S_MAX
         )
         user_kwargs = options.get("client_kwargs", {})
         # Headers of the session would also be sent to the other servers that redirects lead to.

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from map_reduce.errors import InputUnreadableError
+from map_reduce.readers.storage.compressed_files import decompress
 from map_reduce.readers.storage.streams import Stream
-from map_reduce.readers.storage.unpacking import decompress
 
 PIECE_BYTES = 1 << 18
 """How much is read or decoded at a time."""

@@ -11,7 +11,7 @@ from typing import Any
 from map_reduce.errors import InputUnreadableError
 from map_reduce.readers.storage.streams import DeferredErrorStream, ReadIntoStream, SmallReadStream
 from map_reduce.system import require_module
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.writers.compressors import import_zstd
 
 _SINGLE_SEGMENT = 0x20
@@ -110,7 +110,7 @@ def _open_lz4(source: Any, path: str) -> Any:
 def _not_installed_error(path: str, packing: str) -> InputUnreadableError:
     package = "backports.zstd" if packing == "zstd" else packing
     return InputUnreadableError(
-        f"{path!r} is compressed with {packing}; to read it, {advice.install(package)}; "
+        f"{path!r} is compressed with {packing}; to read it, {hints.install(package)}; "
         f"or unpack it with {packing} -d"
     )
 

@@ -13,7 +13,7 @@ import re
 import secrets
 from typing import Any, Protocol
 
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 NAMENODE_PORT = 8020
 
@@ -64,7 +64,7 @@ class NativeCorrections(_CommonCorrections):
         if "user" in options:
             raise ValueError(
                 "the user cannot be given in the address or in storage_options; "
-                + advice.set_variable("HADOOP_USER_NAME")
+                + hints.set_variable("HADOOP_USER_NAME")
             )
         settings = _FAST_FAILOVER | {name: str(value) for name, value in options.items()}
         try:

@@ -20,7 +20,7 @@ from map_reduce.readers.storage.s3 import KEY_VARIABLES
 from map_reduce.readers.storage.store import RemoteStore, S3Store
 from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.readers.storage.web_store import WebStore
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, redact_address, split_address
 from map_reduce.util.scratch import temporary_path
 
@@ -46,7 +46,7 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     if credentials and scheme in S3_SCHEMES:
         raise InputUnreadableError(
             f"the address {name!r} cannot contain keys; pass them as storage_options="
-            f"{{'key': …, 'secret': …}}, or {advice.set_variable(*KEY_VARIABLES)}"
+            f"{{'key': …, 'secret': …}}, or {hints.set_variable(*KEY_VARIABLES)}"
         )
     if re.search("[/?#]", credentials):
         raise InputUnreadableError(
@@ -80,7 +80,7 @@ def open_store_of(split: FileText) -> RemoteStore:
 
 
 def _install_advice(scheme: str, address: str, error: Exception) -> str:
-    cure = advice.install(*list_packages(scheme).values())
+    cure = hints.install(*list_packages(scheme).values())
     more = (
         "" if scheme in _PACKAGES else f", and the package that it needs for {scheme}:// ({error})"
     )

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from map_reduce.errors import InputError, InputMissingError, MapReduceError
 from map_reduce.messages.splits import FileText, Storage
-from map_reduce.readers.storage import time_limits
+from map_reduce.readers.storage import timeouts
 from map_reduce.readers.storage.connections import PendingRequest, StoreConnections
 from map_reduce.readers.storage.file_status import StoredFile, status_from_info
 from map_reduce.readers.storage.local import changed_error
@@ -120,7 +120,7 @@ class RemoteStore:
         Raises its last error, which can contain credentials, or for a read as :meth:`retry`.
         """
         start_s, address = time.monotonic(), address or self.address
-        pauses_s = iter(time_limits.PAUSES_S[: 1 if self.retries_itself else None])
+        pauses_s = iter(timeouts.PAUSES_S[: 1 if self.retries_itself else None])
         for tries in itertools.count(1):
             try:
                 return attempt()
@@ -128,9 +128,9 @@ class RemoteStore:
                 raise
             except Exception as error:  # noqa: BLE001  each store has its own kinds
                 last_error = error
-            left_s = start_s + time_limits.TRIES_S_MAX - time.monotonic()
+            left_s = start_s + timeouts.TRIES_S_MAX - time.monotonic()
             wanted_s = read_retry_after_s(last_error)
-            pause_s = max(wanted_s, time_limits.PAUSES_S[0]) if wanted_s else next(pauses_s, None)
+            pause_s = max(wanted_s, timeouts.PAUSES_S[0]) if wanted_s else next(pauses_s, None)
             is_absent = is_timeout(last_error) or (tries > 1 and is_refused(last_error))
             if (
                 pause_s is None
@@ -168,7 +168,7 @@ class RemoteStore:
             method, folder = "glob", self.path  # it can match patterns, but not list folders
         entries = self.retry(
             lambda: self.ask(
-                method, folder or "/", detail=True, seconds=time_limits.LIST_S_MAX, **keywords
+                method, folder or "/", detail=True, seconds=timeouts.LIST_S_MAX, **keywords
             ),
             address=address,
         )

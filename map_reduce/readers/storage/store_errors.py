@@ -20,10 +20,10 @@ from map_reduce.errors import (
     shortened,
 )
 from map_reduce.messages.splits import Storage
-from map_reduce.readers.storage import s3, time_limits
+from map_reduce.readers.storage import s3, timeouts
 from map_reduce.readers.storage.connections import decode_options
 from map_reduce.readers.storage.hdfs import plain_message
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.redaction import redact_address, redact_store_error
 from map_reduce.util.retry_after import read_retry_after_s
 
@@ -37,7 +37,7 @@ _REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
 def describe_store_error(error: BaseException, storage: Storage, address: str = "") -> str:
     """Return the text of a store's error, without secrets."""
     if is_timeout(error):
-        return f"no answer within {time_limits.ANSWER_S_MAX:g} s"
+        return f"no answer within {timeouts.ANSWER_S_MAX:g} s"
     if type(error).__name__ == "TooManyRedirects":
         return "too many redirects"
     text = " ".join(plain_message(error).split()) or type(error).__name__
@@ -100,19 +100,19 @@ def vanished_error(path: str) -> InputMissingError:
 
 
 def _advise_access(name: str) -> str:
-    scheme, machines = name.partition("://")[0].lower(), advice.on_machines()
+    scheme, machines = name.partition("://")[0].lower(), hints.on_machines()
     if scheme == "hdfs":
-        return f"Run kinit {machines}, or {advice.set_variable('HADOOP_USER_NAME')}"
+        return f"Run kinit {machines}, or {hints.set_variable('HADOOP_USER_NAME')}"
     passing = f"Pass credentials, as in Files({name!r}, storage_options={{…}})"
     if scheme.startswith("http"):
         return f"{passing}, or put a user name and password in ~/.netrc {machines}"
     cure = f"{passing}, or put them in the store's configuration {machines}"
     if scheme.startswith("s3"):
         return (
-            f"{cure}, or {advice.set_variable(*s3.KEY_VARIABLES)}; for public data pass "
+            f"{cure}, or {hints.set_variable(*s3.KEY_VARIABLES)}; for public data pass "
             "storage_options={'anon': True}, or set FSSPEC_S3_ANON=true"
         )
-    return f"{cure}; if the store reads them from a variable NAME, {advice.set_variable('NAME')}"
+    return f"{cure}; if the store reads them from a variable NAME, {hints.set_variable('NAME')}"
 
 
 def read_error(
@@ -161,7 +161,7 @@ def read_error(
     if wanted_s := read_retry_after_s(error):
         return transient_error(
             f"cannot read {name!r}: {reason}. The server asked to wait another {wanted_s:.0f} s, "
-            f"but requests are retried for only {time_limits.TRIES_S_MAX:g} s; submit the job "
+            f"but requests are retried for only {timeouts.TRIES_S_MAX:g} s; submit the job "
             "later",
             reason,
         )

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from map_reduce.readers.storage import changes, hdfs
+from map_reduce.readers.storage import conditional_writes, hdfs
 from map_reduce.readers.storage.s3 import S3Corrections
 from map_reduce.readers.storage.store import RemoteStore
 
@@ -79,7 +79,7 @@ def abort_uploads(store: RemoteStore, folder: str, is_meant: Callable[[str], boo
     bucket, prefix, _ = store.files.split_path(f"{folder}/")
     send = partial(store.call, "call_s3", Bucket=bucket)
     page: Any = {"IsTruncated": True, "NextKeyMarker": ""}
-    with changes.if_accepted():  # this needs rights of its own
+    with conditional_writes.if_accepted():  # this needs rights of its own
         while page.get("IsTruncated"):
             page = send("list_multipart_uploads", Prefix=prefix, KeyMarker=page["NextKeyMarker"])
             for one in page.get("Uploads", ()):

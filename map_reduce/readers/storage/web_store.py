@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import InputMissingError
 from map_reduce.messages.splits import FileText, Storage
-from map_reduce.readers.storage import time_limits
+from map_reduce.readers.storage import timeouts
 from map_reduce.readers.storage.connections import PendingRequest
 from map_reduce.readers.storage.content_encoding import decode_content, parse_encodings
 from map_reduce.readers.storage.file_status import StoredFile, strong_version, version_checksum
@@ -86,7 +86,7 @@ class WebStore(RemoteStore):
             base: what relative links refer to, if it is not the address and there is no redirect.
         """
         return self.retry(
-            lambda: PendingRequest(self.run(self._page(address, base)), time_limits.LIST_S_MAX),
+            lambda: PendingRequest(self.run(self._page(address, base)), timeouts.LIST_S_MAX),
             address=address,
         )
 

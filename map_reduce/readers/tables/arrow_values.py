@@ -25,7 +25,7 @@ from pyarrow import types
 from map_reduce.errors import ConfigError, shortened
 from map_reduce.readers.placeholders import InvalidTime, PandasValue, pandas_value
 from map_reduce.readers.tables.plain_columns import is_extension, plain_values
-from map_reduce.util import advice
+from map_reduce.util import hints
 from map_reduce.util.native import compiled
 
 Converter = Callable[[Any], Any]
@@ -72,7 +72,7 @@ def column_values(
     except KeyError as error:  # of zoneinfo or pytz
         raise ConfigError(
             f"column {name!r} has a time zone that is unknown here ({error}). To get or update "
-            f"it, {advice.install('tzdata')}; or exclude this column"
+            f"it, {hints.install('tzdata')}; or exclude this column"
         ) from error
 
 

@@ -26,8 +26,8 @@ from typing import Any
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.messages.splits import FileText
+from map_reduce.readers.storage.compressed_files import detect_packing
 from map_reduce.readers.storage.local import OpenFile
-from map_reduce.readers.storage.unpacking import detect_packing
 from map_reduce.readers.tables.chunk_reader import ChunkReader, RangeSource
 from map_reduce.readers.tables.partition_columns import parse_partition_columns
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
@@ -210,7 +210,7 @@ class TableFile:
     ) -> Iterator[tuple[Any, int]]:
         """Yield the record batches between two places, each with the place after it. Columns that
         ``save`` has written get back the types of their values."""
-        from map_reduce.writers.type_notes import has_note, restore_batch  # it needs pyarrow
+        from map_reduce.writers.type_metadata import has_note, restore_batch  # it needs pyarrow
 
         has_notes = any(map(has_note, self.schema))
         for group, begin, after in self._list_groups(start, end):

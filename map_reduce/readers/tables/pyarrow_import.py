@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 
 from map_reduce.errors import InputUnreadableError
-from map_reduce.util import advice
+from map_reduce.util import hints
 
 
 def import_pyarrow(purpose: str = "to read Parquet and Arrow files") -> ModuleType:
@@ -13,6 +13,6 @@ def import_pyarrow(purpose: str = "to read Parquet and Arrow files") -> ModuleTy
     try:
         import pyarrow
     except ImportError as error:
-        raise InputUnreadableError(f"{purpose}, {advice.install('pyarrow')} ({error})") from error
+        raise InputUnreadableError(f"{purpose}, {hints.install('pyarrow')} ({error})") from error
     module: ModuleType = pyarrow
     return module

@@ -8,9 +8,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.jobs.scheduling.effects import Commit, SchedulerEffect
-from map_reduce.jobs.scheduling.events import Committed, Event, NodeSlots
-from map_reduce.jobs.scheduling.scheduler import JobScheduler
+from map_reduce.dht.records.record import Birth
 from map_reduce.messages import (
     AttemptEnded,
     AttemptId,
@@ -20,7 +18,9 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.records.record import Birth
+from map_reduce.scheduling.jobs.effects import Commit, SchedulerEffect
+from map_reduce.scheduling.jobs.events import Committed, Event, NodeSlots
+from map_reduce.scheduling.jobs.scheduler import JobScheduler
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.testing.virtual_cluster.world import VirtualProcess, World
 from map_reduce.workers.interface import WorkerPool

@@ -1,4 +1,5 @@
-"""Executes the effects of steps (``jobs/effects.py``, ``records/effects.py``) in virtual time."""
+"""Executes the effects of steps (``scheduling/effects.py``, ``dht/records/effects.py``) in virtual
+time."""
 
 from __future__ import annotations
 
@@ -6,19 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from map_reduce.jobs.effects import (
-    AcquireLock,
-    FetchBlock,
-    PutFile,
-    StepEffect,
-    Steps,
-    StoreBlock,
-    ThreadGroup,
-)
-from map_reduce.messages import BlockRef
-from map_reduce.messages.identifiers import Identifier, Member
-from map_reduce.messages.records import GetRecord, GetReplica, RecordHeld, ReplicaIs
-from map_reduce.records.effects import (
+from map_reduce.dht.records.effects import (
     ChangeRecord,
     FindOwners,
     FindReplicas,
@@ -29,10 +18,22 @@ from map_reduce.records.effects import (
     ReadRecord,
     RecordSteps,
 )
-from map_reduce.records.paxos import BackOff, Proposer, RecordProcedure
+from map_reduce.dht.records.paxos import BackOff, Proposer, RecordProcedure
+from map_reduce.dht.transport import Ask, translated
+from map_reduce.dht.transport.effects import AskAll, Sleep
+from map_reduce.messages import BlockRef
+from map_reduce.messages.identifiers import Identifier, Member
+from map_reduce.messages.records import GetRecord, GetReplica, RecordHeld, ReplicaIs
+from map_reduce.scheduling.effects import (
+    AcquireLock,
+    FetchBlock,
+    PutFile,
+    StepEffect,
+    Steps,
+    StoreBlock,
+    ThreadGroup,
+)
 from map_reduce.testing.virtual_cluster.world import TIMEOUT_S, Host, RandomStream, VirtualProcess
-from map_reduce.transport import Ask, translated
-from map_reduce.transport.effects import AskAll, Sleep
 
 T = TypeVar("T")
 
@@ -148,7 +149,7 @@ class VirtualDriver:
         self, procedure: RecordProcedure[T], within_s: float = float("inf")
     ) -> VirtualProcess[T]:
         """Run a procedure of the proposer. When the time is over, no more nodes are asked, as in a
-        real node (``records/service.py``)."""
+        real node (``dht/records/service.py``)."""
         until_s = self._host.world.now_s() + within_s
         return translated(procedure, partial(self._ask_replicas, until_s))
 

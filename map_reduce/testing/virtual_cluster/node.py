@@ -11,23 +11,12 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from map_reduce.blocks.store import MemoryBlockStore
+from map_reduce.dht.blocks.store import MemoryBlockStore
+from map_reduce.dht.records.paxos import Acceptor, Persist, Proposer
+from map_reduce.dht.transport import Ask
+from map_reduce.dht.transport.batching import AnswerCallback, Outbox
+from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
-from map_reduce.jobs.effects import Steps
-from map_reduce.jobs.executor.executor import Executor, ExecutorSettings
-from map_reduce.jobs.executor.output_store import OutputStore
-from map_reduce.jobs.executor.reporter import MasterContact
-from map_reduce.jobs.executor.restored import RestoredJobs
-from map_reduce.jobs.executor.shuffle import LostSource
-from map_reduce.jobs.master.changes import ChangeListeners
-from map_reduce.jobs.master.context import MasterContext
-from map_reduce.jobs.master.leases import LeasePolicy
-from map_reduce.jobs.master.lookup import find_master
-from map_reduce.jobs.master.registry import MasterRegistry
-from map_reduce.jobs.master.retention import Retention
-from map_reduce.jobs.master.watcher import SpecificationStore
-from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.scheduling.scheduler import SchedulerLimits
 from map_reduce.messages import (
     OVER,
     Answer,
@@ -50,15 +39,26 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.records import Replica
 from map_reduce.messages.timeouts import JOB_UNKNOWN_S, LEASE_S
-from map_reduce.records.paxos import Acceptor, Persist, Proposer
+from map_reduce.scheduling.effects import Steps
+from map_reduce.scheduling.jobs.events import NodeSlots
+from map_reduce.scheduling.jobs.scheduler import SchedulerLimits
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.context import MasterContext
+from map_reduce.scheduling.master.leases import LeasePolicy
+from map_reduce.scheduling.master.lookup import find_master
+from map_reduce.scheduling.master.registry import MasterRegistry
+from map_reduce.scheduling.master.retention import Retention
+from map_reduce.scheduling.master.watcher import SpecificationStore
+from map_reduce.scheduling.runner.output_store import OutputStore
+from map_reduce.scheduling.runner.reporter import MasterContact
+from map_reduce.scheduling.runner.restart_state import RestoredJobs
+from map_reduce.scheduling.runner.runner import Executor, ExecutorSettings
+from map_reduce.scheduling.runner.shuffle import LostSource
 from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
 from map_reduce.testing.virtual_cluster.driver import VirtualDriver
 from map_reduce.testing.virtual_cluster.pool import SimulatedPool
 from map_reduce.testing.virtual_cluster.world import TIMEOUT_S, Host, RandomStream, VirtualProcess
-from map_reduce.transport import Ask
-from map_reduce.transport.batching import AnswerCallback, Outbox
-from map_reduce.transport.effects import Sleep
 
 RESULT_TTL_S = 3600.0
 REPLICAS = 5
@@ -275,7 +275,7 @@ class SimulatedNode(Host):
 
 
 class SimulatedBatchSender:
-    """Sends the orders and reports of one life of a node in batches, as ``transport/peers.py``
+    """Sends the orders and reports of one life of a node in batches, as ``dht/transport/peers.py``
     does. Its processes end with the node."""
 
     def __init__(self, host: Host, envelope: Callable[[tuple[Any, ...]], Message]) -> None:

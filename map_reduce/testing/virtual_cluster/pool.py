@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from map_reduce.dht.transport.effects import Sleep
 from map_reduce.messages import (
     AttemptId,
     Failed,
@@ -22,7 +23,6 @@ from map_reduce.messages import (
 from map_reduce.messages.work import SHARED_S_MIN
 from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
 from map_reduce.testing.virtual_cluster.world import Host, RandomStream, VirtualProcess
-from map_reduce.transport.effects import Sleep
 from map_reduce.workers.interface import Assignment, OutputData, matches
 
 WORK_MS = (40, 900)

@@ -23,14 +23,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from map_reduce.dht.records.lease import Lease
+from map_reduce.dht.records.record import Birth
 from map_reduce.errors import ClusterError
-from map_reduce.jobs.scheduling.events import NodeSlots
-from map_reduce.jobs.scheduling.stored import JobEnd, JobState, decode_parts
 from map_reduce.messages import OutputPart
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import RecordState
-from map_reduce.records.lease import Lease
-from map_reduce.records.record import Birth
+from map_reduce.scheduling.jobs.events import NodeSlots
+from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState, decode_parts
 from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt, SimulatedCluster
 from map_reduce.testing.virtual_cluster.node import SimulatedNode
 from map_reduce.testing.virtual_cluster.plan import FAULTS_END_S, JobFault, JobPlan

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from map_reduce.dht.records.record import Birth
 from map_reduce.errors import ClusterError
 from map_reduce.execution.attempt import run_attempt
 from map_reduce.execution.batch_reader import read_batches
@@ -16,8 +17,6 @@ from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.map.sort_sample import sample_bounds
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import SpillGauge
-from map_reduce.jobs.scheduling.partitioning import partitions_for
-from map_reduce.jobs.scheduling.stored import JobEnd
 from map_reduce.messages import (
     AttemptId,
     BlockRef,
@@ -36,7 +35,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.local_files import LocalInput, LocalSource
 from map_reduce.pickling.job_functions import JobFunctions
-from map_reduce.records.record import Birth
+from map_reduce.scheduling.jobs.partitioning import partitions_for
+from map_reduce.scheduling.jobs.stored_state import JobEnd
 from map_reduce.testing.virtual_cluster.plan import JobPlan
 
 

@@ -18,7 +18,7 @@ generators that yield an effect, and are sent the result or thrown a ClusterErro
     AskAll     ask several nodes at once; the replies that arrived in time, by peer
     Sleep      let time pass
 
-These are the effects of ``transport/effects.py``. ``translated`` makes a process of steps that
+These are the effects of ``dht/transport/effects.py``. ``translated`` makes a process of steps that
 yield other effects too: a driver, such as that of ``driver.py``, replaces them by these three. A
 process ends with its host; while the host is paused, all its events wait. This module does not know
 what the hosts run: a ring, blocks, records or jobs.
@@ -37,10 +37,10 @@ from random import Random
 from types import GeneratorType
 from typing import Any, Protocol, TypeVar
 
+from map_reduce.dht.transport.effects import Ask, AskAll, Sleep, refusal
 from map_reduce.errors import ClusterError, NotListening, Unreachable
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.transport.effects import Ask, AskAll, Sleep, refusal
 
 T = TypeVar("T")
 

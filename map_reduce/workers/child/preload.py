@@ -53,11 +53,11 @@ def import_optional_parts() -> None:
     import map_reduce.execution.loops.batch
     import map_reduce.execution.map.collectors.part
     import map_reduce.execution.map.column_groups
-    import map_reduce.execution.map.good_records
-    import map_reduce.execution.map.rereading
-    import map_reduce.execution.map.skipping
     import map_reduce.execution.map.sort_sample
-    import map_reduce.execution.map.wrappers
+    import map_reduce.execution.skipping.good_records
+    import map_reduce.execution.skipping.map_wrappers
+    import map_reduce.execution.skipping.rereading
+    import map_reduce.execution.skipping.single_pass
     import map_reduce.execution.text_batches
     import map_reduce.pickling.log_settings
     import map_reduce.pickling.option_values

@@ -47,7 +47,7 @@ from map_reduce.execution.profiler import (
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
-from map_reduce.messages.lanes import LaneAnswers
+from map_reduce.messages.call_streams import LaneAnswers
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import (
@@ -65,15 +65,15 @@ from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.system import processes, signals
 from map_reduce.system.machine import processor_share, raise_oom_score
 from map_reduce.system.memory_limits import MemoryBound, lower_limit
-from map_reduce.util.advice import own_origin
 from map_reduce.util.environment import set_worker_share
 from map_reduce.util.gc_pause import get_thread_frame
+from map_reduce.util.hints import own_origin
 from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import log_warnings_of_process
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
 from map_reduce.workers.capture import RESTARTED, OutputMarker
-from map_reduce.workers.child.leftovers import Leftovers
+from map_reduce.workers.child.reuse_check import Leftovers
 from map_reduce.workers.confinement import Limits, confine, describe_file_limits
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED

@@ -5,7 +5,7 @@ job that has the fewest slots for its weight; among equals, from the one that ha
 time; among equals, from the one that has waited longest. A new job starts level with the one that
 has used least: it gets its share from now on, not for the past.
 
-Long tasks free no slots, and GPUs are slow to change hands. Then the division of ``slot_shares.py``
+Long tasks free no slots, and GPUs are slow to change hands. Then the division of ``fair_shares.py``
 is enforced (``docs/decisions/0043-preemption-and-extra-slots.md``):
 
 1. A job that has fewer slots than it should is *owed* the next free slot, and GPUs for it. Between
@@ -25,14 +25,14 @@ from collections import deque
 from collections.abc import Callable
 
 from map_reduce.workers.interface import Assignment, JobKey
-from map_reduce.workers.pool.share_history import ShareHistory
-from map_reduce.workers.pool.slot_shares import (
+from map_reduce.workers.pool.fair_shares import (
     NEXT_TASK_S,
     JobShare,
     compete_for_gpus,
     divide_slots,
     limit_lags,
 )
+from map_reduce.workers.pool.share_history import ShareHistory
 
 TIME_SLICE_S = 0.05
 """How much more time than others a job can use, divided by its weight, before a slot changes to

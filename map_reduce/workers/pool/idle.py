@@ -34,7 +34,7 @@ from map_reduce.system.processes import OPEN_FILES_MAX, open_files_limits, raise
 from map_reduce.workers.frames import CLEAN_UP_S_MAX
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool.handle import WorkerHandle
-from map_reduce.workers.pool.shares import WorkerShare, WorkerShares
+from map_reduce.workers.pool.resources import WorkerShare, WorkerShares
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
 log = logging.getLogger(__name__)

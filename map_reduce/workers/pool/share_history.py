@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from map_reduce.workers.interface import JobKey
-from map_reduce.workers.pool.slot_shares import JobShare, least_used_s
+from map_reduce.workers.pool.fair_shares import JobShare, least_used_s
 
 RETURN_S_MAX = 60.0
 """A job that was preempted and has no task left here is not new if it returns within this time."""

@@ -33,7 +33,7 @@ from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
 from map_reduce.system.files import discard_file, replace_file
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
-from map_reduce.workers.call_link import LaneLink
+from map_reduce.workers.call_channel import LaneLink
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,

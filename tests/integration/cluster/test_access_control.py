@@ -21,19 +21,19 @@ from map_reduce.cli.entry_point import main
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.status import cluster_status
 from map_reduce.client.cluster.stop import stop_cluster
-from map_reduce.client.handle import JobHandle
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.submission import SubmittedJob
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.transport.credentials import AUTHORITIES_NAME
+from map_reduce.dht.transport.roles import Role
 from map_reduce.errors import ConfigError, JobLostError, NoNodeError, Refused, Unreachable
 from map_reduce.messages import Busy, Done, JobSpec, Message, NoJob, StopNode, SubmitJob
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.records import GetReplica, ReplicaIs
-from map_reduce.records.record import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.session.embedded import embed
 from map_reduce.session.local_cluster import LocalCluster
-from map_reduce.transport.credentials import AUTHORITIES_NAME
-from map_reduce.transport.roles import Role
 
 pytestmark = pytest.mark.long
 

@@ -19,13 +19,13 @@ from certificate_folders import FOREIGN_AUTHORITY, make_folder
 from waiting import take_time
 
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.dht.transport.pyro import PyroTransport
+from map_reduce.dht.transport.roles import Role
 from map_reduce.messages import GetPiece, NoBlock, Request
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.shipping import items
-from map_reduce.transport.pyro import PyroTransport
-from map_reduce.transport.roles import Role
 
 pytestmark = pytest.mark.long
 

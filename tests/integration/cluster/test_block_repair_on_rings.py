@@ -11,7 +11,8 @@ import pytest
 from transport_in_memory import EMBEDDED, MemoryNetwork, MemoryTransport
 from waiting import eventually
 
-from map_reduce.blocks.disk_store import SET_ASIDE
+from map_reduce.dht.blocks.disk_store import SET_ASIDE
+from map_reduce.dht.records.record import Birth
 from map_reduce.messages import (
     Answers,
     AttemptId,
@@ -30,7 +31,6 @@ from map_reduce.messages import (
     TaskRules,
 )
 from map_reduce.messages.identifiers import distance, identifier_of
-from map_reduce.records.record import Birth
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.session.cluster import connect

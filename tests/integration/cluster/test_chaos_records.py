@@ -3,9 +3,9 @@
 import pytest
 from waiting import eventually
 
+from map_reduce.dht.records.record import Birth
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.record import Birth
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS, records_under_chaos
 

@@ -14,7 +14,7 @@ import pytest
 from waiting import eventually
 
 from cluster import lookups
-from map_reduce.blocks.disk_store import PART_SUFFIX, SET_ASIDE
+from map_reduce.dht.blocks.disk_store import PART_SUFFIX, SET_ASIDE
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of

@@ -9,11 +9,11 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce import Options
-from map_reduce.blocks.disk_space import DiskSpace
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
 from map_reduce.client.inputs.pending_blocks import PendingBlocks
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
+from map_reduce.dht.blocks.disk_space import DiskSpace
 from map_reduce.errors import JobLostError, Unreachable
 from map_reduce.job import Job
 

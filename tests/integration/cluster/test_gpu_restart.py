@@ -6,7 +6,7 @@ import pytest
 from waiting import WAIT_S, eventually
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.items import windows
+from map_reduce.client.loops import windows
 from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.chaos_records import SETTINGS

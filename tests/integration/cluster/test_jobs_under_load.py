@@ -14,10 +14,10 @@ import pytest
 from memory_ring import MemoryRing
 from waiting import eventually, hang
 
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.submission import submit
 from map_reduce.job import Job
 
 pytestmark = pytest.mark.long

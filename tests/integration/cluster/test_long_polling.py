@@ -17,20 +17,20 @@ import pytest
 from memory_ring import MemoryRing
 from waiting import eventually, take_time
 
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
 from map_reduce.client.server_interface import ServerInterface
-from map_reduce.client.submission import submit
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.job import Job
-from map_reduce.jobs.master import long_poll
-from map_reduce.jobs.master.changes import ChangeListeners
 from map_reduce.messages import GetCheck, GetJob, JobStatus, Message, Ping, Pong
+from map_reduce.scheduling.master import long_poll
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session
 from map_reduce.session.local_cluster import LocalCluster
-from map_reduce.transport.pyro import PyroTransport
 
 pytestmark = pytest.mark.long
 

@@ -18,6 +18,7 @@ from waiting import eventually, take_time
 from map_reduce.cli.status import status_text
 from map_reduce.client.cluster.status import cluster_status
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import ConfigError, MapError
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
@@ -25,7 +26,6 @@ from map_reduce.server.tokens import credentials
 from map_reduce.session.local_cluster import LocalCluster
 from map_reduce.system.processes import HAS_FORK_SERVER
 from map_reduce.testing import ChaosCluster
-from map_reduce.transport.pyro import PyroTransport
 
 pytestmark = pytest.mark.long
 

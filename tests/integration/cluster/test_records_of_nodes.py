@@ -2,8 +2,8 @@
 
 import pytest
 
+from map_reduce.dht.records.record import Birth
 from map_reduce.messages.identifiers import identifier_of
-from map_reduce.records.record import Birth
 
 pytestmark = pytest.mark.long
 

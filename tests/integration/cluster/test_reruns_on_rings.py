@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 from waiting import WAIT_S, eventually
 
-from map_reduce.client import reruns, submission
 from map_reduce.client.cluster import outage
+from map_reduce.client.jobs import duplicate_jobs, submission
 from map_reduce.errors import JobLostError
 from map_reduce.testing.cluster import ChaosCluster
 
@@ -89,7 +89,9 @@ class Lab:
         threads = self._cleanup.enter_context(ThreadPoolExecutor(1))
         self._cleanup.callback(self.open_gate)
         is_waiting = threading.Event()
-        with mock.patch.object(reruns, "print_notice", side_effect=lambda _: is_waiting.set()):
+        with mock.patch.object(
+            duplicate_jobs, "print_notice", side_effect=lambda _: is_waiting.set()
+        ):
             future = threads.submit(self.start, kind, **arguments)
             assert is_waiting.wait(WAIT_S)
         return future
@@ -233,7 +235,7 @@ def test_script_interrupted_while_waiting_submits_no_job(lab):
 def test_interrupted_wait_leaves_no_claim(lab):
     first = lab.start_and_interrupt()
     with (
-        mock.patch.object(reruns, "print_notice", side_effect=KeyboardInterrupt),
+        mock.patch.object(duplicate_jobs, "print_notice", side_effect=KeyboardInterrupt),
         pytest.raises(KeyboardInterrupt),
     ):
         lab.start()
@@ -247,7 +249,7 @@ def test_rerun_of_start_and_close_returns_a_real_job_and_repeats_no_call(lab):
     with lab.cluster.server() as first:
         lab.start(server=first)
     open_gate_at_notice = mock.patch.object(
-        reruns, "print_notice", side_effect=lambda _: lab.open_gate()
+        duplicate_jobs, "print_notice", side_effect=lambda _: lab.open_gate()
     )
     with lab.cluster.server() as second, open_gate_at_notice:
         job_id = lab.start(server=second).id

@@ -13,16 +13,16 @@ import pytest
 from memory_ring import MemoryRing
 from waiting import eventually
 
-from map_reduce.client import acceptance
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs import acceptance
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
+from map_reduce.dht.records.record import Birth
 from map_reduce.errors import ClusterError
 from map_reduce.job import Job
 from map_reduce.messages import GetNode, NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import ListRecords, RecordLines, Replica
-from map_reduce.records.record import Birth
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 

@@ -14,7 +14,7 @@ from waiting import eventually
 
 from map_reduce import Options, ServerInterface, reducers
 from map_reduce.execution.shuffle.keys import assign_partitions, hash_keys
-from map_reduce.jobs.scheduling.partitioning import PARTITIONS_MAX, REDUCE_TASK_BYTES_MIN
+from map_reduce.scheduling.jobs.partitioning import PARTITIONS_MAX, REDUCE_TASK_BYTES_MIN
 from map_reduce.util import native
 
 OTHER_PYTHON = os.environ.get("OTHER_PYTHON", "")

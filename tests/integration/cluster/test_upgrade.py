@@ -21,9 +21,9 @@ from waiting import eventually, take_time
 from map_reduce._version import VERSION
 from map_reduce.cli.entry_point import main
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.errors import NoNodeError
 from map_reduce.server.discovery import ClusterFile, write_cluster_file
-from map_reduce.transport.protocol_version import PROTOCOL_NUMBER
 from map_reduce.util.user_folders import cluster_file_path
 
 pytestmark = pytest.mark.long
@@ -153,7 +153,7 @@ def test_a_client_that_is_older_than_the_nodes_is_told_to_upgrade_itself(tmp_pat
     shutil.copytree(ROOT / "map_reduce", tmp_path / "map_reduce")
     for name, old, new in (
         ("_version.py", f'"{VERSION}"', f'"{LATER}"'),
-        ("transport/protocol_version.py", f"NUMBER = {PROTOCOL_NUMBER}", "NUMBER = 99"),
+        ("dht/transport/protocol_version.py", f"NUMBER = {PROTOCOL_NUMBER}", "NUMBER = 99"),
     ):
         path = tmp_path / "map_reduce" / name
         path.write_text(path.read_text().replace(old, new))

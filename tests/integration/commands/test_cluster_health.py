@@ -19,16 +19,16 @@ from map_reduce.client.cluster.findings import diagnose_nodes
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.jobs import JobInfo
 from map_reduce.client.dashboard.sources import ClusterSource
-from map_reduce.client.formatting import format_cluster, format_timestamp
 from map_reduce.client.history import listing
+from map_reduce.client.reporting.formatting import format_cluster, format_timestamp
+from map_reduce.dht.ring.census import SilentMember
+from map_reduce.dht.transport.connection_pool import _connect_socket
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import NoNodeError, NotTrusted, Unreachable
 from map_reduce.messages import GetNode, GetPlace, HealthProblem, MissingNode
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.ring.census import SilentMember
 from map_reduce.server.discovery import ClusterLocation
 from map_reduce.session import cluster
-from map_reduce.transport.connection_pool import _connect_socket
-from map_reduce.transport.pyro import PyroTransport
 
 pytestmark = pytest.mark.long
 

@@ -13,16 +13,16 @@ from waiting import eventually
 
 from map_reduce import Options, ServerInterface, counter
 from map_reduce.cli.entry_point import main
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.history.listing import all_jobs
 from map_reduce.client.history.records import find_cluster_record
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
 from map_reduce.errors import ConfigError, JobLostError, MapError, ProtocolError
 from map_reduce.job import Job
-from map_reduce.jobs.master.master import JobMaster
 from map_reduce.messages import GetPastJobs, ListPastJobs, Message
 from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.master.master import JobMaster
 
 pytestmark = pytest.mark.long
 
@@ -94,7 +94,7 @@ def test_a_home_that_cannot_be_written_to_is_no_obstacle(
 
 @pytest.fixture
 def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRing]:
-    monkeypatch.setattr("map_reduce.jobs.history.gossip.NEWS_S", 0.2)
+    monkeypatch.setattr("map_reduce.scheduling.history.gossip.NEWS_S", 0.2)
     memory_ring = MemoryRing(3, tmp_path)
     try:
         yield memory_ring

@@ -21,8 +21,8 @@ from waiting import eventually
 from map_reduce.cli import doctor
 from map_reduce.cli.entry_point import main
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.handle import JobHandle
-from map_reduce.client.monitor import JobMonitor
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.monitor import JobMonitor
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, JobCancelledError, JobLostError
 from map_reduce.messages import CancelJob, MarkFetched, ReleaseJob

@@ -22,9 +22,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sequential import comparable, run_sequentially
 
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
 from map_reduce.job import Job
 from map_reduce.util.ordering import in_order
 

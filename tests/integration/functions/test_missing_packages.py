@@ -20,8 +20,8 @@ from lz4 import frame
 from store_servers import nothing_kept, web_server
 
 from map_reduce import Excel, Files, Options, Parquet, ServerInterface, reducers
-from map_reduce.client import package_check
-from map_reduce.client.needed_modules import NeededModule
+from map_reduce.client.checks import package_check
+from map_reduce.client.checks.required_modules import NeededModule
 from map_reduce.errors import ConfigError, MapReduceError
 from map_reduce.pickling import process_settings
 from map_reduce.session import node_process

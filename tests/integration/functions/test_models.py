@@ -13,7 +13,7 @@ from waiting import eventually, hang, take_time
 
 from map_reduce import Options, Retry, ServerInterface, per_worker
 from map_reduce.errors import ConfigError, FunctionError, MapError, NoNodeError
-from map_reduce.jobs.scheduling import stall_timeout
+from map_reduce.scheduling.jobs import stall_timeout
 from map_reduce.server.configs import NodeConfig
 from map_reduce.system.machine import find_gpus, processors
 from map_reduce.testing import ChaosCluster

@@ -218,7 +218,7 @@ import sys, rates
 from map_reduce import ServerInterface
 server = ServerInterface(slots=1)
 print(server.startup([1], lambda n, item: [(rates.rate(), 1)], lambda key, values: 1).result())
-print("map_reduce.client.package_check" in sys.modules)
+print("map_reduce.client.checks.package_check" in sys.modules)
 """
     done = scene.python("-c", script)
     assert done.stdout.splitlines() == ["{'1.0': 1}", "False"], done.stderr

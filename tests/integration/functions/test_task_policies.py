@@ -13,7 +13,7 @@ from waiting import eventually, hang, take_time
 
 from map_reduce import Job, JobHandle, Options, Skip, counter, reducers
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs.submission import submit
 from map_reduce.counters import counting
 from map_reduce.errors import BadRecordsError, CounterError, MapError, TaskTimeoutError
 from map_reduce.testing import ChaosCluster

@@ -13,7 +13,7 @@ import pytest
 
 from map_reduce import Options, ServerInterface, SkippedRecord, reducers
 from map_reduce.errors import BadRecordsError, JobError, OutputError
-from map_reduce.jobs.master import journal
+from map_reduce.scheduling.master import journal
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.long

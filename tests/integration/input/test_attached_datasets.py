@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from map_reduce import Csv, Options, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
-from map_reduce.client import launch, submission
-from map_reduce.client.attached_dataset import attach_dataset
+from map_reduce.client.jobs import launch, submission
+from map_reduce.client.jobs.attached_dataset import attach_dataset
 from map_reduce.errors import JobError
 from map_reduce.testing import ChaosCluster
 

@@ -17,7 +17,7 @@ from waiting import eventually, take_time
 
 from map_reduce import Job, JobHandle, ServerInterface, counter
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs.submission import submit
 from map_reduce.session.cluster import Session
 
 pytestmark = pytest.mark.long

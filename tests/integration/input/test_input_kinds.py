@@ -18,7 +18,7 @@ from map_reduce.cli import entry_point
 from map_reduce.cli.input_flags import files_from_flags
 from map_reduce.client import server_interface
 from map_reduce.client.inputs.describe import describe_input
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.inputs.sampling.key_ranges import sample_file_lines
 from map_reduce.errors import ConfigError
@@ -87,8 +87,8 @@ def records(splits: Iterable[tuple[Split, Path | None]]) -> list[tuple[Any, Any]
 
 def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
     """As nodes get them that do not see the files."""
-    for number, block in enumerate(cutting.read_file_blocks(files, 1)):
-        assert isinstance(block, cutting.TextBlock)
+    for number, block in enumerate(text_splits.read_file_blocks(files, 1)):
+        assert isinstance(block, text_splits.TextBlock)
         path = folder / f"block{number}"
         path.write_bytes(block.data)
         ref = BlockRef(path.name, len(block.data), b"")
@@ -101,12 +101,12 @@ def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.Monkey
     path.write_bytes(sample.of(MANY))
     source = describe_input(sample.files(path))
     assert isinstance(source, FileInput)
-    expected = records((split, None) for split in cutting.plan_file_splits(source, 1).splits)
+    expected = records((split, None) for split in text_splits.plan_file_splits(source, 1).splits)
     text = str(expected)
     assert all(name in text for name in MANY)
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
-        monkeypatch.setattr(cutting, name, path.stat().st_size // 3)
-    splits = cutting.plan_file_splits(source, 1).splits
+        monkeypatch.setattr(text_splits, name, path.stat().st_size // 3)
+    splits = text_splits.plan_file_splits(source, 1).splits
     assert len(splits) == (3 if sample.is_cut else 1)
     assert records((split, None) for split in splits) == expected
     assert records(sent(source, tmp_path)) == expected

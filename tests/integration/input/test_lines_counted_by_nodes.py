@@ -12,8 +12,8 @@ import pytest
 from store_servers import nothing_kept, web_server
 
 from map_reduce import Csv, Files, JsonLines, ServerInterface, origin
-from map_reduce.client.function_check import FunctionCheck
-from map_reduce.client.inputs.files import cutting, line_boundaries, node_counts
+from map_reduce.client.checks.function_check import FunctionCheck
+from map_reduce.client.inputs.files import line_boundaries, remote_line_counts, text_splits
 from map_reduce.errors import FunctionError, InputUnreadableError, NoNodeError
 
 pytestmark = pytest.mark.long
@@ -29,8 +29,8 @@ def shared_server():
 def counted_here(monkeypatch):
     """Cut small files, and leave them to the nodes. Returns the parts that the script counts."""
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "REMOTE_SPLIT_BYTES_MIN"):
-        monkeypatch.setattr(cutting, name, 40)
-    monkeypatch.setattr(node_counts, "SCRIPT_BYTES_MAX", 0)
+        monkeypatch.setattr(text_splits, name, 40)
+    monkeypatch.setattr(remote_line_counts, "SCRIPT_BYTES_MAX", 0)
     counted, count_lines = [], line_boundaries.count_lines
 
     def note(parts):
@@ -67,7 +67,7 @@ class TestCuts:
         assert not counted_here
 
     def test_a_remote_file(self, counted_here, monkeypatch):
-        monkeypatch.setattr(cutting, "SPLIT_BYTES_MAX", 400)
+        monkeypatch.setattr(text_splits, "SPLIT_BYTES_MAX", 400)
         text, expected = nasty_table(3)
         with nothing_kept(), web_server() as web, ServerInterface(quiet=True) as server:
             web.files["a.csv"] = text.encode()
@@ -101,9 +101,9 @@ def test_the_parts_of_a_node_that_fails_go_to_the_others(counted_here, tmp_path)
                 raise NoNodeError("it has gone")
             return [part.start for part in work.parts]
 
-    whole = cutting.FileText("a", 0, 1, 0, 100, 0, cutting.TextFormat())
-    parts = [node_counts.replace(whole, start=at, end=at + 1) for at in range(100)]
-    counts = node_counts.count_on_nodes(Check(), ["one", "dead", "other"], parts)
+    whole = text_splits.FileText("a", 0, 1, 0, 100, 0, text_splits.TextFormat())
+    parts = [remote_line_counts.replace(whole, start=at, end=at + 1) for at in range(100)]
+    counts = remote_line_counts.count_on_nodes(Check(), ["one", "dead", "other"], parts)
     assert counts == {part: part.start for part in parts}
 
 

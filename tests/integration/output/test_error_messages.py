@@ -12,6 +12,7 @@ from waiting import hang
 
 from map_reduce import Files, Options, reducers
 from map_reduce.client.server_interface import ServerInterface
+from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import (
     BadKeyError,
     BadPairError,
@@ -34,7 +35,6 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
-from map_reduce.transport.pyro import PyroTransport
 
 pytestmark = pytest.mark.long
 

@@ -10,10 +10,11 @@ import pytest
 from waiting import eventually, take_time
 
 from map_reduce import ServerInterface, reducers
-from map_reduce.client import explain, progress_bar
+from map_reduce.client import explain
 from map_reduce.client.cluster.jobs import list_cluster_jobs
 from map_reduce.client.explain import Sizes, explain_measured
-from map_reduce.client.formatting import format_duration, format_size
+from map_reduce.client.reporting import progress_bar
+from map_reduce.client.reporting.formatting import format_duration, format_size
 from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.messages import Figures, Spread
 

@@ -15,9 +15,9 @@ import pytest
 from memory_ring import MemoryRing
 
 from map_reduce import ServerInterface
-from map_reduce.client.handle import JobHandle
 from map_reduce.client.inputs.describe import describe_inputs
-from map_reduce.client.submission import submit
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import submit
 from map_reduce.errors import MapError
 from map_reduce.job import Job
 

@@ -6,7 +6,7 @@ import warnings
 import pytest
 
 from map_reduce import Csv, Options, reducers
-from map_reduce.client.notebook import JobCard
+from map_reduce.client.reporting.notebook import JobCard
 from map_reduce.errors import MapReduceWarning
 
 SKIP = Options(on_bad_record="skip")

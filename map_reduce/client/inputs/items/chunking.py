@@ -4,10 +4,11 @@ The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up
 ``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets one to five tasks. If the
 input's length is known, the chunks have equal sizes, except for the last ones (``LAST_SHARES``);
 otherwise each has twice the items of the previous one. In a job that begins small
-(``client/pipeline/small_start.py``), a short list has only a few chunks on any number of slots.
+(``client/pipeline/planning/small_start.py``), a short list has only a few chunks on any number of
+slots.
 
 A few small items are one task, which also reduces: usually it is over before a second task could
-begin. If not, it gives items back, and others map them (``jobs/scheduling/scheduler.py``).
+begin. If not, it gives items back, and others map them (``scheduling/jobs/scheduler.py``).
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
     TASKS_PER_SLOT,
@@ -33,7 +33,7 @@ from map_reduce.shipping.items import pickle_items
 from map_reduce.util.plurals import format_count
 
 if TYPE_CHECKING:
-    from map_reduce.client.inputs.files.cutting import TextBlock
+    from map_reduce.client.inputs.files.text_splits import TextBlock
 
 
 PIECES = 8
@@ -118,7 +118,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
             f"cannot take a sample from the pipe {source.pipes[0]}, because that would consume its "
             "data; pass files"
         )
-    plan = cutting.plan_file_splits(source, slots)
+    plan = text_splits.plan_file_splits(source, slots)
     texts = list(plan.texts())
     wanted = int(share * plan.total_bytes) // max(1, min(PIECES, len(texts)))
     size = max(PIECE_BYTES_MIN, min(wanted, PIECE_BYTES_MAX))
@@ -149,7 +149,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
 def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     """Return whole lines from the beginning of a split, and their size in the file; None if there
     are none."""
-    blocks = cutting.read_split_blocks(split, size)
+    blocks = text_splits.read_split_blocks(split, size)
     block = next(blocks, None)
     if block is None:
         return None

@@ -14,7 +14,7 @@ import contextlib
 import random
 from collections.abc import Sequence
 
-from map_reduce.client.inputs.files import cutting
+from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.inputs.sampling.reservoir import (
@@ -25,10 +25,10 @@ from map_reduce.client.inputs.sampling.reservoir import (
     pickled_size,
 )
 from map_reduce.errors import InputError
-from map_reduce.jobs.scheduling.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.messages import InlineItems, Split, UnreadFiles
 from map_reduce.readers import kinds
 from map_reduce.readers.frames import DataFrameRows
+from map_reduce.scheduling.jobs.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.shipping.items import pickle_items
 
 POSITIONS_MIN, POSITIONS_MAX = 32, 1024
@@ -46,7 +46,8 @@ _SEED = 1
 
 
 def sample_for_sorting(
-    sources: Sequence[AnyInput | SampleInput], count: cutting.LineCounter = cutting.count_nothing
+    sources: Sequence[AnyInput | SampleInput],
+    count: text_splits.LineCounter = text_splits.count_nothing,
 ) -> tuple[Split, ...]:
     """Return sampled records of all inputs, as splits.
 
@@ -56,7 +57,9 @@ def sample_for_sorting(
     return _thin_splits(splits, INPUTS_MAX)
 
 
-def _sample_source(source: AnyInput | SampleInput, count: cutting.LineCounter) -> tuple[Split, ...]:
+def _sample_source(
+    source: AnyInput | SampleInput, count: text_splits.LineCounter
+) -> tuple[Split, ...]:
     if isinstance(source, FileInput):
         return sample_file_lines(source, count)
     if isinstance(source, RingInput):
@@ -87,7 +90,7 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
     splits: list[Split] = []
     records: list[SampledRecord] = []
     for piece in sample.pieces:
-        if isinstance(piece, cutting.TextBlock):
+        if isinstance(piece, text_splits.TextBlock):
             records += piece.records(BYTES_MAX // POSITIONS_MIN, typed=True)
         else:
             splits.append(piece)
@@ -95,13 +98,13 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
 
 
 def sample_file_lines(
-    files: FileInput, count: cutting.LineCounter = cutting.count_nothing
+    files: FileInput, count: text_splits.LineCounter = text_splits.count_nothing
 ) -> tuple[InlineItems]:
     """Return lines of files. Unreadable files are skipped, because the job will report them."""
     records: list[SampledRecord] = []
     positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
     with contextlib.suppress(InputError, OSError):
-        for block in cutting.sample_blocks(files, positions, length, count):
+        for block in text_splits.sample_blocks(files, positions, length, count):
             records += block.records(length, typed=True)[:: positions // POSITIONS_MIN]
     return _to_split(_thin_records(records))
 

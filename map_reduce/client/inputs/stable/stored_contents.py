@@ -14,14 +14,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from map_reduce.client.inputs.files.cutting import TextBlock
+from map_reduce.client.inputs.files.text_splits import TextBlock
 from map_reduce.client.inputs.kinds import RingInput
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
-from map_reduce.client.inputs.stable.file_parts import describe_block
+from map_reduce.client.inputs.stable.file_splits import describe_block
 from map_reduce.fingerprints import fingerprint_items
 from map_reduce.messages import BlockItems, BlockText, InlineItems, PartItems, Split
 from map_reduce.messages.splits import get_split_block
-from map_reduce.readers.storage.stamps import hash_bytes
+from map_reduce.readers.storage.checksums import hash_bytes
 from map_reduce.system.files import delete_file
 
 _VALUE_TYPES = {

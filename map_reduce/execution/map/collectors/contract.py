@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol
 
-from map_reduce.execution.map.unfinished import ChangeDetector
+from map_reduce.execution.map.mutable_values import ChangeDetector
 from map_reduce.execution.shuffle.spill import Spiller
 
 EncodedSegments = Iterator[tuple[int, bytes]]

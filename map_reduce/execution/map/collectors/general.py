@@ -28,7 +28,7 @@ from map_reduce.execution.map.collectors.contract import (
     refuse_iterator,
     refuse_list,
 )
-from map_reduce.execution.map.unfinished import take_from_groups
+from map_reduce.execution.map.mutable_values import take_from_groups
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.values_in_use import can_change

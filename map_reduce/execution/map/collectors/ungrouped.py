@@ -29,7 +29,7 @@ from map_reduce.execution.map.collectors.contract import (
     refuse_list,
 )
 from map_reduce.execution.map.collectors.general import GroupCollector
-from map_reduce.execution.map.unfinished import take_from_pairs
+from map_reduce.execution.map.mutable_values import take_from_pairs
 from map_reduce.execution.shuffle.pairs import (
     SAMPLE,
     Pairs,

@@ -1,0 +1,112 @@
+"""Lists, reads and writes the files that hold the answers of one function."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from map_reduce.cache.call_results.file_format import (
+    AnswerRow,
+    FileIndex,
+    IndexRow,
+    decode_index,
+    decode_row,
+    encode_index,
+)
+from map_reduce.cache.call_results.legacy_journals import JournalDecoder, index_journal
+from map_reduce.cache.store import CacheStore
+from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.cache import CacheEntry
+from map_reduce.messages.entry_names import AnswerFileName, holds_answers
+from map_reduce.system.files import discard_file
+
+FILE_BYTES_MAX = 16 << 20
+
+FILES_IN_LIMIT_MIN = 16
+"""At least this many files fit into the cache, so that it can lose its answers part by part."""
+
+INDEXES_AT_ONCE = 64
+
+INDEX_ROW_BYTES = 28
+
+
+class AnswerFile(NamedTuple):
+    """An answer file, or a journal of an earlier release."""
+
+    entry: CacheEntry
+    journal: JournalDecoder | None = None
+
+    def decode(self, data: bytes | memoryview, answer_id: int) -> AnswerRow | None:
+        """Return one of the file's rows, or None if it is damaged."""
+        return decode_row(data) if self.journal is None else self.journal.decode(data, answer_id)
+
+
+def choose_file_bytes_max(store: CacheStore) -> int:
+    """Return the size that a file exceeds only if it has a single answer."""
+    return min(FILE_BYTES_MAX, store.limit_bytes() // FILES_IN_LIMIT_MIN)
+
+
+def list_files(store: CacheStore, key: str) -> list[CacheEntry]:
+    """Return the answer files and journals under a key."""
+    return [entry for entry in store.find([key]).get(key, ()) if holds_answers(entry.name)]
+
+
+def read_indexes(
+    store: CacheStore, entries: Sequence[CacheEntry]
+) -> Iterator[tuple[AnswerFile, FileIndex | None]]:
+    """Yield each file that can be read, with its index. That is None if it is damaged."""
+    for start in range(0, len(entries), INDEXES_AT_ONCE):
+        ranges = {}
+        for entry in entries[start : start + INDEXES_AT_ONCE]:
+            if name := AnswerFileName.parse(entry.name):
+                ranges[entry] = [(0, name.index_bytes)]
+            elif (journal := store.read(entry)) is not None:
+                decoder, index = index_journal(entry.name, journal) or (None, None)
+                yield AnswerFile(entry, decoder), index
+        for entry, [data] in store.read_ranges(ranges).items():
+            if (index := decode_index(data)) is None:
+                if not (again := store.read_ranges({entry: ranges[entry]}, best_copy=True)):
+                    continue
+                index = decode_index(again[entry][0])
+            yield AnswerFile(entry), index
+
+
+class FileBuilder:
+    """Collects encoded rows for a new answer file."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self._token_sets: dict[int, ObjectTokens] = {}
+        self._index: list[IndexRow] = []
+        self._rows: list[bytes | memoryview] = []
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def add_token_sets(self, token_sets: Mapping[int, ObjectTokens]) -> None:
+        self._token_sets.update(token_sets)
+
+    def add(self, described: IndexRow, data: bytes | memoryview) -> None:
+        self._index.append(described)
+        self._rows.append(data)
+        self.size_bytes += INDEX_ROW_BYTES + len(data)
+
+    def write(self, scratch: Path) -> tuple[Path, int]:
+        """Write the file into a folder. Returns its path and the size of its index.
+
+        Raises:
+            OSError: it cannot be written.
+        """
+        index = encode_index(self._index, self._token_sets)
+        scratch.mkdir(parents=True, exist_ok=True)
+        path = scratch / f"answers-{os.urandom(8).hex()}"
+        try:
+            with open(path, "wb", buffering=1 << 16) as file:
+                file.write(index)
+                file.writelines(self._rows)
+        except BaseException:
+            discard_file(path)
+            raise
+        return path, len(index)

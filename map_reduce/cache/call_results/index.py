@@ -1,0 +1,167 @@
+"""Keeps the index of all answers of a function in memory, in 52 bytes for each answer.
+
+A *slot* is the position of an answer in the arrays. An answer that is in two files has two slots.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Collection, Iterable, Sequence
+
+from map_reduce.cache.call_results.file_format import (
+    NEEDS_ORIGIN,
+    FileIndex,
+    hash_item,
+    hash_origin,
+)
+from map_reduce.cache.call_results.files import AnswerFile
+from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.cache import CacheEntry
+from map_reduce.messages.call_cache import AnswerKey
+
+NO_SLOT = -1
+
+LARGE_GROUP = 16
+"""The order of this many equal items is remembered, so that they are not sorted at each lookup."""
+
+
+class _HashTable:
+    """Finds the slots that have a hash. The slots of a bucket form a linked list."""
+
+    def __init__(self, hashes: array[int], left_out: int = -1) -> None:
+        self.hashes = hashes
+        self.size = size = len(hashes) | 1
+        self.heads = heads = array("i", [NO_SLOT]) * size
+        self.links = links = array("i", [NO_SLOT]) * size
+        for slot, value in enumerate(hashes):
+            if value != left_out:
+                bucket = value % size
+                links[slot] = heads[bucket]
+                heads[bucket] = slot
+
+    def find(self, value: int) -> list[int]:
+        slots, slot = [], self.heads[value % self.size]
+        while slot >= 0:
+            if self.hashes[slot] == value:
+                slots.append(slot)
+            slot = self.links[slot]
+        return slots
+
+
+class AnswerIndex:
+    """Selects answers by their keys, and knows where they are. Not thread-safe.
+
+    Attributes:
+        files: those that the index refers to.
+        file_numbers, offsets, sizes: the place of each slot. A lost answer has the size 0.
+    """
+
+    def __init__(self, indexes: Iterable[tuple[AnswerFile, FileIndex]]) -> None:
+        self.files: list[AnswerFile] = []
+        self._numbers_by_entry: dict[CacheEntry, int] = {}
+        self.token_sets: dict[int, ObjectTokens] = {}
+        self.ids, self._numbers = array("Q"), array("I")
+        self.file_numbers, self.offsets, self.sizes = array("I"), array("I"), array("I")
+        origin_hashes, self._item_hashes = array("Q"), array("I")
+        for file, index in indexes:
+            self.file_numbers += array("I", [self._add_file(file, index)]) * len(index.ids)
+            self.ids += index.ids
+            self._numbers += index.numbers
+            self.offsets += index.offsets
+            self.sizes += index.sizes
+            origin_hashes += index.origin_hashes
+            self._item_hashes += index.item_hashes
+        self._by_origin = _HashTable(origin_hashes)
+        self._by_item: _HashTable | None = None  # an unchanged input never needs it
+        self._origin_groups: dict[int, array[int]] = {}
+        self._item_groups: dict[int, array[int]] = {}
+
+    def _add_file(self, file: AnswerFile, index: FileIndex) -> int:
+        """Return the file's number. It can be known, since the parts of a merge go one by one."""
+        if file.entry not in self._numbers_by_entry:
+            self._numbers_by_entry[file.entry] = len(self.files)
+            self.files.append(file)
+            self.token_sets.update(index.token_sets)
+        return self._numbers_by_entry[file.entry]
+
+    def select(self, key: AnswerKey) -> int:
+        """Return the slot of the answer for a key, or ``NO_SLOT``. Hashes can collide, so the
+        caller compares the row with the key."""
+        value = hash_origin(key.digest, key.origin)
+        slots: Sequence[int] | None = self._origin_groups.get(value)
+        if slots is None:
+            slots = self._by_origin.find(value)
+            if len(slots) == 1 and self.sizes[slots[0]] and not (key.occurrence or key.rejected):
+                return slots[0]
+            slots = self._put_in_order(slots, value, self._origin_groups)
+        slot = self._pick(slots, key.occurrence, key.rejected)
+        return slot if slot >= 0 else self._select_from_any_origin(key)
+
+    def _select_from_any_origin(self, key: AnswerKey) -> int:
+        if self._by_item is None:
+            self._by_item = _HashTable(self._item_hashes, left_out=NEEDS_ORIGIN)
+        value, groups = hash_item(key.digest), self._item_groups
+        slots: Sequence[int] | None = groups.get(value)
+        if slots is None:
+            slots = self._put_in_order(self._by_item.find(value), value, groups)
+        return self._pick(slots, 0, key.rejected)
+
+    def _put_in_order(
+        self, slots: Sequence[int], value: int, groups: dict[int, array[int]]
+    ) -> Sequence[int]:
+        """Return one slot for each answer that is not lost, in the order of their ranks."""
+        if not slots:
+            return slots
+        by_id = {self.ids[at]: at for at in sorted(slots, key=self._rank) if self.sizes[at]}
+        in_order = [*by_id.values()]
+        if len(slots) >= LARGE_GROUP:
+            groups[value] = array("i", in_order)
+        return in_order
+
+    def _rank(self, slot: int) -> tuple[bool, int, bool, int]:
+        """Return a sort key that no merge changes, and that keeps equal items in their order."""
+        # An item is not called if a journal has its answer. So if an answer file has one too, that
+        # is the older one, and a release that reads only journals has repeated the call. But
+        # answers that need their origin serve one item each, so both kinds can complete each other.
+        is_in_journal = self.files[self.file_numbers[slot]].journal is not None
+        is_last_choice = is_in_journal and self._item_hashes[slot] != NEEDS_ORIGIN
+        return is_last_choice, self._numbers[slot], is_in_journal, self.ids[slot]
+
+    def _pick(self, slots: Sequence[int], place: int, rejected: Collection[int]) -> int:
+        for slot in slots[place : place + len(rejected) + 1]:
+            if self.ids[slot] not in rejected:
+                return slot
+        return NO_SLOT
+
+    def list_slots(self, file_numbers: Collection[int]) -> list[int]:
+        """Return the slots of the answers in some files, except lost ones."""
+        numbered = enumerate(self.file_numbers)
+        return [at for at, number in numbered if number in file_numbers and self.sizes[at]]
+
+    def drop(self, slots: Iterable[int]) -> None:
+        """Note that the rows in these slots are lost."""
+        for slot in slots:
+            self.sizes[slot] = 0
+        self._origin_groups.clear()
+        self._item_groups.clear()
+
+    def relocate(
+        self, slots: Iterable[int], indexes: Iterable[tuple[AnswerFile, FileIndex]]
+    ) -> None:
+        """Point slots to the rows with the same ids in other files, and drop those without one."""
+        missing: dict[int, int] = {}
+        duplicates = []
+        for slot in slots:
+            if missing.setdefault(self.ids[slot], slot) != slot:
+                duplicates.append(slot)
+        for file, index in indexes:
+            if missing.keys().isdisjoint(index.ids):
+                continue
+            number = self._add_file(file, index)
+            for id, offset, size_bytes in zip(index.ids, index.offsets, index.sizes, strict=True):
+                if (slot := missing.pop(id, NO_SLOT)) >= 0:
+                    self.file_numbers[slot] = number
+                    self.offsets[slot], self.sizes[slot] = offset, size_bytes
+            if not missing:
+                break
+        self.drop([*duplicates, *missing.values()])

@@ -1,0 +1,140 @@
+"""Merges small answer files into larger ones. The journals of earlier releases stay as they are.
+
+Any process can merge at any time, without a lock. The merged file is on disk before its parts are
+deleted, so an interruption or a second merger can only leave duplicates, which readers ignore.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from map_reduce.cache.call_results.file_format import FileIndex, IndexRow, is_intact
+from map_reduce.cache.call_results.files import FileBuilder, choose_file_bytes_max, read_indexes
+from map_reduce.cache.store import CacheStore
+from map_reduce.messages.cache import CacheEntry, derive_key
+from map_reduce.messages.entry_names import AnswerFileName, answer_age, has_answers_of_0_3
+
+log = logging.getLogger("map_reduce.cache.answers.merging")
+
+FAN_IN = 16
+"""This many files of one tier are merged. Each tier has that many times the rows of the last."""
+
+FINAL_ROWS, FINAL_BYTES = 1024, 1 << 20
+"""A file with this many rows and bytes is not worth writing again."""
+
+PARTS_MAX = 2048
+
+_Rows = list[tuple[IndexRow, memoryview]]
+
+
+class Merger:
+    """Merges files of one key. It raises no error if the cache is full or out of reach."""
+
+    def __init__(self, store: CacheStore, scratch: Path) -> None:
+        self._store = store
+        self._scratch = scratch
+
+    def merge_tiers(self, entries: Sequence[CacheEntry]) -> int:
+        """Merge each tier that has at least ``FAN_IN`` files. Returns the number of merges."""
+        bytes_max = choose_file_bytes_max(self._store)
+        tiers: defaultdict[int | None, list[CacheEntry]] = defaultdict(list)
+        for entry in entries:
+            tiers[_find_tier(entry, bytes_max)].append(entry)
+        tiers.pop(None, None)
+        batches = [
+            batch
+            for tier in tiers.values()
+            if len(tier) >= FAN_IN
+            for own in self._divide_by_label(tier)
+            if len(own) >= FAN_IN
+            for batch in _pack(own, bytes_max)
+            if len(batch) > 1
+        ]
+        merges = 0
+        while merges < len(batches) and self.merge(batches[merges]):
+            merges += 1  # a failure means a read-only cache, or another merger at work
+        return merges
+
+    def _divide_by_label(self, entries: Sequence[CacheEntry]) -> Iterable[list[CacheEntry]]:
+        """Keep the files of jobs with different names apart: people clear the cache by name."""
+        by_label: defaultdict[str, list[CacheEntry]] = defaultdict(list)
+        for entry, label in self._store.read_labels(entries).items():
+            by_label[label].append(entry)
+        return by_label.values()
+
+    def merge(self, entries: Sequence[CacheEntry]) -> bool:
+        """Replace files by one with their intact answers. Returns whether that has worked."""
+        builder, ids, parts = FileBuilder(), set(), []
+        for file, index in read_indexes(self._store, entries):
+            if index is not None:
+                if (rows := self._read_rows(file.entry, index)) is None:
+                    continue
+                builder.add_token_sets(index.token_sets)
+                for described, data in rows:
+                    if described.id not in ids:
+                        ids.add(described.id)
+                        builder.add(described, data)
+            parts.append(file.entry)
+        if len(parts) < 2:
+            return False
+        try:
+            path, index_bytes = builder.write(self._scratch)
+        except OSError as error:
+            log.info("stored answers were not merged: %s", error)
+            return False
+        names = [part.name for part in parts]
+        name = AnswerFileName(
+            min(map(answer_age, names)),
+            len(builder),
+            index_bytes,
+            derive_key(*names)[:16],  # in the order of the rows, so equal names mean equal bytes
+            any(map(has_answers_of_0_3, names)),
+        )
+        return self._store.replace(parts, str(name), path)
+
+    def _read_rows(self, entry: CacheEntry, index: FileIndex) -> _Rows | None:
+        """Return the intact rows of a file; None if it is gone."""
+        rows: _Rows = []
+        ranges = {entry: [(0, entry.size_bytes)]}
+        for best_copy in (False, True):
+            if not (read := self._store.read_ranges(ranges, best_copy=best_copy)):
+                return None
+            whole = memoryview(read[entry][0])
+            rows = [
+                (described, data)
+                for described, offset in zip(index.rows(), index.offsets, strict=True)
+                if is_intact(data := whole[offset : offset + described.size_bytes])
+            ]
+            if len(rows) == len(index.ids):
+                break
+        return rows
+
+
+def _find_tier(entry: CacheEntry, bytes_max: int) -> int | None:
+    """Return the tier of a file, or None if it is not to be merged."""
+    if (name := AnswerFileName.parse(entry.name)) is None:
+        return None  # a journal, which its release can still be using
+    size_bytes = entry.size_bytes
+    if 2 * size_bytes > bytes_max or (name.rows >= FINAL_ROWS and size_bytes >= FINAL_BYTES):
+        return None
+    tier, rows = 0, name.rows
+    while rows := rows // FAN_IN:
+        tier += 1
+    return tier
+
+
+def _pack(entries: Iterable[CacheEntry], bytes_max: int) -> Iterator[list[CacheEntry]]:
+    """Divide files into batches that each fit into one file. The oldest stay together."""
+    batch: list[CacheEntry] = []
+    size_bytes = 0
+    for entry in sorted(entries, key=lambda entry: answer_age(entry.name)):
+        if batch and (size_bytes + entry.size_bytes > bytes_max or len(batch) >= PARTS_MAX):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(entry)
+        size_bytes += entry.size_bytes
+    if batch:
+        yield batch

@@ -1,0 +1,180 @@
+"""Finds the stored answers of one function by their keys, and reads only those."""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from map_reduce.cache.call_results.file_format import AnswerRow, FileIndex
+from map_reduce.cache.call_results.files import AnswerFile, list_files, read_indexes
+from map_reduce.cache.call_results.index import AnswerIndex
+from map_reduce.cache.store import CacheStore
+from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
+
+FOUND_BYTES_MAX = 8 << 20
+
+LISTINGS_MAX = 8
+"""A listing can miss both a merged file and its parts. So the key is listed until nothing new
+appears, but at most this often, since other processes can keep adding files."""
+
+READS_MAX = 8
+"""An item is called again if its answer still cannot be read after this many attempts."""
+
+
+class AnswerReader:
+    """The answers that were stored under a key when the reader was first used.
+    Later ones are not found, so the equal items of a run do not take each other's answers.
+
+    It writes nothing, and is safe to use from many threads.
+    """
+
+    def __init__(self, store: CacheStore, key: str) -> None:
+        self._store = store
+        self._key = key
+        self._lock = threading.Lock()
+        self._index: AnswerIndex | None = None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is no answer at all."""
+        with self._lock:
+            return not self._load().ids
+
+    def close(self) -> None:
+        """Release the memory of the index."""
+        with self._lock:
+            self._index = None
+
+    def find(self, keys: Sequence[AnswerKey]) -> list[StoredAnswer | None]:
+        """Return the answer for each key, or None if there is none. It stops after about 8 MiB,
+        but always answers at least one key."""
+        with self._lock:
+            index = self._load()
+            if not index.ids:
+                return [None] * len(keys)
+            answers, repeats = self._find_once(index, keys)
+            for _ in range(READS_MAX - 1):
+                if not repeats:
+                    break
+                places = [*repeats]
+                found, again = self._find_once(index, [*repeats.values()])
+                if len(found) < len(places):
+                    del answers[places[len(found)] :]
+                for place, answer in zip(places, found, strict=False):
+                    answers[place] = answer
+                repeats = {places[at]: key for at, key in again.items()}
+            return answers
+
+    def _load(self) -> AnswerIndex:
+        if self._index is None:
+            self._index = AnswerIndex(self._read_indexes())
+        return self._index
+
+    def _read_indexes(self) -> Iterator[tuple[AnswerFile, FileIndex]]:
+        """Yield the index of each file under the key."""
+        seen: set[str] = set()
+        for listing in range(LISTINGS_MAX):
+            new = [entry for entry in list_files(self._store, self._key) if entry.name not in seen]
+            if listing and not new:
+                return
+            for file, index in read_indexes(self._store, new):
+                seen.add(file.entry.name)
+                if index is not None:
+                    yield file, index
+
+    def _find_once(
+        self, index: AnswerIndex, keys: Sequence[AnswerKey]
+    ) -> tuple[list[StoredAnswer | None], dict[int, AnswerKey]]:
+        """Return the answers for the first keys, and the keys to try again, by their places."""
+        slots, size_bytes, sizes = [], 0, index.sizes
+        for slot in map(index.select, keys):
+            slots.append(slot)
+            if slot >= 0 and (size_bytes := size_bytes + sizes[slot]) >= FOUND_BYTES_MAX:
+                break
+        rows = self._read_rows(index, {slot for slot in slots if slot >= 0})
+        answers: list[StoredAnswer | None] = []
+        repeats, token_sets = {}, index.token_sets
+        for key, slot in zip(keys, slots, strict=False):
+            answer = None
+            if (row := rows.get(slot)) is None:
+                if slot >= 0:
+                    repeats[len(answers)] = key
+            elif row.digest != key.digest or (row.needs_origin and row.origin != key.origin):
+                repeats[len(answers)] = replace(key, rejected=(*key.rejected, row.id))
+            else:
+                tokens = token_sets[row.token_set]
+                answer = StoredAnswer(row.id, row.pickled, row.counters, row.needs_origin, tokens)
+            answers.append(answer)
+        return answers, repeats
+
+    def _read_rows(self, index: AnswerIndex, slots: Iterable[int]) -> dict[int, AnswerRow]:
+        """Return the rows that can be read, and correct the index for the others."""
+        rows, unread, damaged = self._read_slots(index, slots)
+        for number in damaged:
+            # The whole file is checked now, so that its other damaged rows cost no more attempts.
+            own = index.list_slots({number})
+            intact, failed, _ = self._read_slots(index, own, best_copy=True)
+            rows.update(intact)
+            unread |= failed
+            if not failed:
+                index.drop(slot for slot in own if slot not in intact)
+        if unread:
+            self._follow_merges(index)
+        return rows
+
+    def _read_slots(
+        self, index: AnswerIndex, slots: Iterable[int], *, best_copy: bool = False
+    ) -> tuple[dict[int, AnswerRow], set[int], set[int]]:
+        """Return the intact rows, and the numbers of the unreadable and of the damaged files."""
+        offsets, sizes, ids = index.offsets, index.sizes, index.ids
+        by_file: defaultdict[int, list[int]] = defaultdict(list)
+        for slot in sorted(slots):
+            by_file[index.file_numbers[slot]].append(slot)
+        rows, unread, damaged = {}, set(), set()
+        ranges = {
+            index.files[number].entry: _join_ranges(index, own) for number, own in by_file.items()
+        }
+        read = self._store.read_ranges(ranges, best_copy=best_copy)
+        for number, own in by_file.items():
+            file = index.files[number]
+            if (parts := read.get(file.entry)) is None:
+                unread.add(number)
+                continue
+            following = zip(ranges[file.entry], parts, strict=True)
+            start = end = -1
+            decode = file.decode
+            for slot in own:
+                if offsets[slot] != end:
+                    (start, _), part = next(following)
+                    data, end = memoryview(part), start
+                first, end = end, end + sizes[slot]
+                if (row := decode(data[first - start : end - start], ids[slot])) is None:
+                    damaged.add(number)
+                else:
+                    rows[slot] = row
+        return rows, unread, damaged
+
+    def _follow_merges(self, index: AnswerIndex) -> None:
+        """Find the answers of all files that are gone in the files that have replaced them."""
+        listed = {entry.name for entry in list_files(self._store, self._key)}
+        if not listed:
+            return  # the cache may only be out of reach for a moment
+        gone = {at for at, file in enumerate(index.files) if file.entry.name not in listed}
+        if slots := index.list_slots(gone):
+            index.relocate(slots, self._read_indexes())
+
+
+def _join_ranges(index: AnswerIndex, slots: Iterable[int]) -> list[tuple[int, int]]:
+    """Return the offset and the length of each run of neighbouring rows in one file."""
+    ranges: list[tuple[int, int]] = []
+    offsets, sizes = index.offsets, index.sizes
+    start = end = -1
+    for slot in slots:
+        if offsets[slot] != end:
+            ranges.append((start, end - start))
+            start = end = offsets[slot]
+        end += sizes[slot]
+    return [*ranges, (start, end - start)][1:]

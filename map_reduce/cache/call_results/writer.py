@@ -1,0 +1,103 @@
+"""Stores the answers of one function as they arrive, and keeps their files few."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from map_reduce.cache.call_results.file_format import (
+    describe_row,
+    encode_row,
+    identify_tokens,
+    to_row,
+)
+from map_reduce.cache.call_results.files import FileBuilder, choose_file_bytes_max, list_files
+from map_reduce.cache.call_results.legacy_journals import UndecodedJournal
+from map_reduce.cache.call_results.merging import FAN_IN, Merger
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.execution.calls.journal import JournalRow, make_answer_id
+from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
+from map_reduce.messages.entry_names import AnswerFileName
+
+log = logging.getLogger("map_reduce.cache.answers.writer")
+
+
+class AnswerWriter:
+    """Stores answers under a key. It raises no error if the cache is full or out of reach, and is
+    safe to use from many threads.
+
+    Args:
+        scratch: a folder for files that are being written.
+    """
+
+    def __init__(self, store: CacheStore, key: str, owner: EntryOwner, scratch: Path) -> None:
+        self._store = store
+        self._key = key
+        self._owner = owner
+        self._scratch = scratch
+        self._merger = Merger(store, scratch)
+        self._merging = threading.Lock()
+        self._has_stored = False
+
+    def add(self, tokens: ObjectTokens, rows: Sequence[JournalRow]) -> None:
+        """Store the successful calls among the rows. They outlast a kill when this returns."""
+        files = [*map(self._put, self._fill_files(tokens, rows))]
+        # Chance, unlike a count, keeps the files few even if each of many writers adds only some.
+        is_due = any(is_stored and os.urandom(1)[0] % FAN_IN == 0 for is_stored in files)
+        if is_due and self._merging.acquire(blocking=False):
+            try:
+                self._merge()
+            finally:
+                self._merging.release()
+
+    def add_journal(self, path: Path) -> None:
+        """Store the successful calls in a file of a ``JournalWriter``, and leave the file."""
+        try:
+            journal = msgpack_decoder(UndecodedJournal).decode(path.read_bytes())
+            rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
+        except (OSError, *NOT_DECODABLE) as error:
+            log.info("the answers in a journal were not cached: %s", error)
+            return
+        self.add(journal.tokens, rows)
+
+    def close(self) -> None:
+        """Merge the small files that are left, so that the next run has few to read."""
+        with self._merging:
+            if self._has_stored:
+                self._has_stored = False
+                self._merge()
+
+    def _merge(self) -> None:
+        while self._merger.merge_tiers(list_files(self._store, self._key)):
+            log.debug("merged small files of answers")  # the next tier can be full now
+
+    def _fill_files(self, tokens: ObjectTokens, rows: Iterable[JournalRow]) -> list[FileBuilder]:
+        token_set, bytes_max = identify_tokens(tokens), choose_file_bytes_max(self._store)
+        builders: list[FileBuilder] = []
+        for row in rows:
+            if row.has_failed:
+                continue
+            answer_id = row.answer_id or make_answer_id(os.urandom(16))
+            data = encode_row(to_row(row, answer_id, token_set))
+            if not builders or builders[-1].size_bytes + len(data) > bytes_max:
+                builders.append(FileBuilder())
+                builders[-1].add_token_sets({token_set: tokens})
+            builders[-1].add(describe_row(row, answer_id, len(data)), data)
+        return builders
+
+    def _put(self, builder: FileBuilder) -> bool:
+        try:
+            path, index_bytes = builder.write(self._scratch)
+        except OSError as error:
+            log.warning("answers of %s cannot be stored in the cache: %s", self._owner.label, error)
+            return False
+        now_us = time.time_ns() // 1000
+        name = AnswerFileName(now_us, len(builder), index_bytes, os.urandom(8).hex())
+        is_stored = self._store.put(self._key, str(name), path, self._owner)
+        if is_stored:
+            self._has_stored = True
+        return is_stored

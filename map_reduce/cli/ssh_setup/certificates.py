@@ -1,0 +1,43 @@
+"""Keeps the certificates of the cluster valid. The authority's key never leaves this machine."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import re
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from map_reduce.cli.ssh_setup.hosts import SshHost
+from map_reduce.cli.ssh_setup.state import NODE_PREFIX, certs_folder, node_certs_folder
+from map_reduce.dht.transport import authority
+from map_reduce.dht.transport.roles import Role
+
+VALID_DAYS = 365
+RENEW_WITHIN_DAYS = 30
+
+
+def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) -> Path:
+    """Make what is missing, and renew what ends soon; return the folder of this user's."""
+    folder = certs_folder()
+    if not (folder / authority.AUTHORITY_KEY_NAME).exists():
+        authority.make_authority(folder)
+    client = folder / _user_name()
+    if not client.exists():
+        authority.issue_to(folder, client.name, Role.CLIENT, (), VALID_DAYS)
+    for host in hosts:
+        if not (node := node_certs_folder(host)).exists():
+            authority.issue_to(folder, node.name, Role.NODE, [host.address], VALID_DAYS)
+    for renewed in authority.renew_due(folder, RENEW_WITHIN_DAYS, VALID_DAYS):
+        if renewed != client and not renewed.name.startswith(NODE_PREFIX):
+            show(f"the certificate of {renewed.name} was renewed; give {renewed} to its holder")
+    return client
+
+
+def _user_name() -> str:
+    """Return the user's name, as far as a certificate can have it."""
+    try:
+        name = getpass.getuser()
+    except (KeyError, OSError):  # as in a container
+        name = ""
+    return re.sub(r"[^A-Za-z0-9._-]", "-", name).lstrip("._-")[:63] or f"user-{os.getuid()}"

@@ -1,0 +1,125 @@
+"""Stops the nodes that ``up`` has started."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from map_reduce.cli.ssh_setup.fleet import Fleet
+from map_reduce.cli.ssh_setup.membership import accept_nodes, await_health, use_cluster
+from map_reduce.cli.ssh_setup.planning import describe_other_protocol
+from map_reduce.cli.ssh_setup.route import find_listening
+from map_reduce.cli.ssh_setup.state import (
+    STATE_NAME,
+    Deployment,
+    deployment_folder,
+    save_deployment,
+)
+from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
+from map_reduce.errors import ConfigError
+from map_reduce.server.discovery import read_cluster_file, remove_cluster_file
+from map_reduce.util.user_folders import cluster_file_path
+
+
+def take_down(
+    deployment: Deployment,
+    names: Sequence[str],
+    wait_s: float,
+    show: Callable[[str], None],
+    *,
+    delete_data: bool,
+) -> list[str]:
+    """Remove the named hosts from the cluster, or stop all nodes; return the problems.
+
+    Raises:
+        ConfigError: there is no cluster or no such host, or nodes of another protocol would stay.
+    """
+    known = [host.name for host in deployment.hosts]
+    if not known:
+        raise ConfigError(
+            "map-reduce up has not started a cluster from this machine; to stop other clusters, "
+            "use map-reduce stop"
+        )
+    if unknown := [name for name in names if name not in known]:
+        raise ConfigError(f"{unknown[0]!r} is not a host of the cluster: {', '.join(known)}")
+    hosts = [host for host in deployment.hosts if not names or host.name in names]
+    others = [host for host in deployment.hosts if host not in hosts]
+    if deployment.protocol != PROTOCOL_NUMBER and find_listening(deployment, others):
+        # They could not be asked whether they have taken over the data.
+        raise ConfigError(describe_other_protocol(deployment.protocol))
+    with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
+
+        def stop(name: str) -> None:
+            fleet.say(name, "stopping its node")
+            fleet.request(name, "stop")
+            fleet.running.discard(name)
+            if delete_data:
+                fleet.request(name, "delete")
+            kept = f"its data stays in {fleet.facts[name].folder}"
+            fleet.say(name, f"is down; {'its data was deleted' if delete_data else kept}")
+
+        fleet.connect()
+        for name in {*names} & {*fleet.failures} - fleet.running:
+            del fleet.failures[name]
+            advice = f"if it returns, run map-reduce up {name}"
+            fleet.say(name, f"was removed, but keeps its files; {advice}")
+        if len(hosts) < len(known):
+            problems = _remove_hosts(deployment, fleet, stop, wait_s, show)
+        else:
+            fleet.for_each([name for name in fleet.usable if name in fleet.facts], stop)
+            problems = []
+            _record_end(deployment, fleet, forget=delete_data or bool(names))
+            if delete_data and not fleet.failures:
+                _delete_state()
+        return [*fleet.describe_failures(), *problems]
+
+
+def _remove_hosts(
+    deployment: Deployment,
+    fleet: Fleet,
+    stop: Callable[[str], None],
+    wait_s: float,
+    show: Callable[[str], None],
+) -> list[str]:
+    """Remove one host at a time, since nodes that leave together hand over nothing."""
+    for name in sorted(fleet.usable, key=lambda name: name in fleet.facts):  # the lost ones first
+        if name in fleet.facts:
+            fleet.for_each([name], stop)
+        if name in fleet.failures:
+            break
+        rest = tuple(host for host in deployment.hosts if host.name != name)
+        listening = find_listening(deployment, rest, [name])
+        deployment = msgspec.structs.replace(deployment, hosts=rest, is_up=bool(listening))
+        save_deployment(deployment)
+        in_use = read_cluster_file(cluster_file_path())
+        if in_use is not None and in_use.cluster_id == deployment.cluster_id:
+            use_cluster(deployment, Path(in_use.certs_folder))
+        if staying := [host for host in listening if host.name not in fleet.hosts]:
+            is_whole = len(listening) == len(rest)  # else accepting would hide another loss
+            complete = name in fleet.facts or (is_whole and bool(fleet.running))
+            if problems := await_health(
+                deployment, staying, wait_s, show, complete=complete, accept=is_whole
+            ):
+                return [*problems, f"{name} was removed; map-reduce ring shows the others"]
+            if is_whole:
+                accept_nodes(deployment, staying)
+    return []
+
+
+def _record_end(deployment: Deployment, fleet: Fleet, *, forget: bool) -> None:
+    """Hosts that have failed stay known, so that the next ``down`` tries them again."""
+    hosts = tuple(host for host in deployment.hosts if not forget or host.name in fleet.failures)
+    save_deployment(msgspec.structs.replace(deployment, hosts=hosts, is_up=bool(fleet.failures)))
+    remove_cluster_file(cluster_file_path(), deployment.cluster_id)
+
+
+def _delete_state() -> None:
+    folder = deployment_folder()
+    (folder / STATE_NAME).unlink()
+    for path in folder.iterdir():
+        if path.is_dir():
+            shutil.rmtree(path)

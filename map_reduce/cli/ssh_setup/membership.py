@@ -1,0 +1,103 @@
+"""Asks the ring about its health, and tells it and this client who its nodes are."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from map_reduce.cli.ssh_setup.hosts import SshHost
+from map_reduce.cli.ssh_setup.route import route_through
+from map_reduce.cli.ssh_setup.state import Deployment, node_certs_folder
+from map_reduce.client.cluster.findings import Finding, diagnose_ring, without_new_blocks
+from map_reduce.client.cluster.ring_report import collect_ring_report
+from map_reduce.client.cluster.stop import send_admin_request
+from map_reduce.errors import ClusterError
+from map_reduce.messages import AcceptNodes
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.discovery import ClusterFile, ClusterLocation, write_cluster_file
+from map_reduce.session.cluster import Session, connect_to_location
+from map_reduce.util.user_folders import cluster_file_path
+
+POLL_S = 0.3
+
+TELL_INTERVAL_S = 5.0
+"""A wait that lasts longer shows its reason, and then each new reason."""
+
+RESTART_ADVICE = (
+    "map-reduce ring shows more; to restart a node, run map-reduce down HOST and map-reduce up HOST"
+)
+"""The usual advice is for nodes that were started by hand."""
+
+
+def await_health(
+    deployment: Deployment,
+    hosts: Sequence[SshHost],
+    wait_s: float,
+    show: Callable[[str], None],
+    *,
+    complete: bool,
+    accept: bool,
+) -> list[str]:
+    """Wait until these hosts are a healthy ring; return the problems that remain.
+
+    Args:
+        complete: also wait for all copies, so that the ring can lose a node.
+        accept: whether all other nodes are gone for good. If records lack members, the ring is
+            told so, because they keep a member for as long as its node is expected back.
+    """
+    addresses = [Address(host.address, deployment.port) for host in hosts]
+    until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
+    with contextlib.ExitStack() as stack:
+        session = None  # one for all polls, since it can cost a login
+        report = None
+        while True:
+            try:
+                session = session or stack.enter_context(_open_session(deployment, hosts))
+                latest = collect_ring_report(session, addresses)
+                report = without_new_blocks(latest, report, len(hosts))
+                if accept and report.records.short and not diagnose_ring(report, len(hosts)):
+                    _send_accept(session)
+                    accept = False
+            except ClusterError as error:
+                findings, report = [Finding("ring", "", str(error))], None
+            else:
+                findings = diagnose_ring(report, len(hosts), complete=complete)
+            if not findings or time.monotonic() >= until_s:
+                return [*map(_describe, findings)]
+            if time.monotonic() >= tell_at_s and findings[0].description != told:
+                tell_at_s, told = time.monotonic() + TELL_INTERVAL_S, findings[0].description
+                show(f"still waiting: {told}")
+            time.sleep(POLL_S)
+
+
+def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
+    """Connect to the node of the first host, if need be through any of them."""
+    address, route = Address(hosts[0].address, deployment.port), route_through(deployment, hosts)
+    location = ClusterLocation((address,), "the hosts of map-reduce up", True, route=route)
+    return connect_to_location(location, str(address), node_certs_folder(hosts[0]))
+
+
+def _describe(finding: Finding) -> str:
+    advice = RESTART_ADVICE if finding.word in ("ring", "nodes") else finding.advice
+    return "; ".join(filter(None, (finding.description, advice)))
+
+
+def accept_nodes(deployment: Deployment, hosts: Sequence[SshHost]) -> None:
+    """Tell the ring of these hosts to stop expecting nodes that are gone. Raises ClusterError."""
+    with _open_session(deployment, hosts) as session:
+        _send_accept(session)
+
+
+def _send_accept(session: Session) -> None:
+    for member in session.members():
+        send_admin_request(session, member, AcceptNodes(), "ring --accept")
+
+
+def use_cluster(deployment: Deployment, certs: Path) -> None:
+    """Write the cluster file, through which scripts and commands find the nodes."""
+    addresses = tuple(map(deployment.node_address, deployment.hosts))
+    route = route_through(deployment, deployment.hosts)
+    content = ClusterFile(deployment.cluster_id, addresses, 0, "", str(certs), "up", route)
+    write_cluster_file(content, cluster_file_path())

@@ -1,0 +1,51 @@
+"""Reaches the nodes of a deployment from this machine, directly or through its hosts."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Sequence
+
+from map_reduce.cli.ssh_setup.agent import CONNECT_S_MAX, find_closed
+from map_reduce.cli.ssh_setup.hosts import SshHost
+from map_reduce.cli.ssh_setup.state import Deployment
+from map_reduce.errors import NoNodeError
+from map_reduce.messages.identifiers import Address
+from map_reduce.server.discovery import SshRoute
+from map_reduce.session.tunnel import Tunnel
+
+
+def route_through(deployment: Deployment, hosts: Sequence[SshHost]) -> SshRoute:
+    """Return the route through any of these hosts, with the ssh that ``up`` uses."""
+    names = tuple(host.name for host in hosts)
+    return SshRoute(names, deployment.ssh, deployment.ssh_config, deployment.needs_tunnel)
+
+
+def find_listening(
+    deployment: Deployment, hosts: Sequence[SshHost], failed: Collection[str] = ()
+) -> list[SshHost]:
+    """Return the hosts whose nodes accept connections. No login is tried at ``failed`` hosts."""
+    if not hosts:
+        return []
+    route = route_through(deployment, [h for h in deployment.hosts if h.name not in failed])
+    nodes = [Address(host.address, deployment.port) for host in deployment.hosts]
+    with contextlib.closing(Tunnel(route, nodes)) as tunnel:
+        try:
+            master = tunnel.open()
+        except NoNodeError:
+            return []
+        if master is not None:
+            addresses = {host: Address(host.address, deployment.port) for host in hosts}
+            return [host for host in hosts if master.accepts(addresses[host], CONNECT_S_MAX)]
+    closed = {address for address, *_ in find_closed((h.address, deployment.port) for h in hosts)}
+    return [host for host in hosts if host.address not in closed]
+
+
+def check_forwarding(deployment: Deployment, hosts: Sequence[SshHost]) -> str:
+    """Return why none of the hosts can carry a tunnel; "" if one can."""
+    route = SshRoute(tuple(h.name for h in hosts), deployment.ssh, deployment.ssh_config, True)
+    with contextlib.closing(Tunnel(route, [Address(hosts[0].address, deployment.port)])) as tunnel:
+        try:
+            tunnel.open()
+        except NoNodeError as error:
+            return error.ssh_problems
+    return ""

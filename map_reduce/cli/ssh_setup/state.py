@@ -1,0 +1,115 @@
+"""What this machine remembers of the cluster that it has set up."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from map_reduce._version import PYTHON
+from map_reduce.cli.ssh_setup.hosts import SshHost
+from map_reduce.errors import ConfigError
+from map_reduce.messages.base import NOT_DECODABLE, json_decoder
+from map_reduce.messages.identifiers import Address
+from map_reduce.util.user_folders import state_folder
+
+STATE_NAME = "deployment.json"
+NODE_PREFIX = "node-"
+
+PackageScope = Literal["none", "extras", "all"]
+
+
+class Deployment(msgspec.Struct, frozen=True):
+    """The hosts of a cluster, and the flags that ``up`` was given for it.
+
+    Attributes:
+        is_up: whether nodes may be running.
+        protocol: the number of the nodes' protocol. The files of 0.3.0 have none, and it speaks 4.
+        python_version: the minor version of Python on the nodes.
+        python: only in files of older versions: tried first on hosts that name no program.
+        folder: where the hosts keep programs, certificates and data.
+        packages: which optional packages of this machine the hosts get.
+        requirements: the path of the requirements file on this machine, or "".
+        environment: variables for the nodes.
+        needs_tunnel: whether only some of the nodes' ports are open to this machine.
+    """
+
+    cluster_id: str = msgspec.field(default_factory=lambda: f"up-{secrets.token_hex(4)}")
+    hosts: tuple[SshHost, ...] = ()
+    is_up: bool = False
+    protocol: int = 4
+    python_version: str = PYTHON
+    python: str = ""
+    port: int = 9000
+    folder: str = "~/.local/share/map-reduce"
+    packages: PackageScope = "extras"
+    requirements: str = ""
+    environment: dict[str, str] = {}
+    ssh: tuple[str, ...] = ("ssh",)
+    ssh_config: str = ""
+    needs_tunnel: bool = False
+
+    @property
+    def ports(self) -> tuple[int, int]:
+        """The port for requests, and that for bulk data."""
+        return self.port, self.port + 1
+
+    def node_address(self, host: SshHost) -> str:
+        return str(Address(host.address, self.port))
+
+
+def deployment_folder() -> Path:
+    return state_folder().absolute() / "deployment"
+
+
+def certs_folder() -> Path:
+    return deployment_folder() / "certs"
+
+
+def node_certs_folder(host: SshHost) -> Path:
+    return certs_folder() / f"{NODE_PREFIX}{host.address.replace(':', '-')[:58]}"
+
+
+@contextlib.contextmanager
+def lock_deployment() -> Iterator[Deployment]:
+    """Yield what is remembered, while no other command can change the cluster.
+
+    Raises:
+        ConfigError: another command is at work, or the file is damaged.
+    """
+    folder = deployment_folder()
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with open(folder / "lock", "wb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(
+                "another map-reduce up or down is running; wait until it finishes"
+            ) from None
+        yield read_deployment()
+
+
+def read_deployment() -> Deployment:
+    """Raises ConfigError if the file is damaged."""
+    path = deployment_folder() / STATE_NAME
+    if not path.exists():
+        return Deployment()
+    try:
+        return json_decoder(Deployment).decode(path.read_bytes())
+    except NOT_DECODABLE as error:
+        raise ConfigError(f"{path} is damaged ({error}); correct it, or restore it") from error
+
+
+def save_deployment(deployment: Deployment) -> None:
+    """Write the file in one step. Only this user can read it, since variables can be secret."""
+    new = deployment_folder() / f"{STATE_NAME}.new"
+    new.unlink(missing_ok=True)  # it would keep its mode
+    new.touch(mode=0o600)
+    new.write_bytes(msgspec.json.format(msgspec.json.encode(deployment), indent=1) + b"\n")
+    os.replace(new, new.with_name(STATE_NAME))

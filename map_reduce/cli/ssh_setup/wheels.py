@@ -1,0 +1,163 @@
+"""Collects the wheels that a host needs: this very library, its dependencies, and the user's.
+
+What is installed on this machine is packed again, so neither side needs a package index for it. pip
+runs only here: for a requirements file, and for files that the hosts cannot run. A release gets its
+name from reading the files; the slow packing waits until a host lacks that release.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import sysconfig
+import zipfile
+import zlib
+from collections.abc import Mapping
+from importlib.metadata import Distribution
+from pathlib import Path
+from typing import NamedTuple
+
+from map_reduce._version import PYTHON, VERSION, digest_code
+from map_reduce.cli.ssh_setup.agent import KERNEL_SOURCES
+from map_reduce.cli.ssh_setup.package_choice import PackageChoice, can_copy, find_dependencies
+from map_reduce.cli.ssh_setup.planning import HostPlatform
+from map_reduce.cli.ssh_setup.requirements import OWN_NAME, fetch_wheels, installed_versions
+from map_reduce.cli.ssh_setup.state import PackageScope
+
+PACKAGE = Path(__file__).parents[1]
+
+PREFIX_FROM_PACKAGES = "../../../"
+
+Contents = dict[str, Path | bytes]
+"""The files of a wheel that is not packed yet, by their names in it."""
+
+
+class HostRelease(NamedTuple):
+    """The packages for one platform.
+
+    Attributes:
+        name: the version, the digest of this library's code, and a checksum of all that is
+            installed with it. So it changes whenever the content of the packages does.
+        notes: sentences for the user about what is sent, and what differs from this machine.
+    """
+
+    name: str
+    packages: Mapping[str, Path | Contents]
+    installed_bytes: int
+    notes: tuple[str, ...]
+
+    def pack(self, folder: Path) -> list[Path]:
+        """Return a wheel for each package. New ones are written to ``folder``."""
+        return [
+            source if isinstance(source, Path) else _write_wheel(folder / f"{name}.whl", source)
+            for name, source in self.packages.items()
+        ]
+
+
+def build_release(
+    platform: HostPlatform, scope: PackageScope, requirements: Path | None, downloads: Path
+) -> HostRelease:
+    """Collect the packages for a platform. The wheels of pip are kept in ``downloads``.
+
+    Raises:
+        HostError: pip cannot get a required package for this platform.
+    """
+    needed = find_dependencies(platform)
+    pins = [f"{n}=={one.version}" for n, one in needed.items() if not can_copy(one, platform)]
+    fetched = fetch_wheels(platform, pins, requirements, downloads) if pins or requirements else {}
+    choice = PackageChoice(platform, needed, fetched, downloads)
+    if scope == "extras":
+        choice.add_extras()
+    elif scope == "all":
+        choice.add_all()
+    packages: dict[str, Path | Contents] = {OWN_NAME: _list_library()}
+    for name, source in {**needed, **choice.chosen, **fetched}.items():
+        packages[name] = source if isinstance(source, Path) else _list_package(name, source)
+    checksum, installed_bytes = hashlib.sha256(PYTHON.encode()), 0
+    for name in sorted(packages):
+        entries = _list_checksums(packages[name])
+        checksum.update(repr(entries).encode())
+        installed_bytes += sum(size for *_, size in entries)
+    name = f"{VERSION}-{digest_code()}-{checksum.hexdigest()[:8]}"
+    notes = (*choice.notes, *_compare_versions(fetched))
+    return HostRelease(name, packages, installed_bytes, notes)
+
+
+def _list_checksums(source: Path | Contents) -> list[tuple[str, int, int]]:
+    """Return the name, the CRC and the size of each file."""
+    if isinstance(source, Path):
+        with zipfile.ZipFile(source) as archive:
+            return sorted((e.filename, e.CRC, e.file_size) for e in archive.infolist())
+    entries = []
+    for name, content in sorted(source.items()):
+        crc = 0
+        with open(content, "rb") if isinstance(content, Path) else io.BytesIO(content) as file:
+            while chunk := file.read(1 << 20):
+                crc = zlib.crc32(chunk, crc)
+            entries.append((name, crc, file.tell()))
+    return entries
+
+
+def _compare_versions(wheels: Mapping[str, Path]) -> tuple[str, ...]:
+    installed = installed_versions()
+    return tuple(
+        f"{name} is {version} for the hosts but {installed[name]} on this machine; change the "
+        "requirements, or install them here too"
+        for name, wheel in sorted(wheels.items())
+        if (version := wheel.name.split("-")[1]) != installed.get(name, version)
+    )
+
+
+def _list_package(name: str, package: Distribution) -> Contents:
+    """List its modules, and the programs and data that it has elsewhere in the environment."""
+    files: Contents = {}
+    made_on_host = {f"bin/{entry.name}" for entry in package.entry_points}
+    for entry in package.files or ():
+        path, place = Path(str(entry.locate())), str(entry).removeprefix(PREFIX_FROM_PACKAGES)
+        if path.suffix == ".pyc" or place.startswith(("../", "/")) or not path.is_file():
+            continue
+        if place == str(entry):
+            files[place] = path
+        elif place not in made_on_host:
+            files[f"{name}.data/data/{place}"] = _detach(path) if place[:4] == "bin/" else path
+    return files
+
+
+def _detach(program: Path) -> Path | bytes:
+    """Return a program without the path of this machine's Python, as it was in its wheel."""
+    with open(program, "rb") as file:
+        first = file.readline(4096)
+        return b"#!python\n" + file.read() if first[:2] == b"#!" and b"python" in first else program
+
+
+def _list_library() -> Contents:
+    """List the code that is running, which in a clone can be newer than what pip has recorded."""
+    own_suffix = sysconfig.get_config_var("EXT_SUFFIX")
+    files: Contents = {
+        str(path.relative_to(PACKAGE.parent)): path
+        for path in PACKAGE.rglob("*")
+        if path.is_file()
+        and path.suffix != ".pyc"
+        and not path.name.startswith(".")  # such as .DS_Store, which the Finder changes at any time
+        and (path.suffix != ".so" or path.name.endswith(own_suffix))
+    }
+    if (PACKAGE.parent / "native" / "kernel.c").exists():  # a clone has them beside the package
+        files |= {f"{KERNEL_SOURCES}/{p.name}": p for p in PACKAGE.parent.glob("native/*.[ch]")}
+    stem = f"{OWN_NAME}-{VERSION}"
+    texts = {
+        "METADATA": f"Metadata-Version: 2.1\nName: map-reduce\nVersion: {VERSION}\n",
+        "entry_points.txt": "[console_scripts]\nmap-reduce = map_reduce.cli:main\n",
+    }
+    return files | {f"{stem}.dist-info/{name}": text.encode() for name, text in texts.items()}
+
+
+def _write_wheel(wheel: Path, files: Contents) -> Path:
+    with zipfile.ZipFile(
+        wheel, "w", zipfile.ZIP_DEFLATED, compresslevel=1, strict_timestamps=False
+    ) as archive:
+        for name, content in files.items():
+            if isinstance(content, Path):
+                archive.write(content, name)
+            else:
+                archive.writestr(name, content)
+    return wheel

@@ -1,0 +1,241 @@
+"""Names the place in the cache for the results of managed calls (``docs/internals/calls.md``).
+
+Workers find a result there by the content of its item. So the key depends on the function alone:
+not on its limits, on its input, or on other steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from types import FunctionType
+from typing import Any, NamedTuple
+
+from map_reduce._version import PYTHON
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.client.cache.code_warnings import CachedCode, list_changed_parts, warn_of_new_start
+from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
+from map_reduce.client.cache.last_run import FeedRun, load_last_run, load_note, save_note, save_run
+from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.client.cache.plan_fingerprints import Fingerprinter
+from map_reduce.client.cache.renamed_functions import Namesake
+from map_reduce.errors import ConfigError, shortened
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.fingerprints import Fingerprint, combine_parts, describe_change
+from map_reduce.fingerprints.names import FOLDER_PART
+from map_reduce.fingerprints.walk import ROLE_PART, UNKNOWN_PART
+from map_reduce.messages import derive_key
+from map_reduce.messages.entry_names import LAST_RUN_NOTE
+from map_reduce.util.user_warnings import warn
+
+STEP_NUMBERS = 64
+"""How many step numbers are tried when looking up results."""
+
+_VERSION_PART = "the version"
+
+_PARTS_BESIDE_VERSION = ("the version of Python", "the file ", "the folder ", "the declared values")
+"""How the parts begin that count under a version, and whose change brings no ``take_over``."""
+
+_NOTED_HERE: set[str] = set()
+"""The keys of the calls that this process has run."""
+
+LOOP_STAGE = 2
+"""The notes on the last run of a loop have this stage, in all releases."""
+
+
+class CachedCalls(NamedTuple):
+    """The calls of a stage. ``name`` is that of their step, or "map". ``versioned_step`` names
+    that step with its place, if it has a version of its own. ``function_name`` identifies a named
+    function with its file and with the dependencies that the user has declared."""
+
+    stage: int
+    name: str
+    fingerprint: Fingerprint
+    key: str
+    versioned_step: str = ""
+    function_name: str = ""
+
+    @property
+    def code(self) -> CachedCode:
+        return CachedCode(self.fingerprint, [self.key], "calls", self.versioned_step)
+
+    @property
+    def feed(self) -> CachedFeed:
+        return CachedFeed(self.stage, 0, self.fingerprint, (), ())
+
+    @property
+    def _function_key(self) -> str:
+        return derive_key(ENTRY_FORMAT, LAST_RUN_NOTE, self.function_name)
+
+    def describe_change(self, store: CacheStore, job_name: str) -> str:
+        """Say why the results of the job's last run are of no use; "" if they are."""
+        last = load_last_run(store, job_name, self.feed)
+        change = last and describe_change(last.parts, FeedRun.of(self.feed).parts)
+        return f"{self.name} differs from its last run: {change}" if change else ""
+
+    def warn_if_starting_over(self, store: CacheStore, job_name: str) -> None:
+        """Warn if these calls have no stored answers, while those of the job's last run are still
+        in the cache. Even an edit gets a warning, because programs turn it into an error to avoid
+        paying again. Call this before :meth:`note_run`."""
+        last = load_last_run(store, job_name, self.feed)
+        if last is None:  # a job's name changes with its action and the length of its input
+            last = load_note(store, self._function_key, FeedRun)
+        if last is None or store.find([self.key]):
+            return
+        last_keys = last.keys or [self._derive_key(last)]
+        before, now = last.parts, FeedRun.of(self.feed).parts
+        is_sweep = not _NOTED_HERE.isdisjoint(last_keys)
+        if (changed := _list_surprises(before, now, is_sweep=is_sweep)) and store.find(last_keys):
+            warn_of_new_start(job_name, before, now, changed)
+
+    def _derive_key(self, last: FeedRun) -> str:
+        """Return the key that a run had if it differed only in the parts that are not declared."""
+        names = self.fingerprint.parts.keys()
+        digest = combine_parts({name: part for name, part in last.parts.items() if name in names})
+        declared = self.fingerprint.digest[len(digest) :]
+        return _key(self.fingerprint._replace(digest=digest + declared))
+
+    def find_last_results(self, store: CacheStore, job_name: str) -> Iterator[Namesake]:
+        """Yield the results of the job's last run, if it had these functions and this version."""
+        parts, last = self.fingerprint.parts, load_last_run(store, job_name, self.feed)
+        if last is None or last.parts.keys() != FeedRun.of(self.feed).parts.keys():
+            return
+        if all(last.parts[part] == parts[part] for part in parts if part.startswith("the version")):
+            digest = combine_parts({part: last.parts[part] for part in parts})
+            key = self._derive_key(last)
+            has_moved = last.parts.get(FOLDER_PART) != parts.get(FOLDER_PART)
+            yield Namesake(digest, [key], {FOLDER_PART: b""} if has_moved else {})
+
+    def note_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
+        """Remember the function, so that the next run can say what has changed."""
+        owner = EntryOwner(job_id, job_name)
+        _NOTED_HERE.add(self.key)
+        run = FeedRun.of(self.feed, [self.key])
+        save_run(store, owner, self.feed, run)
+        if self.function_name:
+            save_note(store, owner, self._function_key, LAST_RUN_NOTE, run)
+
+    def note_columns(self, store: CacheStore, owner: EntryOwner, columns: Iterable[Any]) -> None:
+        """Remember the columns of the rows that the function gets. Warn if it has answers, but has
+        never had these columns."""
+        key = derive_key(ENTRY_FORMAT, "columns", self.key)
+        names = [repr(name) for name in columns if type(name) is str]
+        earlier = load_note(store, key, list[list[str]]) or []
+        if not names or names in earlier:
+            return
+        if earlier and store.find([self.key]):
+            changed = ", ".join(sorted({*names} ^ {*earlier[-1]})) or "their order"
+            warn(
+                f"{self.name} calls these rows again, because its stored answers are for rows with "
+                f"other columns (changed: {shortened(changed)}). To use those answers, stop this "
+                "run and restore the columns. With a step such as "
+                'with_column("label", function, "text"), only the named columns count'
+            )
+        save_note(store, owner, key, LAST_RUN_NOTE, [*earlier, names])
+
+
+def _list_surprises(
+    before: Mapping[str, bytes], now: Mapping[str, bytes], *, is_sweep: bool
+) -> list[str]:
+    """Return the parts that have changed; none if the user wants other answers, or if another
+    warning gives the reason.
+
+    Args:
+        is_sweep: whether this process has made the last run too.
+    """
+    changed = list_changed_parts(before, now)
+    if _VERSION_PART in changed or any(UNKNOWN_PART in name for name in changed):
+        return []
+    if _VERSION_PART in now:
+        return [name for name in changed if name.startswith(_PARTS_BESIDE_VERSION)]
+    is_other_callable = any(name.startswith(ROLE_PART) for name in changed)
+    is_other_function = is_other_callable and before.keys() != now.keys()
+    return [] if is_other_function or (is_other_callable and is_sweep) else changed
+
+
+class _CallStep(NamedTuple):
+    stage: int
+    name: str
+    function: Any
+    version: str | None
+    label: StepLabel
+
+
+def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCalls:
+    """Describe the calls of a job's map. Raises ConfigError for a missing dependency."""
+
+    def describe() -> dict[int, CachedCalls]:
+        fingerprint = Fingerprinter(lookup).take_functions([function])
+        return {stage: CachedCalls(stage, "map", fingerprint, _key(fingerprint))}
+
+    return _choose_names(describe, lookup)[stage]
+
+
+def describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, CachedCalls]:
+    """Describe the calls of a plan, by stage. Raises ConfigError for a missing dependency."""
+    steps = [
+        _CallStep(number, stage.name, call.function, call.policy.version, call.label)
+        for number, stage in enumerate(pipeline.stages, 1)
+        if (call := stage.call) is not None
+    ]
+    return _choose_names(partial(_describe_steps, steps, lookup), lookup)
+
+
+def describe_loop(loop: LoopFunction, version: str | None, lookup: CacheLookup) -> CachedCalls:
+    """Describe the calls of a loop as those of a pipeline that reads its items and maps them.
+    Raises ConfigError for a missing dependency."""
+    step = _CallStep(LOOP_STAGE, lookup.job_name, loop.function, version, loop.label)
+    return _choose_names(partial(_describe_steps, [step], lookup), lookup)[LOOP_STAGE]
+
+
+def _choose_names(
+    describe: Callable[[], dict[int, CachedCalls]], lookup: CacheLookup
+) -> dict[int, CachedCalls]:
+    described = describe()
+    chosen = [
+        lookup.names.choose([calls.code], calls.find_last_results(lookup.store, lookup.job_name))
+        for calls in described.values()
+    ]
+    return describe() if any(chosen) else described
+
+
+def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int, CachedCalls]:
+    cache, store = lookup.cache, lookup.store
+    fingerprinter = Fingerprinter(lookup)
+    described: dict[int, CachedCalls] = {}
+    first_by_digest: dict[bytes, Fingerprint] = {}
+    for number, name, function, version, label in steps:
+        fingerprint = fingerprinter.take_functions([function], version)
+        first = first_by_digest.setdefault(fingerprint.digest, fingerprint)
+        has_namesake = first.ignored != fingerprint.ignored
+        has_own_name = isinstance(function, FunctionType) and "<" not in function.__qualname__
+        key = _key(fingerprint)
+        if version is not None and has_namesake:
+            raise ConfigError(
+                f"{label.text}: an earlier step has another function with the same name and "
+                "version, so the cache would mix their results. Give them different versions"
+            )
+        if version is None and cache.version is not None and not has_own_name:
+            own = _key(fingerprint, label.number)
+            key = own if has_namesake else _find_numbered_key(store, fingerprint, own)
+        step = "" if version is None else label.text
+        function_name = ""
+        if has_own_name:
+            file = function.__globals__.get("__file__")
+            function_name = ascii((file, function.__qualname__, fingerprinter.declared.digest))
+        described[number] = CachedCalls(number, name, fingerprint, key, step, function_name)
+    return described
+
+
+def _key(fingerprint: Fingerprint, step_number: int = 0) -> str:
+    return derive_key("calls", ENTRY_FORMAT, PYTHON, fingerprint.digest, step_number)
+
+
+def _find_numbered_key(store: CacheStore, fingerprint: Fingerprint, own: str) -> str:
+    """Under ``Cache(version=…)``, 0.3.0 has stored the results of lambdas, closures and partials
+    with the number of their step. Steps can have been added or removed since."""
+    keys = [own, *(_key(fingerprint, number) for number in range(STEP_NUMBERS))]
+    found = store.find(set(keys))
+    return next((key for key in keys if key in found), _key(fingerprint))

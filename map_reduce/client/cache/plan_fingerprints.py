@@ -1,0 +1,221 @@
+"""Takes the fingerprints of a plan's feeds and stages.
+
+The user's functions are fingerprinted as in any job. The rest of a plan is plain data, its *form*.
+That counts even if a version replaces the code (``key_forms.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from msgspec.structs import asdict, astuple, replace
+
+from map_reduce import reducers
+from map_reduce.client.cache.combiners import Combining, describe_combining
+from map_reduce.client.cache.feeds import with_part
+from map_reduce.client.cache.key_forms import PlanPart, describe_form
+from map_reduce.client.cache.last_run import STEPS_PART
+from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.seeding import SeededReduce
+from map_reduce.fingerprints import Fingerprint, fingerprint_code
+from map_reduce.fingerprints.tokens import is_global_name
+from map_reduce.job import Cache
+
+
+class FeedCode(NamedTuple):
+    """What decides the pairs of a feed, apart from its input and the sides that it is joined with.
+
+    Attributes:
+        is_cached: whether its pairs are worth storing.
+        numbers: those of its functions, by which the calls of its bad records are replayed.
+    """
+
+    fingerprint: Fingerprint
+    combining: Combining
+    is_cached: bool
+    numbers: tuple[int, ...]
+
+
+class StageCode(NamedTuple):
+    """The code of a stage's feeds, and that of its output."""
+
+    feeds: tuple[FeedCode, ...]
+    output: Fingerprint
+
+
+def describe_stages(
+    pipeline: plan.PipelinePlan,
+    unread: Mapping[int, tuple[str, ...]],
+    lookup: CacheLookup,
+) -> list[StageCode]:
+    """Return the code of each stage. Raises ConfigError for a missing dependency.
+
+    Args:
+        unread: by the numbers of sources, the columns that their rows lack.
+    """
+    fingerprint = Fingerprinter(lookup).take
+
+    def describe_feed(feed: plan.Feed, output: plan.StageOutput) -> Fingerprint:
+        code = fingerprint(feed.operations, _describe_end(output))
+        columns = () if feed.input.stage else unread.get(feed.input.source)
+        return with_part(code, "the choice of columns", ascii(columns)) if columns else code
+
+    codes = []
+    for stage in pipeline.stages:
+        output = stage.output
+        combining = _describe_combining(output, lookup)
+        feeds = tuple(
+            FeedCode(
+                describe_feed(feed, output),
+                combining,
+                _is_worth_caching(feed, output),
+                (*(operation.label.number for operation in feed.operations), output.label.number),
+            )
+            for feed in stage.feeds
+        )
+        codes.append(StageCode(feeds, fingerprint(*_list_output_parts(stage))))
+    return codes
+
+
+def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
+    """Return what a stage does with the pairs of its feeds, and in which form it stores that."""
+    output, later = stage.output, stage.later
+    parts: list[PlanPart] = [output, *getattr(later or output, "operations", ())]
+    if later is not None and later.combiner is not None:
+        parts.append(plan.ReduceGroups(later.combiner, None))
+    forms = {"packed": stage.packs, "deferred": later, "counted": later and later.is_counted}
+    return parts, " ".join(name for name, is_so in forms.items() if is_so)
+
+
+class Fingerprinter:
+    """Takes the fingerprints of one plan, in which the same functions can occur many times."""
+
+    def __init__(self, lookup: CacheLookup) -> None:
+        self._cache = cache = lookup.cache
+        self._names = lookup.names
+        self._fingerprint = partial(fingerprint_code, is_inline=lookup.is_inline)
+        self._version = cache.version
+        self.declared = fingerprint_code({}, cache)
+        self._known: dict[tuple[int, ...], Fingerprint] = {(): self.declared}  # by identities
+
+    def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
+        """Return the fingerprint of some steps. ``end`` says what becomes of their items."""
+        functions: list[Any] = []
+        typed: list[object] = [end]
+        untyped: list[object] = [end]  # the form in 0.4.0, whose frames had no known types
+        for part in parts:
+            if isinstance(part, plan.CallItems):
+                function, version = _without_types(part.function), part.policy.version
+                if version is not None:
+                    function = self.take_functions([function], version).digest
+                part = replace(part, function=function)
+            name, values = describe_form(part)
+            # Under a version, only their numbers tell two lambdas apart.
+            number = None if self._version is None else part.label.number
+            for form, has_types in (untyped, False), (typed, True):
+                fields = [field for value in values for field in _unwrap(value, has_types)]
+                form.append((name, [... if callable(value) else value for value in fields], number))
+            functions += filter(callable, fields)
+        identities = tuple(map(id, functions))
+        if identities not in self._known:
+            self._known[identities] = self.take_functions(functions)
+        code, old = (
+            with_part(self._known[identities], STEPS_PART, ascii(form)) for form in (typed, untyped)
+        )
+        return code if code == old else code._replace(released=(code.digest, old.digest))
+
+    def take_functions(self, functions: list[Any], version: str | None = None) -> Fingerprint:
+        """Return the fingerprint of some functions, and of what the user has declared.
+
+        Args:
+            version: that of their step. It stands for both.
+        """
+        numbered = enumerate(map(_without_types, functions), 1)
+        roles = {f"function {number}": function for number, function in numbered}
+        if version is None:
+            code, declared = self._fingerprint(roles, Cache(version=self._version)), self.declared
+        else:
+            code = self._fingerprint(roles, replace(self._cache, version=version), is_of_step=True)
+            declared = Fingerprint(b"", {}, ())
+        code = self._names.apply(code)
+        # A class or marker that no module has is named by its place, which other feeds have too.
+        tokens = (
+            (name if is_global_name(name) else f"{name} of {code.digest.hex()}", token)
+            for name, token in code.tokens
+        )
+        return code._replace(
+            digest=code.digest + declared.digest,
+            parts={**code.parts, **declared.parts},
+            tokens=(*tokens, *declared.tokens),
+        )
+
+
+def _without_types(function: Any) -> Any:
+    """Leave the types of frames out, so that paid answers keep their keys."""
+    is_typed = type(function) is plan.OnTypedFrames
+    return plan.OnFrames(function.function, function.format) if is_typed else function
+
+
+def _unwrap(value: Any, has_types: bool) -> tuple[Any, ...]:
+    """Return the fields of a function of the library, since its data counts even under a version,
+    and the parts of a tuple that has functions."""
+    if isinstance(value, plan.PlanFunction | SeededReduce):
+        function = value if has_types else _without_types(value)
+        fields = (field for own in astuple(function) for field in _unwrap(own, has_types))
+        return type(function).__name__, *fields
+    if isinstance(value, tuple) and any(map(callable, value)):
+        return len(value), *value
+    return (value,)
+
+
+def _describe_end(output: plan.StageOutput) -> str:
+    """Name the pairs that a map task makes of its items for this output."""
+    match output:
+        case plan.CountGroups():
+            return "shuffled keys"
+        case plan.Shuffle():
+            return "shuffled pairs"
+        case plan.StorePairs():
+            return "pairs"
+        case plan.StoreItems(with_origins=True):
+            return "items with origins"
+        case plan.WriteResults():
+            return f"results as {output.format.partition('.')[0]}"
+        case plan.WritePartitions():
+            return f"items as {output.format.partition('.')[0]} by {output.columns!r}"
+        case plan.WriteFiles():
+            return f"items as {output.format.partition('.')[0]}"
+        case plan.CountItems():
+            return "marks"
+    return "items"
+
+
+def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> Combining:
+    describe = partial(
+        describe_combining, cache=lookup.cache, sort_values=False, is_inline=lookup.is_inline
+    )
+    match output:
+        case plan.ReduceGroups():
+            return describe(output.reduce, output.combine)
+        case plan.CountGroups():
+            return describe(reducers.sum, None)
+        case plan.FirstOfGroups():
+            return describe(reducers.first, None)
+    return Combining()
+
+
+def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:
+    """Whether restoring a feed's pairs can be faster than making them. Items of an earlier stage
+    are read as fast as an entry, so only the user's functions count there."""
+    if isinstance(output, plan.StoreItems) and output.limit is not None:
+        return False
+    if any(isinstance(operation, plan.CallItems) for operation in feed.operations):
+        return False  # its results are cached one by one (``call_keys.py``)
+    if not feed.input.stage:
+        return bool(feed.operations) or isinstance(output, plan.Shuffle | plan.CountItems)
+    combines = isinstance(output, plan.ReduceGroups) and output.combine is not None
+    values = (value for operation in feed.operations for value in asdict(operation).values())
+    return combines or any(map(callable, values))

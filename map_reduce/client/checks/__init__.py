@@ -1,0 +1,1 @@
+"""Checks that a run can succeed before it starts."""

@@ -1,0 +1,189 @@
+"""Compares the installed packages that a job uses between the script and the nodes of a ring."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Iterable, Mapping
+from weakref import WeakKeyDictionary
+
+from map_reduce.client.checks.required_modules import NeededModule
+from map_reduce.client.cluster.packages import (
+    ask_for_packages,
+    describe_versions,
+    list_nodes,
+    read_origin,
+)
+from map_reduce.errors import ConfigError
+from map_reduce.fingerprints.packages import find_paths, find_versions
+from map_reduce.messages import FileStamp, GetPackages, NodePackages
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Session
+from map_reduce.util import hints
+from map_reduce.util.environment import import_path
+from map_reduce.util.user_warnings import warn
+
+AGREEMENT_VALID_S = 10.0
+"""How long the same nodes are not asked again for packages that were the same everywhere."""
+
+_agreed: WeakKeyDictionary[Session, tuple[object, float]] = WeakKeyDictionary()
+"""The nodes and modules that each session has last found to agree, and until when that holds."""
+
+_found: WeakKeyDictionary[Session, dict[tuple[object, str], float]] = WeakKeyDictionary()
+"""Until when each session takes it that all of these nodes have this module."""
+
+_said: set[tuple[str, str]] = set()
+"""The warnings of this process, each with the id of its cluster."""
+
+
+def check_packages(session: Session, modules: Collection[str], policy: str) -> frozenset[Member]:
+    """Report the differences in these top-level modules, and return the nodes to avoid.
+
+    Args:
+        policy: ``Options.on_package_mismatch``.
+
+    Raises:
+        ConfigError: there are differences, and the policy is "fail".
+    """
+    members, is_strict = session.last_members, policy == "fail"
+    subject = members, frozenset(modules)
+    agreed, until_s = _agreed.get(session, (None, 0.0))
+    if agreed == subject and time.monotonic() < until_s and not is_strict:
+        return frozenset()
+
+    own = find_versions(modules)
+    stamps = tuple((module, stamp) for module in own if (stamp := _stamp_if_on_path(module)))
+    answers = ask_for_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
+    nodes = {member: answer for member, answer in answers.items() if answer.has_slots}
+    lacking = _find_lacking(modules, own, nodes)
+    avoided = _choose_avoided(lacking, nodes)
+
+    versions = {member: _merge(answer.modules) for member, answer in nodes.items()}
+    differences = [*describe_versions(_merge(own), versions, "your script")]
+    for module, without in lacking.items():
+        differences.append(f"{module} is missing on {list_nodes(without)}")
+    cure = hints.match_packages(read_origin(answers))
+    if differences and is_strict:
+        raise ConfigError(
+            f"the job was not started, because its packages differ: {'; '.join(differences)}. "
+            f"To fix this, {cure}"
+        )
+    borrowed = _describe_borrowed(nodes)
+    if policy != "ignore":
+        effect = "Tasks avoid the nodes that lack a package. " if avoided else ""
+        _warn_once(
+            session, "the job's packages differ", differences, f"{effect}To fix this, {cure}"
+        )
+        limit = "Nodes on other machines cannot do that, and need them installed"
+        _warn_once(session, "nodes borrow packages from your script's environment", borrowed, limit)
+
+    if not differences and not borrowed and len(answers) == len(members):
+        _agreed[session] = subject, time.monotonic() + AGREEMENT_VALID_S
+    if is_strict and nodes:  # the versions of a silent node are unknown
+        return frozenset(members).difference(answers)
+    return avoided
+
+
+def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozenset[Member]:
+    """Return the nodes that lack one of these modules, unless all nodes do.
+
+    Raises:
+        ConfigError: no node has one of them. A node that is silent could have it.
+    """
+    members, found, now_s = session.last_members, _found.setdefault(session, {}), time.monotonic()
+    asked = {need.module: need for need in needs if found.get((members, need.module), 0) <= now_s}
+    if not asked:
+        return frozenset()
+    request = GetPackages(needed=tuple(asked), script_path=tuple(import_path()))
+    answering = [member for member in members if not session.peers.is_silent(member.address)]
+    answers = ask_for_packages(session, answering, request)
+    nodes = {member: answer for member, answer in answers.items() if answer.has_slots}
+    lacking = {name: {at for at in nodes if name in nodes[at].absent} for name in asked}
+    if nodes and len(answers) == len(members):
+        if absent := [asked[name] for name in asked if len(lacking[name]) == len(nodes)]:
+            raise _refuse(absent, read_origin(answers))
+        until_s = now_s + AGREEMENT_VALID_S
+        _found[session] = {key: end_s for key, end_s in found.items() if end_s > now_s} | {
+            (members, name): until_s for name in asked if not lacking[name]
+        }
+    return _choose_avoided(lacking, nodes)
+
+
+def _refuse(absent: list[NeededModule], origin: hints.ClusterOrigin) -> ConfigError:
+    packages = dict.fromkeys(need.package for need in absent)
+    if "" in packages:
+        here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "
+        cure = (
+            f"{here}{hints.match_packages(origin)}. If the job itself makes the module "
+            'importable, e.g. via sys.path, pass Options(on_package_mismatch="ignore")'
+        )
+    else:
+        cure = hints.install(*packages, origin=origin)
+    reasons = ", and ".join(f"{need.module}, which it needs {need.purpose}" for need in absent)
+    return ConfigError(
+        f"the job was not started, because no node has {reasons}. To fix this, {cure}"
+    )
+
+
+def _has_module(name: str) -> bool:
+    return bool(find_paths(name.partition(".")[0]))
+
+
+def _stamp_if_on_path(module: str) -> FileStamp | None:
+    """Return the stamp of a module's file, if workers that see it can import it: they search the
+    script's import path after their own."""
+    path = os.path.abspath(find_paths(module)[0])
+    file = os.path.join(path, "client/__init__.py") if os.path.isdir(path) else path
+    if not os.path.isfile(file):  # a namespace package
+        files = (os.path.join(at, name) for at, _, names in os.walk(path) for name in names)
+        file = next(files, "")
+    if not file or os.path.dirname(path) not in import_path():
+        return None
+    status = os.stat(file)
+    return FileStamp(file, status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
+
+
+def _merge(modules: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+    return {name: version for found in modules.values() for name, version in found.items()}
+
+
+def _find_lacking(
+    modules: Collection[str], own: Collection[str], nodes: Mapping[Member, NodePackages]
+) -> dict[str, set[Member]]:
+    """Return the nodes that cannot import each module. One that nobody has is no difference: code
+    often tries an import and does without."""
+    lacking = {}
+    for module in sorted(modules):
+        without = {
+            member
+            for member, answer in nodes.items()
+            if module not in answer.modules and module not in answer.borrowed
+        }
+        if without and (module in own or len(without) < len(nodes)):
+            lacking[module] = without
+    return lacking
+
+
+def _choose_avoided(
+    lacking: Mapping[str, set[Member]], nodes: Collection[Member]
+) -> frozenset[Member]:
+    """Return the nodes that lack what others have, unless none would be left. The job may never
+    reach the import; if it does, its error names the package."""
+    avoided = frozenset(
+        member for without in lacking.values() if len(without) < len(nodes) for member in without
+    )
+    return avoided if len(avoided) < len(nodes) else frozenset()
+
+
+def _describe_borrowed(nodes: Mapping[Member, NodePackages]) -> list[str]:
+    return [
+        f"{module} is not installed for "
+        + list_nodes([member for member, answer in nodes.items() if module in answer.borrowed])
+        for module in sorted({module for answer in nodes.values() for module in answer.borrowed})
+    ]
+
+
+def _warn_once(session: Session, heading: str, findings: list[str], ending: str) -> None:
+    if new := [finding for finding in findings if (session.cluster_id, finding) not in _said]:
+        warn(f"{heading}: {'; '.join(new)}. {ending}")
+        _said.update((session.cluster_id, finding) for finding in new)

@@ -1,0 +1,140 @@
+"""Lists the modules without which the tasks of a run must fail.
+
+Only what is certain is listed, because a run is refused for it (``package_check.py``). The modules
+that the script's functions refer to by global names are left out: without these the functions do
+not unpickle, so no record is mapped anyway.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, NamedTuple
+
+from map_reduce.errors import InputError
+from map_reduce.job import Job
+from map_reduce.messages.splits import BlockText, FileText, FileTexts, Split
+from map_reduce.readers.storage.local import is_address
+from map_reduce.shipping.function_state import keeps_state
+from map_reduce.shipping.modules import UsedModules
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.plan import PipelinePlan
+
+
+class NeededModule(NamedTuple):
+    """A module that tasks import.
+
+    Attributes:
+        package: its name for pip; "" for an import of the user, for which that is unknown.
+        purpose: completes "the run needs it …".
+    """
+
+    module: str
+    package: str
+    purpose: str
+
+
+_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+
+_COMPRESSIONS = {"zstd": (_ZSTD, (".zst", ".zstd")), "lz4": ("lz4", (".lz4",))}
+"""The module and the usual endings for each compression that needs a package."""
+
+_KINDS = {"table": "pyarrow", "batches": "pyarrow", "workbook": "openpyxl"}
+"""The module for each kind of records that needs a package."""
+
+
+def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[NeededModule]:
+    """Yield what the functions and the output need."""
+    if isinstance(work, Job):
+        yield from _list_for_format(work.save_as)
+        for own in (work.map, work.reduce):
+            yield from list_for_function(own, used)
+        return
+    from map_reduce.execution.pipeline import plan  # late: a job does not need it
+
+    for stage in work.stages:
+        if isinstance(stage.output, plan.WriteFiles):
+            yield from _list_for_format(stage.output.format)
+        later = stage.later.operations if stage.later else ()
+        functions = [getattr(step, "function", None) for step in (*stage.operations, *later)]
+        for function in (*functions, getattr(stage.output, "reduce", None)):
+            if isinstance(function, plan.OnFrames):
+                purpose = f"for map_batches(format={function.format!r})"
+                yield from (NeededModule(name, name, purpose) for name in function.modules)
+                function = function.function
+            yield from list_for_function(function, used)
+
+
+def list_table_packages(work: Job | PipelinePlan) -> set[str]:
+    """Return the packages that tasks import, if they are installed, to make frames and tables."""
+    packages = {need.module for need in list_for_work(work, UsedModules())} - {_ZSTD}
+    if packages and keeps_state(work):
+        return set()  # a function can set ``os.environ`` or ``sys.path`` for its own imports
+    if "pyarrow" in packages:
+        packages.add("pandas")  # pyarrow imports it when it makes an array of Python's values
+    return packages
+
+
+def list_for_function(function: object, used: UsedModules) -> Iterator[NeededModule]:
+    """Yield what every call of a user's function needs."""
+    if used.installed:
+        from map_reduce.client.checks.required_imports import (
+            find_certain_imports,  # late: many use none
+        )
+
+        for module, place in find_certain_imports(function, used):
+            yield NeededModule(module, "", f"for the import in {place}")
+
+
+def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
+    """Yield what the nodes need to read these splits. Files that the script sends are unpacked."""
+    files: list[FileText] = []
+    kinds: dict[str, str] = {}
+    for split in splits:
+        if isinstance(split, BlockText):
+            kinds.setdefault(split.format.rows.kind, split.path)
+        elif isinstance(split, FileText | FileTexts):
+            files += split.texts() if isinstance(split, FileTexts) else [split]
+    schemes: dict[str, str] = {}
+    for file in files:
+        kinds.setdefault(file.format.rows.kind, file.path)
+        if is_address(file.path):
+            schemes.setdefault(file.path.partition("://")[0].lower(), file.path)
+    for kind, path in kinds.items():
+        if module := _KINDS.get(kind):
+            yield NeededModule(module, module, f"to read {path!r}")
+    for scheme, path in schemes.items():
+        from map_reduce.readers.storage.remote import list_packages  # late: few jobs need it
+
+        for module, package in list_packages(scheme).items():
+            yield NeededModule(module, package, f"to read {path!r}")
+    for packing, (module, endings) in _COMPRESSIONS.items():
+        named = [file for file in files if file.path.lower().endswith(endings) and not file.start]
+        largest = max(named, key=lambda file: file.file_size, default=None)
+        if largest is not None and _detect_packing(largest) == packing:
+            yield NeededModule(module, module, f"to read {largest.path!r}")
+
+
+def _detect_packing(file: FileText) -> str:
+    """Return the compression that a reader would undo: the first bytes decide, not the name."""
+    from map_reduce.readers.kinds import get_record_kind
+    from map_reduce.readers.split_reader import open_split
+    from map_reduce.readers.storage.compressed_files import HEAD_BYTES, detect_packing
+
+    if not get_record_kind(file.format).unpacks:
+        return ""
+    try:
+        with open_split(file) as opened:
+            return detect_packing(opened.read_at(0, min(HEAD_BYTES, file.file_size)), file.path)
+    except InputError:  # the file's task reports that, or leaves the file out
+        return ""
+
+
+def _list_for_format(format: str) -> Iterator[NeededModule]:
+    if format:
+        from map_reduce.writers.formats import look_up_format, split_format
+
+        is_zstd = split_format(format)[1] == "zst"
+        if module := _ZSTD if is_zstd else look_up_format(format).package:
+            yield NeededModule(module, module, f"to save as {format}")

@@ -1,0 +1,1 @@
+"""Implements ``Pool``, the executor and the joblib backend."""

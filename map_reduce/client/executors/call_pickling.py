@@ -1,0 +1,410 @@
+"""Pickles the calls of an executor, without the parts that many calls share.
+
+    function, arguments ─┬─ the user's functions, classes and modules ─▶ definitions: a code bundle
+                         ├─ the memory of large arrays ────────────────▶ a file each
+                         ├─ a large function, such as a ``partial`` ─────▶ a file
+                         └─ all else, also the variables of closures ──▶ the call's own pickle
+
+A worker process loads a single code bundle. Each function therefore has its own bundle and its own
+processes. The bundle is rebuilt if a call needs another definition, or if one of its functions
+refers to a global whose value has changed. Arrays are identified by their bytes, so a modified
+array counts as a new one.
+
+Each call is pickled when it is submitted. Queued calls share a single copy of any part whose bytes
+are identical: the function, an argument, or an array inside either of them.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+import threading
+import types
+import weakref
+import zlib
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds, SharedBytes
+from map_reduce.errors import InputTypeError
+from map_reduce.execution.loops.submitted_calls import (
+    PLAIN_TYPES,
+    Buffers,
+    PackedCall,
+    PackedFunction,
+    find_definition,
+    with_submit_time,
+)
+from map_reduce.pickling.arrays import ArrayPickler
+from map_reduce.pickling.ownership import MAIN_NAMES
+from map_reduce.pickling.pickler import DeferredCall, is_array_view
+from map_reduce.shipping.installed_imports import select_packages
+from map_reduce.util.bytecode import global_names
+
+SHARED_BYTES_MIN = 1 << 20
+"""A smaller array travels with each call."""
+
+FUNCTION_BYTES_MAX = 4 << 10
+"""A larger pickle of a function is kept and sent once for all calls that have an equal one."""
+
+COMPARED_BYTES_MIN = 512
+"""A smaller part of a call takes less memory than the bookkeeping that could share it."""
+
+SHARED_PER_CALL_MAX = 64
+"""Each takes a file descriptor in the worker."""
+
+SAMPLED_BYTES = 256
+"""The number of bytes that are sampled to find an earlier array to compare an array with."""
+
+BUNDLES_MAX, DEFINITIONS_MAX = 32, 200
+"""Bounds for a program that makes ever new functions or classes."""
+
+Definitions = Mapping[Hashable, Any]
+"""Functions, classes and modules, by tokens that are made of their ``id``. Under the name of an
+installed package are some of its modules."""
+
+
+class SharedFunction(NamedTuple):
+    """The function of many calls, as it was when it was packed.
+
+    Attributes:
+        parts: the objects in it that can change, by their ``id``.
+    """
+
+    function: Any
+    packed: PackedFunction
+    definitions: Definitions
+    shared: tuple[SharedBytes, ...]
+    parts: Mapping[int, Any]
+
+    @property
+    def has_state(self) -> bool:
+        """Whether it holds anything that can change."""
+        return not self.packed[2]
+
+
+class _JoinedBytes:
+    """Bytes that a waiting call holds in parts, which other calls can hold too. The worker gets
+    them as one ``bytes``."""
+
+    __slots__ = ("_kept", "_parts")
+
+    def __init__(self, parts: list[bytes | SharedBytes]) -> None:
+        self._kept = parts
+        self._parts = [part if isinstance(part, bytes) else part.data for part in parts]
+
+    def __len__(self) -> int:
+        return sum(map(len, self._parts))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bytes.join, (b"", self._parts)
+
+
+class CallPacker:
+    """Packs the calls of one executor. Any thread can use it.
+
+    Args:
+        pickle_code: returns the functions for workers that have these definitions. It also gets the
+            function of the call that needs them.
+        shares_memmaps: whether :meth:`pack` sends memmaps as references to their files.
+        is_inline: whether the calls are made in this process, and so can use its own functions.
+    """
+
+    def __init__(
+        self,
+        pickle_code: Callable[[Definitions, object], CodeBytes],
+        *,
+        shares_memmaps: bool = False,
+        is_inline: bool = False,
+    ) -> None:
+        self._map_pickler = _InlinePickler if is_inline else CallPickler
+        self._call_pickler = self._map_pickler
+        if shares_memmaps and not is_inline:
+            self._call_pickler = _MemmapSharingPickler
+        self._pickle_code = pickle_code
+        self._lock = threading.Lock()
+        self._bundles: dict[Hashable, CallBundle] = {}  # by the first definition of their calls
+        self._shared: weakref.WeakValueDictionary[Hashable, SharedBytes]
+        self._shared = weakref.WeakValueDictionary()
+        self._latest: tuple[SharedBytes, ...] = ()  # kept, although their calls may have ended
+
+    def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
+        """Return a call as it is now. Raises InputTypeError, FunctionError or ConfigError."""
+        values = call[0], *_split_arguments(*call[1:])
+        (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._call_pickler)
+        shared: dict[SharedBytes, None] = {}
+        with self._lock:
+            source = self._keep_function(head, FUNCTION_BYTES_MAX, shared)
+            function: PackedFunction = source, [], False
+            arguments = [self._keep_inline(tail), self._keep_buffers(pickler, shared), True]
+            needs = self._find_needs(pickler.definitions, call[0], shared)
+        return with_submit_time((function, arguments)), needs
+
+    def pack_function(self, function: Any) -> SharedFunction:
+        """Return a function for many calls. Raises InputTypeError."""
+        (data,), pickler = _dump_or_explain((function, (), {}), function, kind=self._map_pickler)
+        shared: dict[SharedBytes, None] = {}
+        with self._lock:
+            source, buffers = (
+                self._keep_function(data, 0, shared),
+                self._keep_buffers(pickler, shared),
+            )
+        is_reusable = _has_no_state(function)
+        parts = {} if is_reusable else _list_changeable(pickler)
+        packed = source, buffers, is_reusable
+        return SharedFunction(function, packed, pickler.definitions, tuple(shared), parts)
+
+    def pack_arguments(
+        self, function: SharedFunction, arguments: tuple[Any, ...]
+    ) -> tuple[PackedCall, ItemNeeds]:
+        """Return a call of a shared function. Raises as :meth:`pack`."""
+        call: tuple[Any, ...] = function.function, arguments, {}
+        shared = dict.fromkeys(function.shared)
+        if PLAIN_TYPES.issuperset(map(type, arguments)):
+            with self._lock:
+                needs = self._find_needs(function.definitions, call[0], shared)
+            return with_submit_time((function.packed, arguments)), needs
+        values = _split_arguments(arguments, {})
+        pickles, pickler = _dump_or_explain(call, *values, kind=self._map_pickler)
+        if function.parts and not function.parts.keys().isdisjoint(pickler.memo.copy()):
+            return self.pack(call)  # the function and its arguments must go on sharing an object
+        with self._lock:
+            packed = [self._keep_inline(pickles), self._keep_buffers(pickler, shared), False]
+            definitions = {**function.definitions, **pickler.definitions}
+            needs = self._find_needs(definitions, call[0], shared)
+        return with_submit_time((function.packed, packed)), needs
+
+    def list_bundles(self) -> list[tuple[Definitions, CodeBytes]]:
+        """Return the definitions that later calls would use, each with its pickle."""
+        with self._lock:
+            return [(bundle.definitions, bundle.code) for bundle in self._bundles.values()]
+
+    def _keep_function(self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]) -> Any:
+        if len(data) <= bytes_max:
+            return self._keep_inline([data])
+        shared[kept := self._share(data)] = None
+        return kept.name
+
+    def _keep_inline(self, parts: Sequence[bytes | memoryview]) -> bytes | _JoinedBytes:
+        """Return the bytes of these parts, to be sent with their call."""
+        if max(map(len, parts)) < COMPARED_BYTES_MIN:
+            return b"".join(parts)
+        return _JoinedBytes(
+            [bytes(part) if len(part) < COMPARED_BYTES_MIN else self._share(part) for part in parts]
+        )
+
+    def _keep_buffers(self, pickler: CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
+        buffers: Buffers = []
+        for buffer in pickler.buffers:
+            if buffer.nbytes < SHARED_BYTES_MIN or len(shared) >= SHARED_PER_CALL_MAX:
+                buffers.append(self._keep_inline([buffer]))
+            else:
+                shared[kept := self._share(buffer)] = None
+                buffers.append(kept.name)
+        return buffers
+
+    def _find_needs(
+        self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
+    ) -> ItemNeeds:
+        self._latest = tuple(shared) or self._latest
+        return ItemNeeds(self._find_bundle(definitions, function).code, tuple(shared))
+
+    def _share(self, buffer: bytes | memoryview) -> SharedBytes:
+        """A sample of the bytes finds the latest object with that sample. If that is another one,
+        a checksum finds an earlier one."""
+        sample = len(buffer), bytes(buffer[:: len(buffer) // SAMPLED_BYTES + 1])
+        known = self._shared.get(sample)
+        if known is None:
+            known = SharedBytes(bytes(buffer))
+        elif not known.data.startswith(buffer):  # == would be far slower
+            known = self._shared.get(checksum := (len(buffer), zlib.crc32(buffer)))
+            if known is None or not known.data.startswith(buffer):
+                known = self._shared[checksum] = SharedBytes(bytes(buffer))
+        self._shared[sample] = known
+        return known
+
+    def _find_bundle(self, needed: Definitions, function: object) -> CallBundle:
+        first = next(iter(needed), None)
+        bundle = self._bundles.pop(first, None)
+        if bundle is None or not bundle.serves(needed):
+            if bundle is not None and len(bundle.definitions) < DEFINITIONS_MAX:
+                needed = {**bundle.definitions, **needed}
+            bundle = self._create_bundle(needed, function)
+        self._bundles[first] = bundle
+        if len(self._bundles) > BUNDLES_MAX:
+            del self._bundles[next(iter(self._bundles))]
+        return bundle
+
+    def _create_bundle(self, needed: Definitions, function: object) -> CallBundle:
+        return CallBundle(needed, self._pickle_code(needed, function))
+
+
+class CallBundle:
+    """Pickled definitions, and the values that the globals of their functions had then."""
+
+    def __init__(self, definitions: Definitions, code: CodeBytes) -> None:
+        self.definitions = definitions
+        self.code = code
+        self.globals = [
+            (function.__globals__, name, function.__globals__.get(name))
+            for value in definitions.values()
+            for function in (value, getattr(value, "__wrapped__", None))
+            if isinstance(function, types.FunctionType)
+            for name in global_names(function.__code__)
+        ]
+
+    def serves(self, needed: Definitions) -> bool:
+        return needed.keys() <= self.definitions.keys() and all(
+            namespace.get(name) is value for namespace, name, value in self.globals
+        )
+
+
+class CallPickler(ArrayPickler):
+    """Refers to the user's functions, classes and modules by tokens, and collects them."""
+
+    def __init__(self, file: Any) -> None:
+        super().__init__(file)
+        self.definitions: dict[Hashable, Any] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is find_definition:
+            return NotImplemented
+        if callable(value) and _is_defined_by_script(value):
+            return self._refer(value)
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented and isinstance(value, type | types.FunctionType):
+            self._note_package(value.__module__ or "")
+        return reduced
+
+    def _note_package(self, module: str) -> None:
+        """Let the bundle import what is pickled by name. Nodes can then import it ahead."""
+        for package in select_packages(sys.modules.keys() & {module}, is_sent=lambda _: False):
+            self.definitions.setdefault(package, {})[module] = sys.modules[module]
+
+    def _refer(self, value: Any) -> Any:
+        self.definitions[id(value)] = value
+        return find_definition, (id(value),)
+
+    def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:
+        return self._refer(value)
+
+    def reduce_own_module(self, module: types.ModuleType) -> Any:
+        return self._refer(module)
+
+    def class_by_value(self, value: type) -> Any:
+        return self._refer(value)
+
+    def function_by_value(self, function: types.FunctionType) -> Any:
+        """Of a lambda or an inner function, only the code with its globals is a definition."""
+        code, namespace = function.__code__, function.__globals__
+        token = id(code), id(namespace)
+        cells = tuple(types.CellType() for _ in code.co_freevars)
+        self.definitions[token] = types.FunctionType(code, namespace, None, None, cells)
+        template = DeferredCall(find_definition, (token,))
+        self.globals_ref[id(namespace)] = DeferredCall(getattr, (template, "__globals__"))
+        return super().function_by_value(function)
+
+    def used_globals(
+        self,
+        function: types.FunctionType,
+        owner: types.ModuleType | None,
+        annotations: Mapping[str, Any],
+    ) -> dict[str, Any]:
+        return {}
+
+
+class _MemmapSharingPickler(CallPickler):
+    def reducer_override(self, value: Any) -> Any:
+        if is_array_view(value):
+            from map_reduce.pickling.memmap_references import reduce_to_reference
+
+            if (reduced := reduce_to_reference(value)) is not NotImplemented:
+                return reduced
+        return super().reducer_override(value)
+
+
+class _InlinePickler(CallPickler):
+    """Copies data as for a worker, but refers to memmaps and to all that can be called."""
+
+    def reducer_override(self, value: Any) -> Any:
+        is_batch = type(value).__module__ == "joblib.parallel"  # it holds calls with their data
+        is_function = callable(value) and value is not find_definition and not is_batch
+        if is_function or isinstance(value, getattr(sys.modules.get("numpy"), "memmap", ())):
+            return self._refer(value)
+        return super().reducer_override(value)
+
+
+def _split_arguments(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> list[Any]:
+    """Return the values to pickle one after another: each argument that can be large, and then all
+    arguments together. That last pickle only refers to the earlier ones."""
+    large = (
+        value
+        for value in (*arguments, *keywords.values())
+        if type(value) not in PLAIN_TYPES or sys.getsizeof(value) >= COMPARED_BYTES_MIN
+    )
+    return [*large, (arguments, keywords)]
+
+
+def _is_defined_by_script(value: Any) -> bool:
+    """Whether a ``def`` or ``class`` at the top of the script has made it, with any decorators."""
+    if getattr(value, "__module__", None) not in MAIN_NAMES:
+        return False
+    return vars(sys.modules["__main__"]).get(getattr(value, "__qualname__", "")) is value
+
+
+def _has_no_state(function: Any) -> bool:
+    """Whether no call can change this function for later ones, other than through globals."""
+    if type(function) is partial:
+        bound = (*function.args, *function.keywords.values())
+        return PLAIN_TYPES.issuperset(map(type, bound)) and _has_no_state(function.func)
+    if type(function) is types.FunctionType and not _is_defined_by_script(function):
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        return not function.__closure__ and PLAIN_TYPES.issuperset(map(type, defaults))
+    if type(function) is types.BuiltinFunctionType:
+        return isinstance(function.__self__, types.ModuleType)
+    return isinstance(function, type) or _is_defined_by_script(function)
+
+
+def _list_changeable(pickler: CallPickler) -> dict[int, Any]:
+    """Return the objects that were pickled by value and can change, by their ``id``."""
+    constant = str, bytes, tuple, type, types.FunctionType, types.BuiltinFunctionType
+    memo = pickler.memo.copy()
+    return {id_: value for id_, (_, value) in memo.items() if not isinstance(value, constant)}
+
+
+def _dump(*values: Any, kind: type[CallPickler] = CallPickler) -> tuple[list[bytes], CallPickler]:
+    """Return a pickle of each value. Each can refer to the objects of the earlier ones."""
+    with io.BytesIO() as file:
+        pickler, pickles = kind(file), []
+        for value in values:
+            pickler.dump(value)
+            pickles.append(file.getvalue())
+            file.seek(0)
+            file.truncate()
+        return pickles, pickler
+
+
+def _dump_or_explain(
+    call: tuple[Any, ...], *values: Any, kind: type[CallPickler] = CallPickler
+) -> tuple[list[bytes], CallPickler]:
+    try:
+        return _dump(*values, kind=kind)
+    except MemoryError:
+        raise
+    except Exception as error:  # a user's __reduce__ can raise anything
+        raise InputTypeError(_explain(call, error)) from error
+
+
+def _explain(call: tuple[Any, ...], error: Exception) -> str:
+    from map_reduce.shipping.unpicklable import advice_for_item, find_unpicklable
+
+    function, arguments, keywords = call
+    parts = {"the function": function}
+    parts |= {f"argument {number}": value for number, value in enumerate(arguments, 1)}
+    parts |= {f"the argument {name!r}": value for name, value in keywords.items()}
+    for where, part in parts.items():
+        if (sentence := find_unpicklable(part, lambda value: _dump(value)[0][0])) is not None:
+            advice = advice_for_item(sentence).replace("that map needs", "that the function needs")
+            return f"{where} of the call cannot be sent to workers: {sentence} {advice}"
+    return f"the call cannot be pickled: {error}"

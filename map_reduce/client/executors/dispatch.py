@@ -1,0 +1,436 @@
+"""Sends an executor's calls to a run, and delivers their outcomes to the callers.
+
+    add ──▶ a queue for each function ──sender──▶ run ──receiver──▶ futures, and callbacks
+
+A future is *running* from the moment its batch is sent. Only a few batches are in flight, so all
+other calls can still be cancelled. A batch takes only the calls that are already queued, so no call
+is delayed to fill a batch. If a call in a batch is slow, its worker sends the results of the
+earlier calls and returns the later calls to the scheduler (``scheduling/loops/batches.py``).
+
+If a call kills its worker or times out, the run skips it and its future gets the reason. If the
+workers cannot load a function, the run fails once all earlier calls have finished. The calls of
+that function get the error, and the others move to a new run. Any other failure is set on all
+running futures, and the next batch starts a new run. Only a failing initializer breaks the
+executor.
+
+A run can also end unnoticed while it is idle, if its job is cancelled or its cluster is restarted.
+The batches that were added after its last contact with a node then go to a new run.
+
+A ``Pool`` differs in one respect: cancelling its job fails all its calls, including later ones.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Hashable, Iterator
+from concurrent.futures import BrokenExecutor
+from typing import Any
+
+from map_reduce.client.executors import interrupts
+from map_reduce.client.executors.pool_arguments import PoolArguments
+from map_reduce.client.executors.queued_calls import BaseDispatcher, CallRange
+from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
+from map_reduce.client.loops.batch_sizing import BatchPacer, choose_batch_s
+from map_reduce.client.loops.context import LoopContext
+from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.run import LoopRun
+from map_reduce.client.progress import at_even_pace
+from map_reduce.client.reporting.job_warnings import left_out_subject
+from map_reduce.client.reporting.progress_bar import ProgressBar
+from map_reduce.errors import FunctionError, JobCancelledError, JobLostError, TaskTimeoutError
+from map_reduce.execution.loops.submitted_calls import count_call_bytes
+from map_reduce.job import Job
+from map_reduce.messages.jobs import ItemProgress
+from map_reduce.messages.tally import BadRecord
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
+from map_reduce.session.cluster import Session
+from map_reduce.system import processes
+from map_reduce.util.user_warnings import prepare_warning
+
+BATCHES_PER_SLOT = 2
+"""One runs, and one waits for the slot."""
+
+BATCH_S = 0.01
+"""About how long a batch of quick calls takes, if each has a future."""
+
+PACERS_MAX = 256
+
+TURN_S = 0.1
+"""How soon the receiver notices an abort, and how often the progress bar is drawn."""
+
+
+class _CallQueue:
+    """The waiting calls of one kind, each range with its number in the order of submission."""
+
+    def __init__(self) -> None:
+        self.ranges: deque[tuple[int, CallRange, ItemNeeds]] = deque()
+        self.calls = 0
+        self.shares: list[int] = []  # of the next batches: equal, so that their slots end together
+
+
+class _SentCalls:
+    """A batch. ``missing``: how many of its calls lack an outcome."""
+
+    def __init__(self, ranges: list[CallRange], needs: ItemNeeds, pacer: BatchPacer) -> None:
+        self.ranges = ranges
+        self.needs = needs
+        self.pacer = pacer
+        self.count = self.missing = sum(len(one.calls) for one in ranges)
+        self.answered: list[tuple[int, int]] = []
+        self.sent_s = time.monotonic()
+
+    def select(self, start: int, end: int) -> Iterator[CallRange]:
+        """Yield its calls from number ``start`` up to ``end``."""
+        offset = 0
+        for one in self.ranges:
+            if offset < end and start < offset + len(one.calls):
+                yield one.cut(max(0, start - offset), end - offset)
+            offset += len(one.calls)
+
+    def list_unanswered(self) -> list[CallRange]:
+        ranges, start = list[CallRange](), 0
+        for first, end in (*sorted(self.answered), (self.count, self.count)):
+            if start < first:
+                ranges += self.select(start, first)
+            start = end
+        return ranges
+
+
+class CallDispatcher(BaseDispatcher):
+    """The calls of one executor. Its two threads run from the first call until after ``close``.
+
+    Args:
+        job: has the name and the options of its runs.
+    """
+
+    def __init__(self, context: LoopContext, job: Job, pool: PoolArguments) -> None:
+        self.session = context.session
+        self._context = context
+        self._warn = prepare_warning()  # the receiver's stack has no line of the user
+        self._job = job
+        self._workers_max = pool.workers_max
+        self._prints_here = pool.prints_here
+        self._go_singly = pool.preparation is not None and bool(pool.preparation.calls_max)
+        self._bar = ProgressBar(job.name, context.show_progress)
+        self._threads: list[threading.Thread] = []
+        self._start_s = self._busy_since_s = 0.0
+        self._slots, self._round_trip_s = 1, 0.0
+
+        self._run_lock = threading.Lock()  # held until a batch that is sent counts as running
+        self._run: LoopRun | None = None
+
+        lock = threading.Lock()  # for the rest; never held while ``_run_lock`` is taken
+        self._can_send, self._can_receive = threading.Condition(lock), threading.Condition(lock)
+        self._queues: dict[Hashable, _CallQueue] = {}
+        self._pacers: dict[Hashable, BatchPacer] = {}  # of the queues
+        self._running: dict[int, _SentCalls] = {}  # by the numbers of their first items
+        self._added = self._ended = 0
+        self._is_all_sent = self._is_interrupted = False
+        self._abort_error: Exception | None = None  # for all calls that run
+        self._ctrl_c_count = math.inf  # when the latest call was added
+        _DISPATCHERS.add(self)
+
+    @property
+    def has_seen_ctrl_c(self) -> bool:
+        """Whether Ctrl-C was pressed after the latest call was added."""
+        return interrupts.CTRL_C.count() > self._ctrl_c_count and interrupts.has_default_handler()
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether calls are still to be finished. Each one counts as ended before its caller can
+        have its outcome."""
+        return self._ended < self._added and self._abort_error is None
+
+    def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
+        """Queue calls. Those of one ``kind`` are expected to take about the same time."""
+        with self._can_send:
+            self.check_open()
+            self._ctrl_c_count = interrupts.CTRL_C.count(BATCH_S if self._queues else 0.0)
+            if not (self._queues or self._running):
+                self._busy_since_s = time.monotonic()
+            if (queue := self._queues.get(key := (needs.code.name, kind))) is None:
+                queue = self._queues[key] = _CallQueue()
+            queue.ranges.append((self._added, calls, needs))
+            queue.calls += len(calls.calls)
+            self._added += len(calls.calls)
+            if self._has_capacity():
+                self._can_send.notify()
+            if not self._threads:
+                if not self.serves_pool:
+                    interrupts.CTRL_C.watch()
+                self._start_s = time.monotonic()
+                for work in (self._send_all, self._receive_all):
+                    thread = threading.Thread(target=work, name="map-reduce-executor", daemon=True)
+                    self._threads.append(thread)
+                    thread.start()
+
+    def close(self, *, cancels: bool = False) -> None:
+        """Take no more calls. ``cancels``: also drop those that are not running."""
+        dropped: list[CallRange] = []
+        with self._can_send:
+            self.is_open = False
+            while cancels and self._queues:
+                queue = self._queues.popitem()[1]
+                dropped += (calls for _, calls, _ in queue.ranges)
+                self._ended += queue.calls
+            self._can_send.notify()
+        if not any(one.is_open and one._threads for one in [*_DISPATCHERS]):
+            interrupts.CTRL_C.unwatch()
+        for calls in dropped:
+            if self._broken is None:
+                calls.recipient.cancel(calls.first, len(calls.calls))
+            elif calls.recipient.begin():
+                calls.fail(self._broken)
+
+    def abort(self, error: Exception | None = None) -> None:
+        """Close, and end the running calls too, with this error or as cancelled."""
+        self._abort_error = self._abort_error or error or _describe_stop()
+        self.close(cancels=True)
+
+    def interrupt(self) -> None:
+        """End the call that each worker is making. All others are still made."""
+        self._is_interrupted = bool(self._running)
+
+    def wait(self) -> None:
+        """After ``close``, wait until all futures are done and the run has ended."""
+        try:
+            with self._bar as bar:
+                for thread in self._threads:
+                    while thread.is_alive():
+                        elapsed_s = time.monotonic() - self._start_s
+                        items = ItemProgress(self._ended, self._added)
+                        bar.show(at_even_pace(items, elapsed_s))
+                        thread.join(TURN_S)
+        except KeyboardInterrupt:
+            self.abort()
+            raise
+
+    def _has_capacity(self) -> bool:
+        return len(self._running) < BATCHES_PER_SLOT * self._slots
+
+    def _send_all(self) -> None:
+        while True:
+            with self._can_send:
+                self._can_send.wait_for(
+                    lambda: self._has_capacity() if self._queues else not self.is_open
+                )
+                if not self._queues:
+                    self._is_all_sent = True
+                    self._can_receive.notify()
+                    return
+                batch = self._take_batch()
+            if batch.count:
+                self._send(batch)
+            del batch  # it can be large
+
+    def _take_batch(self) -> _SentCalls:
+        """Take the oldest call, and some that follow in its queue. Call with the lock held."""
+        key, queue = min(self._queues.items(), key=lambda pair: pair[1].ranges[0][0])
+        if len(self._pacers) > PACERS_MAX:
+            self._pacers.clear()
+        pacer = self._pacers.setdefault(key, BatchPacer())
+        _, first, needs = queue.ranges[0]
+        batch_s = BATCH_S
+        if first.recipient.takes_long_batches:
+            batch_s = choose_batch_s(time.monotonic() - self._busy_since_s)
+        share = queue.calls // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
+        if first.recipient.waits_for_all:
+            queue.shares = queue.shares or [pacer.share(queue.calls, self._slots)] * self._slots
+            share = queue.shares.pop()
+        capacity = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
+        capacity, ranges, size_bytes = 1 if self._go_singly else capacity, list[CallRange](), 0
+        end = self._added
+        if self._workers_max == 1:  # a single worker makes the calls in their order
+            others = (other.ranges[0][0] for other in self._queues.values() if other is not queue)
+            end = min(others, default=end)
+        while (
+            capacity and queue.ranges and queue.ranges[0][2] == needs and queue.ranges[0][0] < end
+        ):
+            if (
+                first.recipient.waits_for_all
+                and queue.ranges[0][1].recipient is not first.recipient
+            ):
+                break
+            number, calls, _ = queue.ranges.popleft()
+            if not calls.recipient.begin():
+                queue.calls -= len(calls.calls)
+                self._ended += len(calls.calls)
+                continue
+            if len(calls.calls) > capacity:
+                queue.ranges.appendleft((number + capacity, calls.cut(capacity), needs))
+                calls = calls.cut(0, capacity)
+            ranges.append(calls)
+            capacity, queue.calls = capacity - len(calls.calls), queue.calls - len(calls.calls)
+            size_bytes += count_call_bytes(calls.calls[0]) * len(calls.calls)
+            if size_bytes > CHUNK_BYTES_TARGET:
+                break
+        if not queue.ranges:
+            del self._queues[key]
+        return _SentCalls(ranges, needs, pacer)
+
+    def _send(self, batch: _SentCalls) -> None:
+        try:
+            self._add_to_run(batch)
+        except Exception as error:  # noqa: BLE001  no future may be left without an end
+            self._fail(batch.ranges, error)
+
+    def _add_to_run(self, batch: _SentCalls) -> None:
+        self.session.check_usable()
+        calls = [call for one in batch.ranges for call in one.calls]
+        with self._run_lock:
+            # A batch that was taken just before an abort must not start a new job.
+            if self._abort_error is not None:
+                raise self._abort_error
+            run = self._run or LoopRun(
+                self.session,
+                self._job,
+                workers_max=self._workers_max,
+                prints_here=self._prints_here,
+                sends_early_results=True,
+            )
+            self._run = run
+            first = run.items_added
+            batch.pacer.note_sent(len(calls), run.add(calls, batch.needs, batch.pacer.item_s))
+            with self._can_receive:
+                self._running[first] = batch
+                self._can_receive.notify()
+
+    def _receive_all(self) -> None:
+        while True:
+            with self._can_receive:
+                self._can_receive.wait_for(lambda: self._running or self._is_all_sent)
+                run = self._run
+                if run is None or not self._running:
+                    break
+            try:
+                if self._abort_error is not None:
+                    raise self._abort_error
+                if self._is_interrupted:
+                    self._interrupt_run(run)
+                else:
+                    self._receive(run)
+            except Exception as error:  # noqa: BLE001  no future may be left without an end
+                self._abort_run(run, error)
+        if run is not None and (state := run.finish()) is not None:
+            # The futures have the errors of skipped calls.
+            self._context.report_end(state, {left_out_subject(run.id)}, self._warn)
+
+    def _receive(self, run: LoopRun) -> None:
+        arrived = run.receive(TURN_S)
+        with self._can_send:
+            self._slots = min(run.latest.slots, self._workers_max or run.latest.slots)
+            self._round_trip_s = run.latest.round_trip_s
+            if self._queues and self._has_capacity():
+                self._can_send.notify()
+        for outcomes in arrived:
+            values = run.unpickle(outcomes)
+            if values and isinstance(values[0], BrokenExecutor):  # see workers/preparation.py
+                self._broken = values[0]
+                self.abort(values[0])
+                return
+            self._complete(outcomes, values)
+
+    def _close_run(self, run: LoopRun) -> list[_SentCalls]:
+        """End a run, and return its batches that lack outcomes, the oldest first."""
+        with self._run_lock, self._can_send:
+            run.close()
+            self._run, batches, self._running = None, [*self._running.values()], {}
+            self._can_send.notify()
+        return batches
+
+    def _interrupt_run(self, run: LoopRun) -> None:
+        self._is_interrupted = False
+        for place, batch in enumerate(self._close_run(run)):
+            first, *others = batch.list_unanswered()
+            ended = int(place < self._slots)  # the later batches have waited for a worker
+            if ended:
+                self._fail([first.cut(0, 1)], _describe_stop())
+            if rest := [calls for calls in (first.cut(ended), *others) if calls.calls]:
+                self._send(_SentCalls(rest, batch.needs, batch.pacer))
+
+    def _abort_run(self, run: LoopRun, error: Exception) -> None:
+        if self.serves_pool and isinstance(error, JobCancelledError) and not self._abort_error:
+            self._broken = error
+            self.abort(error)
+        batches = self._close_run(run)
+        is_gone = isinstance(error, JobCancelledError | JobLostError) and not self._abort_error
+        for batch in batches:
+            has_other_code = batch.needs.code is not batches[0].needs.code
+            came_later = is_gone and run.was_cut_off_before(batch.sent_s)
+            if came_later or (isinstance(error, FunctionError) and has_other_code):
+                self._send(_SentCalls(batch.list_unanswered(), batch.needs, batch.pacer))
+            else:
+                self._fail(batch.list_unanswered(), error)
+
+    def _complete(self, outcomes: ItemOutcomes, values: list[Any]) -> None:
+        with self._run_lock, self._can_send:  # the sender may not have noted these calls yet
+            first = max(first for first in self._running if first <= outcomes.first)
+            batch = self._running[first]
+            batch.pacer.note_outcomes(outcomes)
+            batch.answered.append(span := (outcomes.first - first, outcomes.end - first))
+            batch.missing -= outcomes.end - outcomes.first
+            self._ended += outcomes.end - outcomes.first
+            if not batch.missing:
+                del self._running[first]
+                if self._queues:
+                    self._can_send.notify()
+        for place, number in enumerate(outcomes.left_out):
+            bad = outcomes.bad[place] if place < len(outcomes.bad) else None
+            values.insert(number - outcomes.first, _describe_skipped(bad))
+        taken = 0
+        for calls in batch.select(*span):
+            calls.recipient.take(calls.first, values[taken : taken + len(calls.calls)])
+            taken += len(calls.calls)
+
+    def _fail(self, ranges: list[CallRange], error: BaseException) -> None:
+        for calls in ranges:
+            with self._can_send:
+                self._ended += len(calls.calls)
+            calls.fail(error)
+
+
+def _describe_stop() -> Exception:
+    return JobCancelledError("the call was cancelled because its executor was stopped")
+
+
+def _describe_skipped(bad: BadRecord | None) -> Exception:
+    from map_reduce.client.executors.worker_death import CallWorkerDiedError
+
+    if bad is None:
+        return CallWorkerDiedError("the call crashed its worker process or timed out")
+    kind = TaskTimeoutError if bad.kind == TaskTimeoutError.__name__ else CallWorkerDiedError
+    return kind(f"the call failed: {bad.error}")
+
+
+def finish_executors(session: Session | None = None, *, aborts: bool = False) -> bool:
+    """End the executors that were not shut down: those of a session, or all. Returns whether they
+    had unfinished calls."""
+    dispatchers = [
+        one
+        for one in [*_DISPATCHERS]
+        if (one.session is session if session else not one.serves_pool)
+    ]
+    had_calls = any(one.has_calls for one in dispatchers)
+    for dispatcher in dispatchers:
+        (dispatcher.abort if aborts else dispatcher.close)()
+    for dispatcher in dispatchers:
+        dispatcher.wait()
+    return had_calls
+
+
+def _finish_at_exit() -> None:
+    finish_executors(aborts=isinstance(getattr(sys, "last_value", None), KeyboardInterrupt))
+
+
+_DISPATCHERS: weakref.WeakSet[CallDispatcher] = weakref.WeakSet()
+processes.at_fork(after_in_child=_DISPATCHERS.clear)
+
+# As the standard pools do: a handler of atexit would come too late to start threads.
+with contextlib.suppress(RuntimeError):  # the interpreter is exiting already
+    threading._register_atexit(_finish_at_exit)  # type: ignore[attr-defined]

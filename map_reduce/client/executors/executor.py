@@ -1,0 +1,321 @@
+"""Implements ``server.executor``: a ``concurrent.futures.Executor`` on borrowed workers.
+
+``submit`` pickles a call (``call_pickling.py``), and ``dispatch.py`` sends it and completes its
+future. Each call is an item of a loop whose function makes calls
+(``execution/loops/submitted_calls.py``).
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from concurrent.futures import Future
+from functools import cache, partial
+from itertools import chain, count, islice, repeat
+from typing import Any, ParamSpec, TypeVar
+
+from msgspec.structs import replace
+
+from map_reduce.client.executors import interrupts
+from map_reduce.client.executors.call_pickling import CallPacker, Definitions, SharedFunction
+from map_reduce.client.executors.dispatch import CallDispatcher
+from map_reduce.client.executors.inline_dispatch import InlineDispatcher
+from map_reduce.client.executors.pool_arguments import PoolArguments, check_map_arguments
+from map_reduce.client.executors.queued_calls import CallRange, FutureRecipient, MapRecipient
+from map_reduce.client.inputs.items.chunking import keeps_its_items
+from map_reduce.client.loops.context import LoopContext, without_time_limit
+from map_reduce.client.loops.dependencies import CodeBytes
+from map_reduce.client.loops.functions import pickle_code
+from map_reduce.client.reporting.failures import check_picklable
+from map_reduce.errors import ConfigError, FunctionError, MapReduceError
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, run_call
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.job import Job, Options
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.functions import pickle_functions
+from map_reduce.shipping.large_values import SeparateBuffers
+from map_reduce.system import signals
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+RANGE_CALLS = 4096
+"""The number of items of a collection that are queued at a time."""
+
+_ARRAY_PACKAGES = frozenset(("array", "numpy", "pandas", "polars", "pyarrow"))
+"""Their arrays and columns hold all their items, as a list does."""
+
+_REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max", "on_bad_record")
+
+
+def check_call_options(options: Options | None, method: str) -> Options:
+    """Return the options of an executor's job. Raises ConfigError."""
+    options, defaults = without_time_limit(options), Options()
+    for name in _REFUSED_OPTIONS:
+        if getattr(options, name) != getattr(defaults, name):
+            raise ConfigError(
+                f"{method} does not support the option {name}, because its calls are independent "
+                "of each other; use server.map(function, items) instead"
+            )
+    return replace(options, on_bad_record="skip")  # a call that ends its worker fails alone
+
+
+class ClusterExecutor(concurrent.futures.Executor):
+    """An executor that runs calls on all workers. Create one with
+    :meth:`ServerInterface.executor`."""
+
+    def __init__(
+        self,
+        context: LoopContext,
+        options: Options,
+        name: str,
+        pool: PoolArguments,
+        *,
+        shares_memmaps: bool = False,
+    ) -> None:
+        self._session = context.session
+        is_inline = context.session.inline is not None
+        self._pool = pool = _without_process_settings(pool) if is_inline else pool
+        self._create_job = create_job = partial(_create_job, name, options, pool)
+        self._packer = CallPacker(
+            partial(pickle_definitions, context.session, create_job, pool),
+            shares_memmaps=shares_memmaps,
+            is_inline=is_inline,
+        )
+        self._dispatcher = (
+            InlineDispatcher(context, create_job({}))
+            if is_inline
+            else CallDispatcher(context, create_job({}), pool)
+        )
+        weakref.finalize(self, _close_in_a_thread, self._dispatcher).atexit = False
+
+    @property
+    def _max_workers(self) -> int:
+        """The size of the pool. Dask and other libraries read it from the standard pools."""
+        return self._pool.workers_max or self._session.capacity()[0]
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule ``fn(*args, **kwargs)`` and return a future for its result.
+
+        The call uses the values that the arguments have when it is submitted.
+
+        >>> with server.executor() as executor:
+        ...     executor.submit(pow, 2, 10).result()
+        1024
+
+        Raises:
+            RuntimeError: the executor was shut down, or its initializer failed. Any other error is
+                set on the future.
+        """
+        self._dispatcher.check_open()
+        future: Future[T] = Future()
+        signals.make_interruptible(future)
+        try:
+            call, needs = self._packer.pack((fn, args, kwargs))
+        except MapReduceError as error:
+            FutureRecipient(future).take(0, [error])
+        else:
+            self._dispatcher.add(CallRange(FutureRecipient(future), 0, [call]), needs, kind_of(fn))
+        return future
+
+    def map(
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        buffersize: int | None = None,
+    ) -> Iterator[T]:
+        """Schedule a call for every item immediately, and return the results in order.
+
+        >>> with server.executor() as executor:
+        ...     list(executor.map(pow, [2, 3], [3, 2]))
+        [8, 9]
+
+        Args:
+            timeout: the maximum number of seconds to wait for results, counted from this call.
+            chunksize: only sets the unit of ``buffersize``. Calls are batched automatically,
+                according to how long they take.
+            buffersize: the maximum number of chunks to read ahead of the results. By default, the
+                whole input is read immediately.
+        """
+        ahead = check_map_arguments(chunksize, buffersize)
+        deadline_s = None if timeout is None else time.monotonic() + timeout
+        results, rows = MapRecipient(), zip(*iterables, strict=False)
+        if ahead is not None:
+            submitted = (self.submit(fn, *row) for row in rows)
+            return _yield_buffered(deque(islice(submitted, ahead)), submitted, deadline_s)
+        at_a_time = RANGE_CALLS if all(map(keeps_its_items, iterables)) else 1
+        can_change_function = any(map(_can_run_user_code, iterables))
+        function: SharedFunction | None = None
+        while some := [*islice(rows, at_a_time)]:
+            self._dispatcher.check_open()
+            try:
+                if function is None or (can_change_function and function.has_state):
+                    function = self._packer.pack_function(fn)
+            except MapReduceError as error:
+                results.take(results.count, [error])
+                results.count += 1
+                break
+            self._queue_calls(function, some, results)
+        return results.results(deadline_s)
+
+    def _queue_calls(
+        self, function: SharedFunction, rows: Sequence[tuple[Any, ...]], results: MapRecipient
+    ) -> None:
+        first, kind = results.count, kind_of(function.function)
+        results.count += len(rows)
+        is_plain = PLAIN_TYPES.issuperset(map(type, chain.from_iterable(rows)))
+        for number, row in enumerate(rows[:1] if is_plain else rows, first):
+            try:
+                call, needs = self._packer.pack_arguments(function, row)
+            except MapReduceError as error:
+                results.take(number, [error])
+            else:
+                results.classes |= needs.code.classes
+                calls = [*zip(repeat(call[0]), rows)] if is_plain else [call]
+                self._dispatcher.add(CallRange(results, number, calls), needs, kind)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Stop accepting calls.
+
+        The job ends after the last call, or if Ctrl-C is pressed during the wait. If the script
+        calls this method in response to Ctrl-C, running calls are stopped too.
+
+        For example::
+
+            executor.shutdown(cancel_futures=True)
+
+        Args:
+            wait: whether to wait for the pending calls to finish.
+            cancel_futures: whether to cancel the calls that have not started.
+        """
+        dispatcher = self._dispatcher
+        follows_ctrl_c = interrupts.is_being_handled() or (
+            cancel_futures and dispatcher.has_seen_ctrl_c
+        )
+        if follows_ctrl_c and not self._pool.handles_ctrl_c:
+            if cancel_futures:
+                dispatcher.abort()
+            elif dispatcher.is_open:
+                dispatcher.interrupt()
+        dispatcher.close(cancels=cancel_futures)
+        if wait:
+            dispatcher.wait()
+
+    def kill_workers(self) -> None:
+        """Shut down immediately.
+
+        Running calls get a ``BrokenProcessPool``, and all other calls are cancelled.
+
+        For example::
+
+            executor.kill_workers()
+        """
+        from concurrent.futures.process import BrokenProcessPool
+
+        self._dispatcher.abort(BrokenProcessPool("the workers of the executor were killed"))
+
+    terminate_workers = kill_workers
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        is_exit = isinstance(error, SystemExit) and not self._pool.handles_ctrl_c
+        if isinstance(error, KeyboardInterrupt) or (is_exit and interrupts.is_being_handled()):
+            self._dispatcher.abort()
+        self.shutdown()
+
+    def _is_outdated(self) -> bool:
+        """Whether anything has changed that its functions have taken along to the workers."""
+        try:
+            return self._session.inline is None and any(
+                pickle_functions(self._create_job(definitions), private=self._session.is_private)
+                != code.data
+                for definitions, code in self._packer.list_bundles()
+            )
+        except FunctionError:  # a call that needs this function reports it
+            return True
+
+
+def _can_run_user_code(iterable: Iterable[Any]) -> bool:
+    """Whether reading an item could change an object of the script, as a generator can."""
+    kind = type(iterable)
+    is_array = isinstance(iterable, Sized) and kind.__module__.partition(".")[0] in _ARRAY_PACKAGES
+    return not (keeps_its_items(iterable) or is_array or kind in (repeat, count))
+
+
+def _yield_buffered(
+    ahead: deque[Future[T]], later: Iterator[Future[T]], deadline_s: float | None
+) -> Iterator[T]:
+    """Yield the results in order, and submit a call for each. An early end cancels the others."""
+    try:
+        while ahead:
+            ahead += islice(later, 1)
+            ahead[0].exception(None if deadline_s is None else deadline_s - time.monotonic())
+            yield ahead.popleft().result()
+    finally:
+        for future in ahead:
+            future.cancel()
+
+
+def _without_process_settings(pool: PoolArguments) -> PoolArguments:
+    """Return the arguments for calls in the script, where the initializer runs only once."""
+    if pool.preparation is None or pool.preparation.initializer is None:
+        return pool._replace(preparation=None)
+    initializer = cache(pool.preparation.initializer)
+    preparation = pool.preparation._replace(initializer=initializer, calls_max=None, threads=None)
+    return pool._replace(preparation=preparation)
+
+
+def _create_job(name: str, options: Options, pool: PoolArguments, definitions: Definitions) -> Job:
+    function: Callable[[Any], Any] = partial(run_call, definitions)
+    if pool.preparation is not None:
+        from map_reduce.workers.preparation import PreparedCalls
+
+        function = PreparedCalls(function, pool.preparation)
+    return create_loop_job(name, options, function)
+
+
+def create_loop_job(name: str, options: Options, function: Callable[[Any], Any]) -> Job:
+    """Return the job of a loop whose items are calls, which this function makes."""
+    loop = LoopFunction(function, StepLabel(1, "submit()"))
+    return Job(loop, loop, None, name, options)
+
+
+def pickle_definitions(
+    session: Session,
+    create_job: Callable[[Definitions], Job],
+    pool: PoolArguments,
+    definitions: Definitions,
+    function: object,
+    separate: SeparateBuffers | None = None,
+) -> CodeBytes:
+    """``function`` is checked for packages; the others are arguments, which may never be called."""
+    try:
+        code, avoided = pickle_code(session, create_job(definitions), function, separate=separate)
+    except FunctionError:
+        for value in filter(callable, definitions.values()):
+            check_picklable(partial(value), getattr(value, "__name__", "the function"))
+        if pool.preparation is not None and pool.preparation.initializer is not None:
+            check_picklable(
+                partial(pool.preparation.initializer), "the initializer with its initargs"
+            )
+        raise
+    code.avoided = avoided
+    return code
+
+
+def kind_of(function: Any) -> str:
+    """Return a name that calls of about the same length share."""
+    function = function.func if isinstance(function, partial) else function
+    return str(getattr(function, "__qualname__", type(function)))
+
+
+def _close_in_a_thread(dispatcher: CallDispatcher | InlineDispatcher) -> None:
+    """Any thread can run the garbage collector, even one that holds the dispatcher's lock."""
+    if dispatcher.is_open:
+        threading.Thread(target=dispatcher.close, name="map-reduce-close").start()

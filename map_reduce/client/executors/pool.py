@@ -1,0 +1,198 @@
+"""Implements ``server.pool`` (``docs/decisions/0070-pool-extends-the-standard-class.md``).
+
+The standard class cuts the input into tasks, puts them into its ``_taskqueue``, and has the result
+objects. This subclass replaces only that queue (``pool_tasks.py``), and the start and the end.
+
+Locks, queues and shared values work only in children of the script, which our workers are not. If
+``initargs`` contain one and there is no cluster, the standard class runs the pool instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import multiprocessing.pool
+import os
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from multiprocessing.pool import CLOSE, INIT, RUN, TERMINATE
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from map_reduce.client.executors.pool_arguments import (
+    CALLER_WAITS,
+    PoolArguments,
+    check_pool_arguments,
+)
+from map_reduce.client.reporting.tracebacks import with_short_traceback
+from map_reduce.errors import FunctionError
+from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    from multiprocessing.context import BaseContext
+
+    from map_reduce.client.loops.context import LoopContext
+    from map_reduce.job import Options
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_STANDARD_FALLBACK = (
+    "initargs contain a lock, queue or shared value of multiprocessing, so the standard "
+    "multiprocessing.Pool runs this pool. It has no fault tolerance (it hangs if a worker dies), "
+    "cannot call lambdas, and ignores options=. To avoid this, use the objects of a "
+    "multiprocessing.Manager"
+)
+
+_WORKER = SimpleNamespace(is_alive=lambda: True, exitcode=None)
+"""Programs watch ``_pool`` because a dead worker hangs the standard pool. Ours is replaced."""
+
+
+def check_standard_arguments(
+    processes: int | None,
+    initializer: Callable[..., object] | None,
+    initargs: Iterable[Any],
+    maxtasksperchild: int | None,
+    context: object = None,
+) -> PoolArguments:
+    """Return the arguments of a pool. Raises the same errors as the standard class."""
+    if processes is not None and processes < 1:
+        raise ValueError("Number of processes must be at least 1")
+    if maxtasksperchild is not None and not (
+        isinstance(maxtasksperchild, int) and maxtasksperchild > 0
+    ):
+        raise ValueError("maxtasksperchild must be a positive int or None")
+    if initializer is None:  # nodes keep the processes that an initializer has set up
+        initializer = os.getpid
+        initargs = ()
+    return check_pool_arguments(processes, context, initializer, initargs, maxtasksperchild)
+
+
+def _blocking(method: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a method that waits for its calls. It raises their errors, so they need no warning."""
+
+    @functools.wraps(method)
+    def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
+        token = CALLER_WAITS.set(True)
+        try:
+            return method(*arguments, **keywords)
+        finally:
+            CALLER_WAITS.reset(token)
+
+    return with_short_traceback(call_public)
+
+
+def _lazy(method: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a method whose calls are submitted by another thread."""
+
+    @functools.wraps(method)
+    def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
+        pool: Any = arguments[0]
+        if pool._state == RUN and not pool._is_standard:
+            pool._taskqueue.prepare_imap(arguments[1] if arguments[1:] else keywords.get("func"))
+        return method(*arguments, **keywords)
+
+    return with_short_traceback(call_public)
+
+
+class ServerPool(multiprocessing.pool.Pool):
+    """A pool on the workers of a server. Create one with :meth:`ServerInterface.pool`."""
+
+    _state = INIT
+    _is_standard = False
+
+    apply = _blocking(multiprocessing.pool.Pool.apply)
+    map = _blocking(multiprocessing.pool.Pool.map)
+    starmap = _blocking(multiprocessing.pool.Pool.starmap)
+    imap = _lazy(multiprocessing.pool.Pool.imap)
+    imap_unordered = _lazy(multiprocessing.pool.Pool.imap_unordered)
+
+    def __init__(
+        self,
+        context: LoopContext,
+        arguments: PoolArguments,
+        options: Options | None,
+        mp_context: BaseContext | None = None,
+        owned: contextlib.ExitStack | None = None,
+    ) -> None:
+        """Start the pool. It takes over ``owned``, and closes it once the server is not needed."""
+        # These imports are late so that the workers start first.
+        from map_reduce.client.executors.pool_tasks import PoolTasks
+        from map_reduce.pickling.shared_objects import holds_shared_object
+
+        owned = owned or contextlib.ExitStack()
+        try:
+            tasks = PoolTasks(context, arguments, options)
+        except FunctionError:
+            if not (context.session.is_private and holds_shared_object(arguments.preparation)):
+                raise
+            tasks = None
+        if tasks is None:
+            processes = arguments.workers_max or context.session.count_slots()
+            # Stop the server's threads before the standard class forks.
+            owned.close()
+            self._start_standard(processes, arguments, mp_context)
+            return
+        tasks.owned.push(owned.pop_all())
+        self._taskqueue = tasks
+        self._cache = tasks.results
+        self._processes = tasks.workers
+        self._pool = [_WORKER] * tasks.workers
+        self._state = RUN
+        # Unfinished results keep the pool alive. Any thread can run the garbage collector, even one
+        # that holds the dispatcher's lock.
+        ending = threading.Thread(target=tasks.terminate, name="map-reduce-close")
+        finalizer = weakref.finalize(self, ending.start)
+        finalizer.atexit = False
+        tasks.owned.callback(finalizer.detach)
+
+    def _start_standard(
+        self, processes: int, arguments: PoolArguments, mp_context: BaseContext | None
+    ) -> None:
+        assert arguments.preparation is not None
+        initializer, calls_max, _ = arguments.preparation
+        warn(_STANDARD_FALLBACK)
+        self._is_standard = True
+        super().__init__(processes, initializer, (), calls_max, mp_context)
+
+    def close(self) -> None:
+        """Take no more calls. This neither waits for the earlier ones nor cancels them.
+
+        For example::
+
+            pool.close()
+        """
+        if self._is_standard:
+            super().close()
+        elif self._state == RUN:
+            self._state = CLOSE
+            self._taskqueue.close()
+
+    def terminate(self) -> None:
+        """Stop all calls and the workers. The end of a ``with`` block does this too.
+
+        For example::
+
+            pool.terminate()
+        """
+        if self._is_standard:
+            super().terminate()
+        else:
+            self._state = TERMINATE
+            self._taskqueue.terminate()
+
+    def join(self) -> None:
+        """Wait for all calls and their callbacks, after :meth:`close` or :meth:`terminate`.
+
+        For example::
+
+            pool.close()
+            pool.join()
+        """
+        if self._is_standard:
+            super().join()
+        elif self._state == RUN:
+            raise ValueError("Pool is still running")
+        else:
+            self._taskqueue.join()

@@ -1,0 +1,148 @@
+"""Packs the calls of a ``Pool``, so that one set of workers can make them all.
+
+A worker belongs to the code bundle that it has started with. So all calls name the same one, which
+has only the initializer. The bundle of a call's own function is its first shared file, and the
+worker adds it to those that it has (``workers/pool_calls.py``).
+
+A function that the script had when the pool was made gets the globals of that moment, as after a
+fork. The standard pool cannot call lambdas or later functions. These get the script's present
+globals, because a lambda in a loop must see the loop's variable.
+
+Each bundle is pickled with the current contents of its globals, because it can be the first that a
+worker loads. Its buffers (``shipping/large_values.py``) are further shared files. These are
+identified by their bytes, so a large global is sent again only if it has changed.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import sys
+from functools import partial
+from multiprocessing.pool import Pool
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.executors.call_pickling import (
+    SHARED_BYTES_MIN,
+    CallBundle,
+    CallPacker,
+    CallPickler,
+    Definitions,
+)
+from map_reduce.client.executors.executor import create_loop_job, pickle_definitions
+from map_reduce.client.executors.pool_arguments import PoolArguments
+from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds, SharedBytes
+from map_reduce.execution.loops.submitted_calls import run_call
+from map_reduce.job import Job, Options
+from map_reduce.pickling import buffers
+from map_reduce.pickling.introspection import replacing_namespaces
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.bundle import list_own_modules
+from map_reduce.shipping.large_values import SeparateBuffers
+from map_reduce.shipping.used_names import MISSING
+from map_reduce.workers.pool_calls import BufferFiles, PoolCalls, append_note
+
+LARGE_FILES_MAX = 4
+"""Maximum number of a bundle's buffers that get their own file. Each file takes a descriptor in the
+worker, which keeps many bundles."""
+
+
+class PoolPacker(CallPacker):
+    """Notes the globals, and pickles the initializer at once. Raises FunctionError."""
+
+    def __init__(self, session: Session, options: Options, pool: PoolArguments) -> None:
+        wrap = partial(_create_added_job, options)
+        self._pickle_bundle = partial(pickle_definitions, session, wrap, PoolArguments())
+        super().__init__(self._pickle_bundle)
+        self._call_pickler = _PoolPickler
+        assert pool.preparation is not None
+        modules = list_own_modules()
+        calls = PoolCalls(pool.preparation, [module.__name__ for module in modules])
+        self.job = create_loop_job("Pool", options, calls)
+        # Workers must not watch their generators and advise ``seed=``, which a pool does not have.
+        unwatched = create_loop_job("Pool", replace(options, seed=0), calls)
+        self._code = pickle_definitions(session, lambda _: unwatched, pool, {}, None)
+        self._main = vars(sys.modules["__main__"])
+        namespaces = (self._main, *map(vars, modules))
+        self._earlier = {id(namespace): _without_pools(namespace) for namespace in namespaces}
+
+    def _find_needs(
+        self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
+    ) -> ItemNeeds:
+        is_first = not self._bundles
+        own = super()._find_needs(definitions, function, shared)
+        if is_first and own.code.imports:  # so that a node imports them once for all its workers
+            self._code.imports = own.code.imports
+        files = dict.fromkeys((own.code, *own.code.buffer_files))
+        return ItemNeeds(self._code, tuple(files | shared), len(files))
+
+    def _create_bundle(self, needed: Definitions, function: object) -> CallBundle:
+        present = _WatchedNamespace(self._main)
+        earlier = self._earlier[id(self._main)]
+        later = {
+            name: value
+            for name, value in present.items()
+            if earlier.get(name, MISSING) is not value
+        }
+        is_later = any(
+            type(token) is tuple  # a lambda or an inner function
+            or later.get(getattr(value, "__qualname__", "")) is value
+            for token, value in needed.items()
+        )
+        separate = SeparateBuffers()
+        with replacing_namespaces(
+            self._earlier | {id(self._main): present if is_later else earlier}
+        ):
+            code = self._pickle_bundle(needed, function, separate)
+        files = self._share_buffers(code, separate)
+        code.data = append_note(
+            code.data, [*later] if is_later else [], code.secrets, code.modules, files
+        )
+        bundle = CallBundle(needed, code)
+        bundle.globals = [(self._main, name, present.get(name)) for name in present.wanted]
+        return bundle
+
+    def _share_buffers(self, code: CodeBytes, separate: SeparateBuffers) -> BufferFiles:
+        """Store the buffers in ``code.buffer_files``, and reuse the files of earlier bundles."""
+        if not separate.buffers:
+            return ()
+        remaining = [*separate.buffers]
+        numbers = sorted(range(len(remaining)), key=lambda number: -remaining[number].nbytes)
+        large = {}
+        for number in numbers[:LARGE_FILES_MAX]:
+            if remaining[number].nbytes >= SHARED_BYTES_MIN:
+                large[number] = self._share(remaining[number])
+                remaining[number] = memoryview(b"")
+        small = self._share(buffers.pack(b"", remaining, separate.first))
+        code.buffer_files = small, *large.values()
+        return small.name, {number: file.name for number, file in large.items()}
+
+
+class _PoolPickler(CallPickler):
+    def class_by_value(self, value: type) -> Any:
+        """As in the standard pool, a metaclass such as DEAP's can pickle its classes itself."""
+        return NotImplemented if type(value) in copyreg.dispatch_table else self._refer(value)
+
+
+class _WatchedNamespace(dict[str, Any]):
+    """A copy of globals that notes the names which the pickler looks for."""
+
+    def __init__(self, namespace: dict[str, Any]) -> None:
+        super().__init__(namespace)
+        self.wanted: set[Any] = set()
+
+    def __contains__(self, name: object) -> bool:
+        self.wanted.add(name)
+        return super().__contains__(name)
+
+
+def _without_pools(namespace: dict[str, Any]) -> dict[str, Any]:
+    """With ``pool = Pool()`` in a loop, each pool would otherwise keep the previous one running."""
+    return {
+        name: value for name, value in [*namespace.items()] if not issubclass(type(value), Pool)
+    }
+
+
+def _create_added_job(options: Options, definitions: Definitions) -> Job:
+    return Job(partial(run_call, definitions), max, options=options)

@@ -1,0 +1,256 @@
+"""Passes the tasks of a ``Pool`` to a dispatcher, and their outcomes to the result objects.
+
+A task is a single call, or a chunk of a map. The caller's thread pickles the tasks, except for
+``imap``, whose input can wait or be endless. Each ``imap`` has a *feeder*: a thread that reads a
+little ahead of the workers. The dispatcher stays open until the last feeder has ended.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import multiprocessing.pool
+import threading
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
+
+from map_reduce.client.executors.dispatch import CallDispatcher
+from map_reduce.client.executors.executor import ClusterExecutor, check_call_options, kind_of
+from map_reduce.client.executors.pool_arguments import CALLER_WAITS, PoolArguments
+from map_reduce.client.executors.pool_pickling import PoolPacker
+from map_reduce.client.executors.pool_warnings import PoolWarnings
+from map_reduce.client.executors.queued_calls import CallRange, open_outcome
+from map_reduce.client.loops.context import LoopContext
+from map_reduce.client.reporting.tracebacks import WorkerTraceback
+from map_reduce.errors import JobCancelledError, UserCodeError
+from map_reduce.execution.loops.submitted_calls import (
+    UNPICKLABLE_RESULT,
+    CallOutcome,
+    count_call_bytes,
+    run_chunk,
+)
+from map_reduce.job import Options
+from map_reduce.pickling.arrays import VIEW_OBSERVER
+from map_reduce.pickling.module_loader import find_endless_import
+from map_reduce.pickling.ownership import find_import_site
+from map_reduce.util.user_warnings import warn
+
+AHEAD_PER_WORKER = 2
+AHEAD_BYTES = 1 << 20
+"""A feeder is ahead by so many tasks for each worker, and by as many more as fit in these bytes."""
+
+TASK_BYTES = 1 << 10
+"""About how much memory a waiting task takes beside its pickle."""
+
+PoolTask = tuple[int, int, Callable[..., Any], Any, Any]
+"""The key of its result object, its number there, and its function, arguments and keywords."""
+
+T = TypeVar("T")
+
+_standard: Any = multiprocessing.pool  # its stubs have only the public names
+
+
+class PoolTasks:
+    """Takes the place of the standard pool's queue of tasks, its threads and its processes.
+
+    Attributes:
+        results: the unfinished result objects, which add and remove themselves.
+        owned: is closed when the pool has ended.
+    """
+
+    def __init__(self, context: LoopContext, pool: PoolArguments, options: Options | None) -> None:
+        session = context.session
+        session.check_usable()
+        slots = session.count_slots()
+        self.workers = pool.workers_max or slots
+        self.warnings = PoolWarnings()
+        context = context._replace(show_progress=False, report_level=logging.DEBUG)
+        options = check_call_options(options, "Pool")
+        if session.inline is not None:  # the script's own functions and globals are used
+            self._executor = ClusterExecutor(context, options, "Pool", pool)
+            self._packer = self._executor._packer
+            self._dispatcher = self._executor._dispatcher
+        else:
+            self._packer = packer = self._pickle(PoolPacker, session, options, pool)
+            if self.workers > slots:
+                warn(
+                    f"only {slots} of the pool's {self.workers} processes can run at a time, "
+                    "because there are no more slots, so calls that wait for each other can hang. "
+                    "Omit the number of processes to use all slots"
+                )
+            self._dispatcher = CallDispatcher(context, packer.job, pool._replace(prints_here=True))
+        self._dispatcher.serves_pool = True
+        self.results: dict[int, Any] = {}
+        self.is_terminated = False
+        self.changed = threading.Condition()
+        self._sources = 1  # of tasks: the open pool, and its feeders
+        self._ending = threading.RLock()
+        self.owned = contextlib.ExitStack()
+        self.owned.callback(delattr, self, "_packer")  # it keeps the script's former globals alive
+        self.owned.callback(atexit.unregister, atexit.register(self.terminate))
+
+    def put(self, entry: tuple[Iterable[PoolTask], Callable[[int], None] | None]) -> None:
+        """Take the tasks of one result object. That of ``imap`` has to be told their number."""
+        tasks, set_length = entry
+        recipient = _ResultRecipient(self)
+        if set_length is None:
+            for task in tasks:
+                if recipient.refusal is None:
+                    self._submit(recipient, task)
+                else:  # the map fails anyway, and explaining each failure is slow
+                    recipient.take(task[1], [recipient.refusal])
+            return
+        with self.changed:
+            self._sources += 1
+        threading.Thread(
+            target=self._feed, args=(recipient, *entry), name="map-reduce-imap", daemon=True
+        ).start()
+
+    def prepare_imap(self, function: Callable[..., Any]) -> None:
+        """Bundle the function now if this thread is importing a module.
+
+        A feeder would block on that module's import lock, and could not detect that the workers
+        repeat the import endlessly.
+        """
+        if find_import_site() is None:
+            return
+        try:
+            self._pickle(self._packer.pack, (function, (), {}))
+        except Exception as error:
+            # Any other error occurs again for each task, and becomes its result.
+            if find_endless_import(str(error)):
+                raise
+
+    def close(self) -> None:
+        """Note that the pool, or one of its feeders, has no more tasks."""
+        with self.changed:
+            self._sources -= 1
+            if not (self._sources or self.is_terminated):
+                self._dispatcher.close()
+                self.changed.notify_all()
+                with contextlib.suppress(RuntimeError):  # the script is exiting, which ends it too
+                    threading.Thread(target=self.join, name="map-reduce-close", daemon=True).start()
+
+    def terminate(self) -> None:
+        """Stop all calls. As in the standard pool, their results never become ready."""
+        with self.changed:
+            self.is_terminated = True
+            self.changed.notify_all()
+        self._dispatcher.abort()
+        if not self._dispatcher.owns_this_thread:  # a callback cannot wait for its own thread
+            self.join()
+
+    def join(self) -> None:
+        with self.changed:
+            self.changed.wait_for(lambda: self.is_terminated or not self._sources)
+        self._dispatcher.wait()
+        with self._ending:
+            self.owned.close()
+
+    def _feed(
+        self,
+        recipient: _ResultRecipient,
+        tasks: Iterable[PoolTask],
+        set_length: Callable[[int], None],
+    ) -> None:
+        count = 0
+        try:
+            for count, task in enumerate(tasks, 1):
+                is_refused = not self._dispatcher.is_open
+                size_bytes = TASK_BYTES + self._submit(recipient, task)
+                ahead = AHEAD_PER_WORKER * self.workers + AHEAD_BYTES // size_bytes
+                with self.changed:
+                    while count - recipient.answered > ahead and not self.is_terminated:
+                        self.changed.wait()
+                if self.is_terminated:
+                    return
+                if is_refused:  # this task has the reason, and the input can be endless
+                    break
+            set_length(count)
+        finally:
+            self.close()
+
+    def _submit(self, recipient: _ResultRecipient, task: PoolTask) -> int:
+        """Queue a task or fail it, and return its size in bytes."""
+        key, number, function, arguments, keywords = task
+        recipient.key = key
+        recipient.waits_for_all = isinstance(self.results.get(key), _standard.MapResult)
+        spreads = function is _standard.starmapstar
+        if spreads or function is _standard.mapstar:
+            [(function, items)] = arguments
+            arguments = function, [*items], spreads
+            function = run_chunk
+        try:
+            if function is _standard._helper_reraises_exception:  # reading the input has failed
+                function(*arguments)
+            unpacked = function, tuple(arguments), dict(keywords)
+            call, needs = self._pickle(self._packer.pack, unpacked)
+            kind = kind_of(arguments[0] if function is run_chunk else function)
+            self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
+        except Exception as error:  # noqa: BLE001  it belongs to the task's result
+            recipient.refusal = error
+            recipient.take(number, [error])
+            return 0
+        return count_call_bytes(call) + sum(
+            len(part.data) for part in needs.shared[needs.bundle_files :]
+        )
+
+    def _pickle(self, pack: Callable[..., T], *arguments: Any) -> T:
+        """Return ``pack(*arguments)``, and warn if it has copied an array from shared memory."""
+        token = VIEW_OBSERVER.set(self.warnings.inspect_view)
+        try:
+            packed = pack(*arguments)
+        finally:
+            VIEW_OBSERVER.reset(token)
+        self.warnings.report_shared_array()
+        return packed
+
+
+class _ResultRecipient:
+    """Gives outcomes to the result object with this ``key``, which calls the callbacks."""
+
+    takes_long_batches = True
+    waits_for_all: bool
+    key: int
+    refusal: Exception | None = None
+    """Why one of its tasks could not be sent."""
+
+    def __init__(self, tasks: PoolTasks) -> None:
+        self.answered = 0
+        self._tasks = tasks
+        self._is_awaited = CALLER_WAITS.get()
+        self._lock = threading.Lock()  # a task that cannot be sent fails in the caller's thread
+
+    def begin(self) -> bool:
+        return True
+
+    def cancel(self, first: int, count: int) -> None:
+        self.take(first, [JobCancelledError("the server of the pool was closed")] * count)
+
+    def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
+        with self._lock:
+            for number, outcome in enumerate(outcomes, first):
+                result = self._tasks.results.get(self.key)
+                if result is not None and not self._tasks.is_terminated:
+                    self._set_outcome(result, number, outcome)
+        with self._tasks.changed:
+            self.answered += len(outcomes)
+            self._tasks.changed.notify_all()
+
+    def _set_outcome(self, result: Any, number: int, outcome: CallOutcome | BaseException) -> None:
+        value, is_error = open_outcome(outcome)
+        if is_error and isinstance(cause := value.__cause__, WorkerTraceback):
+            if isinstance(value, UserCodeError) and str(value).startswith(UNPICKLABLE_RESULT):
+                value = _standard.MaybeEncodingError(value, ...)
+            object.__setattr__(value, "__cause__", _standard.RemoteTraceback(str(cause)))
+        # Many programs never read the results of asynchronous calls.
+        if is_error and not (self._is_awaited or getattr(result, "_error_callback", None)):
+            self._tasks.warnings.report_failure(value)
+        try:
+            result._set(number, (not is_error, value))
+        except (Exception, SystemExit) as error:  # noqa: BLE001  a callback can raise anything
+            traceback.print_exc()  # programs with callbacks seldom read the result
+            result._error_callback = None
+            _standard.ApplyResult._set(result, number, (False, error))

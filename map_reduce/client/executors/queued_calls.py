@@ -1,0 +1,192 @@
+"""Defines an executor's queued calls, and delivers their outcomes to the callers."""
+
+from __future__ import annotations
+
+import builtins
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent import futures
+from typing import Any, NamedTuple, Protocol
+
+from map_reduce.client.reporting.tracebacks import (
+    USER_ERRORS,
+    ShortTraceback,
+    WorkerTraceback,
+    name_cells,
+    remove_library_frames,
+    with_short_traceback,
+)
+from map_reduce.errors import UserCodeError
+from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
+from map_reduce.shipping.items import unpickle
+from map_reduce.system import signals
+
+
+class BaseDispatcher:
+    """Takes the calls of an executor until it is closed or broken."""
+
+    is_open = True
+    serves_pool = False
+    """A ``Pool`` ends its calls by itself, at Ctrl-C and when the script exits."""
+    _threads: Sequence[threading.Thread] = ()
+    _broken: Exception | None = None
+
+    @property
+    def owns_this_thread(self) -> bool:
+        return threading.current_thread() in self._threads
+
+    def check_open(self) -> None:
+        if self._broken is not None:
+            raise type(self._broken)(*self._broken.args)
+        if not self.is_open:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+
+
+class Recipient(Protocol):
+    """Whoever waits for some calls, which it has numbered.
+
+    Attributes:
+        takes_long_batches: False if each call should be answered, or can be cancelled, by itself.
+        waits_for_all: whether no outcome is of use before the last one. Only then do even a few
+            calls share a batch, in which a slow call briefly delays the others.
+    """
+
+    takes_long_batches: bool
+    waits_for_all: bool
+
+    def begin(self) -> bool:
+        """Note that calls are about to be sent. Returns False if they were cancelled."""
+
+    def cancel(self, first: int, count: int) -> None:
+        """Note that these calls will never be sent."""
+
+    def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
+        """Take the outcomes of neighbouring calls."""
+
+
+class CallRange(NamedTuple):
+    """Neighbouring calls of one recipient, from its number ``first`` on."""
+
+    recipient: Recipient
+    first: int
+    calls: Sequence[PackedCall]
+
+    def cut(self, start: int, end: int | None = None) -> CallRange:
+        return CallRange(self.recipient, self.first + start, self.calls[start:end])
+
+    def fail(self, error: BaseException) -> None:
+        self.recipient.take(self.first, [error] * len(self.calls))
+
+
+class FutureRecipient:
+    """The future of a single call."""
+
+    takes_long_batches = False
+    waits_for_all = False
+
+    def __init__(self, future: futures.Future[Any]) -> None:
+        self._future = future
+        self._short_result = None
+        # IPython takes 16 lines for the frames of ``result``. A subclass would change the future's
+        # type, and a mark on the exception would change its attributes.
+        if hasattr(builtins, "__IPYTHON__"):
+            self._short_result = with_short_traceback(future.result)
+            future.result = self._short_result  # type: ignore[method-assign]
+
+    def begin(self) -> bool:
+        return self._future.set_running_or_notify_cancel()
+
+    def cancel(self, first: int, count: int) -> None:
+        self._future.cancel()
+        self._future.set_running_or_notify_cancel()  # wakes those who wait for it
+
+    def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
+        value, is_error = open_outcome(outcomes[0])
+        if is_error:
+            self._future.set_exception(value)
+        else:
+            if self._future.result is self._short_result:
+                del self._future.result  # its cycle of references would keep the value alive
+            self._future.set_result(value)
+
+
+class MapRecipient:
+    """The results of an executor's ``map``, which need no future each.
+
+    Attributes:
+        count: how many calls it has.
+        classes: those of its ``CodeBytes``, since it can unpickle results after the executor's end.
+    """
+
+    takes_long_batches = True
+    waits_for_all = False
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.classes: set[type] = set()
+        self._changed = signals.Condition()
+        self._outcomes: dict[int, Sequence[CallOutcome | BaseException]] = {}
+        self._is_abandoned = False
+
+    def begin(self) -> bool:
+        return not self._is_abandoned
+
+    def cancel(self, first: int, count: int) -> None:
+        self.take(first, [futures.CancelledError()] * count)
+
+    def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
+        with self._changed:
+            if not self._is_abandoned:
+                self._outcomes[first] = outcomes
+                self._changed.notify()
+
+    def results(self, deadline_s: float | None) -> Iterator[Any]:
+        """Yield the results in order. If that ends early, the calls that wait are cancelled."""
+        wanted = 0
+        try:
+            while wanted < self.count:
+                outcomes = self._await_outcomes(wanted, deadline_s)
+                wanted += len(outcomes)
+                if PLAIN_TYPES.issuperset(map(type, outcomes)):
+                    yield from outcomes
+                    continue
+                with ShortTraceback():
+                    for outcome in outcomes:
+                        yield _get_result(outcome)  # no variable keeps it alive
+        finally:
+            with self._changed:
+                self._is_abandoned, self._outcomes = True, {}
+
+    def _await_outcomes(
+        self, first: int, deadline_s: float | None
+    ) -> Sequence[CallOutcome | BaseException]:
+        left_s = None if deadline_s is None else deadline_s - time.monotonic()
+        with self._changed:
+            if not self._changed.wait_for(lambda: first in self._outcomes, left_s):
+                raise futures.TimeoutError
+            return self._outcomes.pop(first)
+
+
+def _get_result(outcome: CallOutcome | BaseException) -> Any:
+    value, is_error = open_outcome(outcome)
+    if is_error:
+        raise value
+    return value
+
+
+def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
+    """Return the result or the exception of a call, and whether it is an exception."""
+    if type(outcome) is not tuple:
+        if isinstance(outcome, USER_ERRORS):
+            remove_library_frames(outcome)
+        return outcome, isinstance(outcome, BaseException)
+    data, traceback = outcome
+    try:
+        value, is_error = unpickle(data), bool(traceback)
+    except (Exception, SystemExit) as error:  # noqa: BLE001  a user's class can raise anything
+        value = UserCodeError(f"the outcome of the call cannot be unpickled here: {error!r}")
+        value.__cause__, is_error = error, True
+    if traceback:
+        object.__setattr__(value, "__cause__", WorkerTraceback(name_cells(traceback.rstrip())))
+    return value, is_error

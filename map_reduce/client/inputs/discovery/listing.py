@@ -1,0 +1,322 @@
+"""Lists the files of an input, on this machine and at remote addresses."""
+
+from __future__ import annotations
+
+import glob
+import os
+import stat
+import urllib.parse
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.discovery.local_search import LocalSearch, find_local_files
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import (
+    ConfigError,
+    InputError,
+    InputMissingError,
+    InputUnreadableError,
+    blames_no_file,
+)
+from map_reduce.messages import FileText, Rows, Storage, TextFormat, UnreadFile
+from map_reduce.readers import kinds as readers_kinds
+from map_reduce.readers.storage import local
+from map_reduce.readers.storage import pipes as storage_pipes
+from map_reduce.system.paths import (
+    HAS_DEV_FOLDER,
+    absolute_path,
+    join_path,
+    long_form,
+    path_in_address,
+    real_path,
+    with_slashes,
+)
+from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
+from map_reduce.util.user_warnings import warn
+
+if TYPE_CHECKING:
+    from map_reduce.client.inputs.discovery.urls import FoundFiles
+    from map_reduce.readers.storage.file_status import StoredFile
+
+
+WARNINGS_MAX = 3
+"""The number of warnings about the files of one address."""
+
+
+def stat_file(path: str) -> os.stat_result:
+    """Return the file's status.
+
+    Raises:
+        InputMissingError: the file does not exist.
+        InputUnreadableError: the path is neither a regular file nor a pipe.
+    """
+    try:
+        status = os.stat(long_form(path))
+    except (FileNotFoundError, NotADirectoryError):
+        if os.path.islink(path):
+            raise InputMissingError(
+                f"{path!r} is a link to {os.readlink(path)!r}, which does not exist"
+            ) from None
+        raise InputMissingError(f"no file {path!r}") from None
+    except OSError as error:
+        raise local.unreadable_error(path, error) from error
+    if stat.S_ISDIR(status.st_mode):
+        raise InputUnreadableError(
+            f"{path!r} is a directory; for the files in it pass {join_path(path, '*')!r}, or "
+            f"{join_path(path, '**', '*')!r} to include subdirectories"
+        )
+    if not stat.S_ISREG(status.st_mode) and not _is_pipe(path, status):
+        raise InputUnreadableError(
+            f"{path!r} is not a regular file; to read it here, pass its lines: open({path!r})"
+        )
+    return status
+
+
+def _is_pipe(path: str, status: os.stat_result) -> bool:
+    """Whether its size is unknown; the files in /proc have one of 0."""
+    is_virtual = path.startswith("/proc/") and not status.st_size
+    return path == storage_pipes.STANDARD_INPUT or stat.S_ISFIFO(status.st_mode) or is_virtual
+
+
+def list_files(
+    paths: Iterable[str | os.PathLike[str]],
+    format: TextFormat,
+    skip_unreadable: bool,
+    names: dict[str, str],
+    storage_options: str = "",
+) -> FileInput:
+    """Expand paths, patterns and addresses into the files of one input."""
+    absolute_paths: list[str] = []
+    size_bytes = 0
+    pipes: list[str] = []
+    unread: list[UnreadFile] = []
+    errors: list[InputError] = []
+    user_paths = [
+        local_path(path) if local.is_address(path) else with_slashes(path)
+        for path in map(os.fsdecode, paths)
+    ]
+    addresses = [*filter(local.is_address, user_paths)]
+    remote_files = _RemoteFiles(addresses, format, storage_options, names)
+    table = format.rows if readers_kinds.get_record_kind(format).is_table else None
+    groups: list[_PathMatches] = []
+    for path in user_paths:
+        try:
+            is_address = local.is_address(path)
+            group = remote_files.matches(path) if is_address else _match_local(path, table)
+            groups.append(_of_kind(group, format.rows.kind))
+        except InputMissingError as error:
+            if not skip_unreadable or glob.has_magic(path):
+                raise
+            errors.append(error)
+            unread.append(UnreadFile(_display_name(redact_argument(path)), str(error)))
+    for matching in _without_overlap(groups):
+        for match in matching:
+            try:
+                absolute, is_pipe, file_bytes = (
+                    _inspect_local(match) if isinstance(match, str) else remote_files.take(match)
+                )
+                absolute_paths.append(absolute)
+                size_bytes += file_bytes
+                if is_pipe:
+                    pipes.append(absolute)
+            except InputError as error:
+                if not skip_unreadable or blames_no_file(error):
+                    raise
+                errors.append(error)
+                name = (
+                    _display_name(match) if isinstance(match, str) else remote_files.name_of(match)
+                )
+                unread.append(UnreadFile(name, str(error)))
+    if errors and not absolute_paths:
+        raise errors[0]
+    stored = remote_files.stored
+    if table:
+        from map_reduce.client.inputs.discovery import table_folders  # late: few jobs need them
+        from map_reduce.readers.tables.partition_columns import find_text_partitions
+
+        named_in_full = (file for group in groups if not group.is_listed for file in group.files)
+        real_paths = {real_path(file) for file in named_in_full if isinstance(file, str)}
+        if len(real_paths) > 1:
+            table_folders.refuse_mixed_versions(real_paths)
+        LocalSearch(os.sep, os.sep, "**").warn_of_delta_logs(real_paths, table)
+        if texts := find_text_partitions(absolute_paths):
+            format = replace(format, rows=replace(format.rows, texts=texts))
+            stored = {path: replace(file, format=format) for path, file in stored.items()}
+    other_fields = skip_unreadable, tuple(unread), tuple(pipes), stored, size_bytes
+    listed = FileInput(tuple(absolute_paths), format, *other_fields, remote_files.versions)
+    return replace(listed, given_paths=tuple(user_paths))
+
+
+class _PathMatches(msgspec.Struct, frozen=True):
+    """The files of one path. ``is_listed``: it is a pattern or a folder, not a file's name."""
+
+    path: str
+    files: Sequence[str | StoredFile]
+    is_listed: bool
+
+
+def _of_kind(group: _PathMatches, kind: str) -> _PathMatches:
+    """Skip the files of a pattern that are of another kind."""
+    if len(group.files) < 2 or not kind:
+        return group
+    from map_reduce.client.inputs.discovery import match_filter  # late: lines do not need it
+
+    return replace(group, files=match_filter.choose_matches(group.path, group.files, kind))
+
+
+def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:
+    """Yield the files of each path. A pattern loses the files that are named in full, or that a
+    different pattern has matched before it."""
+    if len(groups) < 2 or not any(group.is_listed for group in groups):
+        yield from (group.files for group in groups)
+        return
+    owners = {
+        _identity(file): "" for group in groups if not group.is_listed for file in group.files
+    }
+    for group in groups:
+        yield [
+            file
+            for file in group.files
+            if not group.is_listed or owners.setdefault(_identity(file), group.path) == group.path
+        ]
+
+
+def _identity(file: str | StoredFile) -> str:
+    """Return a text that is equal for all ways to write the path or address of a file."""
+    if isinstance(file, str):
+        return real_path(file)
+    scheme, _, rest = file.address.partition("://")
+    if scheme in WEB_SCHEMES:
+        return f"{scheme}://{urllib.parse.unquote(rest, errors='surrogateescape')}"
+    return f"{'s3' if scheme in S3_SCHEMES else scheme}://{rest}"
+
+
+def _match_local(path: str, table: Rows | None) -> _PathMatches:
+    files = find_local_files(path, table)
+    return _PathMatches(
+        path, files, files not in ([path], [with_slashes(os.path.expanduser(path))])
+    )
+
+
+def _display_name(path: str) -> str:
+    return os.fsencode(absolute_path(path)).decode("utf-8", "backslashreplace")
+
+
+def encode_storage_options(storage_options: Mapping[str, Any] | None) -> str:
+    """Return the options for an fsspec file system as they are sent to nodes.
+
+    Raises:
+        ConfigError: an option cannot be sent.
+    """
+    if not storage_options:
+        return ""
+    try:
+        return msgspec.json.encode(storage_options).decode()
+    except TypeError as error:
+        raise ConfigError(
+            "storage_options are sent to the nodes, so they can only contain strings and numbers: "
+            f"{error}"
+        ) from None
+
+
+def local_path(address: str) -> str:
+    """Return the path in a ``file://`` address; other addresses stay as they are."""
+    scheme, _, path = address.partition("://")
+    if scheme.lower() != "file":
+        return address
+    if not (path := path_in_address(path.removeprefix("localhost"))):
+        raise InputMissingError(
+            f"{redact_argument(address)!r} is not a file on this machine; write the full "
+            "path after file://, as in file:///data/a.txt"
+        )
+    return path if os.path.lexists(path) else urllib.parse.unquote(path)
+
+
+class _RemoteFiles:
+    """Looks up files at addresses, all together.
+
+    Args:
+        names: the addresses of all inputs of the job, by the names of their files.
+
+    Attributes:
+        stored: the files that were taken.
+        versions: see :class:`FileInput`.
+    """
+
+    def __init__(
+        self, addresses: Sequence[str], format: TextFormat, options: str, names: dict[str, str]
+    ) -> None:
+        self.stored: dict[str, FileText] = {}
+        self.versions: dict[str, tuple[bytes, bytes]] = {}
+        self._listings: dict[str, FoundFiles] = {}
+        self._format = format
+        self._storage = Storage(options=options)
+        self._names = names
+        if addresses:
+            from map_reduce.client.inputs.discovery.urls import find_all_files
+            from map_reduce.readers.storage.connections import disconnect
+
+            if any(address.lower().startswith("hf:") for address in addresses):
+                disconnect()  # its client keeps listings, whose old hashes would find old results
+            is_table = readers_kinds.get_record_kind(format).is_table
+            self._listings = find_all_files(
+                addresses, self._storage, format.rows if is_table else None
+            )
+
+    def matches(self, address: str) -> _PathMatches:
+        """Return the files at an address, and warn of files that are skipped."""
+        listing = self._listings[address]
+        for text in listing.warnings[:WARNINGS_MAX]:
+            warn(text)
+        return _PathMatches(address, listing.files, listing.is_listed)
+
+    def name_of(self, file: StoredFile) -> str:
+        """Return a name without secrets that no other address of the job has."""
+        name = first = public_name(file.address)
+        number = 1
+        while self._names.setdefault(name, file.address) != file.address:
+            number += 1
+            name = f"{first}#{number}"
+        return name
+
+    def take(self, file: StoredFile) -> tuple[str, bool, int]:
+        """Return the file's address, whether it can be read only as a whole, and its size. Raises
+        InputError."""
+        from map_reduce.readers.storage.file_status import storage_for, version_digests
+
+        if file.error is not None:
+            raise file.error
+        name, size = self.name_of(file), file.size or 0
+        options = storage_for(file, self._storage).options
+        storage = Storage("" if name == file.address else file.address, options)
+        self.stored[file.address] = FileText(
+            name, 0, size, 0, size, file.modified_ns, self._format, file.mark, storage
+        )
+        if file.version:
+            self.versions[file.address] = version_digests(file, storage)
+        in_ranges = file.in_ranges and not file.is_encoded(self._format)
+        return file.address, file.size is None or (size > 0 and not in_ranges), size
+
+
+def _inspect_local(path: str) -> tuple[str, bool, int]:
+    """Return the file's absolute path, whether it is a pipe, and its size.
+
+    Raises:
+        InputMissingError, InputUnreadableError: see :func:`stat_file`.
+        InputUnreadableError: its name is not valid UTF-8, so it cannot be sent to nodes.
+    """
+    if path == storage_pipes.STANDARD_INPUT and not HAS_DEV_FOLDER:
+        return path, True, 0
+    absolute = absolute_path(path)
+    status = stat_file(absolute)
+    try:
+        absolute.encode()
+    except UnicodeEncodeError:
+        raise InputUnreadableError(
+            f"the name of {os.fsencode(absolute)!r} is not valid UTF-8, so it cannot be sent to "
+            "the workers; rename the file, or run Python in a UTF-8 locale"
+        ) from None
+    return absolute, _is_pipe(absolute, status), status.st_size

@@ -1,0 +1,192 @@
+"""Searches the disks of this machine (``search.py``).
+
+No record must be counted twice. So a file that is found in several ways, such as by a link, is
+found once.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from map_reduce.client.inputs.discovery.patterns import Names, PathPattern
+from map_reduce.client.inputs.discovery.saved_folders import MANIFEST
+from map_reduce.client.inputs.discovery.search import MAGIC_BYTES, Entry, FileSearch
+from map_reduce.errors import InputError, InputMissingError, shortened
+from map_reduce.messages import Rows
+from map_reduce.readers.detection.names import is_hidden_name
+from map_reduce.readers.storage import local
+from map_reduce.readers.storage.pipes import STANDARD_INPUT
+from map_reduce.system.paths import (
+    FOLD_NAME,
+    absolute_path,
+    join_path,
+    long_form,
+    real_path,
+    split_root,
+    with_slashes,
+)
+from map_reduce.util.redaction import redact_argument
+from map_reduce.util.user_warnings import warn
+
+
+def find_local_files(path: str, table: Rows | None = None) -> list[str]:
+    """Return the files of a pattern, of a folder that ``save`` has written, or of a table's folder.
+    For any other path that exists, return that path.
+
+    Raises:
+        InputMissingError: there is no such file.
+        InputUnreadableError: the files could have too many or too few rows.
+    """
+    path = with_slashes(path)
+    expanded = with_slashes(os.path.expanduser(path))
+    if os.path.isdir(long_form(expanded)):
+        search = LocalSearch(expanded, join_path(expanded, ""), "**")
+        files = search.table(table) if table else search.saved_parts()
+        if not files:
+            return [path if _exists(path) else expanded]
+    elif path == STANDARD_INPUT or _exists(path):
+        return [path]
+    elif _exists(expanded):
+        return [expanded]
+    else:
+        search = _choose_search(expanded)
+        files = search.matches(table)
+    for text in search.warnings:
+        warn(text)
+    return files
+
+
+def _choose_search(pattern: str) -> LocalSearch:
+    """Return the search for a path that does not exist. Raises InputMissingError."""
+    if broken := local.explain_broken_address(pattern):
+        raise InputMissingError(broken)
+    if not glob.has_magic(pattern):
+        shown = shortened(redact_argument(pattern), 300)
+        raise InputMissingError(f"no file {shown!r}{_describe_start(pattern)}")
+    search = LocalSearch(pattern, *split_root(pattern))
+    for folder in map(Path.as_posix, Path(pattern).parents):
+        if glob.has_magic(folder) and _exists(folder) and not search.walk():  # as "copy [1]" does
+            return LocalSearch(pattern, *split_root(glob.escape(folder) + pattern[len(folder) :]))
+    return search
+
+
+def _describe_start(path: str) -> str:
+    return "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
+
+
+class LocalSearch(FileSearch[str]):
+    """A search whose files and folders are described by their paths."""
+
+    def __init__(self, given: str, root: str, pattern: str) -> None:
+        parts = pattern.split("/")
+        if not parts[-1] and os.path.basename(pattern.rstrip("/")) != "**":
+            parts[-1] = os.curdir  # only folders match
+        super().__init__(given, root, root, PathPattern(parts, FOLD_NAME))
+        self._no_match = f"no file{_describe_start(given)}"
+        self._has_warned_of_link = False
+
+    def _list(self, path: Names, folder: str) -> Iterator[Entry[str]]:
+        parts = self._pattern.next_parts(path)
+        start = join_path(folder, "")
+        for name, is_folder in self._scan(start, [*parts, MANIFEST]).items():
+            below = (*path, name)
+            if is_folder and self._pattern.matches(below):
+                self._no_match = f"only directories{_describe_start(self._given)}"
+            if is_folder and "**" in parts and (name == os.curdir or os.path.islink(start + name)):
+                self._pattern.links.add(below)
+                if not (is_hidden_name(name) or self._has_warned_of_link):
+                    self._warn_of_link(start + name)
+            yield below, start + name, is_folder
+
+    def _scan(self, start: str, parts: list[str]) -> dict[str, bool]:
+        """Return the names in a folder that can match these parts, and whether each is a folder.
+
+        Only a wildcard needs the permission to list the folder.
+        """
+        entries = {
+            part: os.path.isdir(long_form(start + part))
+            for part in parts
+            if not glob.has_magic(part) and _exists(start + part)
+        }
+        if any(map(glob.has_magic, parts)):
+            try:
+                with os.scandir(long_form(os.path.dirname(start) or os.curdir)) as listing:
+                    for entry in listing:
+                        is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+                        entries[entry.name] = is_folder
+            except OSError as error:
+                if not isinstance(error, FileNotFoundError | NotADirectoryError):
+                    self.warnings.append(
+                        f"the files in {error.filename!r} are skipped: {error.strerror}"
+                    )
+        return entries
+
+    def _warn_of_link(self, link: str) -> None:
+        """Warn if a link leads to a folder elsewhere, because its files are not read."""
+        start = real_path(self._given.partition("**")[0] or ".")
+        if not f"{real_path(link)}/".startswith(join_path(start, "")):
+            inside = join_path(link, "**", self._pattern.file_name)
+            self._has_warned_of_link = True
+            self.warnings.append(
+                f"** does not follow links to folders, and {link!r} is such a link; to read its "
+                f"files too, pass {inside!r} as a further path"
+            )
+
+    def _list_names(self, folder: str) -> list[str] | None:
+        try:
+            return os.listdir(long_form(folder))
+        except OSError:
+            return None
+
+    def _distinct(self, files: dict[str, str]) -> dict[str, str]:
+        return {path: path for path in unique_files(sorted(files))}
+
+    def _check_versions(self, paths: list[str], table: Rows) -> None:
+        """Check the folders above the files, also where links lead."""
+        real = {folder: real_path(folder) for folder in set(map(os.path.dirname, paths))}
+        files = [join_path(real[folder], name) for folder, name in map(os.path.split, paths)]
+        super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))], table)
+
+    def _read(self, path: str) -> bytes:
+        return Path(long_form(path)).read_bytes()
+
+    def _try_read(self, path: str) -> bytes:
+        try:
+            return self._read(path)
+        except (FileNotFoundError, PermissionError, IsADirectoryError):
+            return b""
+
+    def _read_magic(self, file: str) -> bytes | None:
+        try:
+            with local.open_file(file) as opened:
+                return opened.read_at(0, MAGIC_BYTES)
+        except (InputError, OSError):
+            return None
+
+
+def _exists(path: str) -> bool:
+    try:
+        return os.path.lexists(long_form(path))
+    except ValueError:  # a null character
+        return False
+
+
+def unique_files(paths: list[str]) -> list[str]:
+    """Return one path for each file, in order."""
+    by_identity: dict[tuple[int, int, str], str] = {}
+    for path in paths:
+        try:
+            status = os.stat(long_form(path))
+        except OSError:  # the job reports it when it reads the file
+            by_identity[0, 0, os.path.abspath(path)] = path
+            continue
+        # Hard links count as different files, because nothing tells which name is the original.
+        # Some network drives give all files the inode 0.
+        real = real_path(path) if status.st_nlink > 1 or not status.st_ino else ""
+        identity = status.st_dev, status.st_ino, real
+        if identity not in by_identity or real_path(path) == absolute_path(path):
+            by_identity[identity] = path
+    return sorted(by_identity.values())

@@ -1,0 +1,225 @@
+"""Finds the files of a pattern or a folder, by the same rules on a disk and in any store.
+
+:class:`FileSearch` has the rules. A subclass only lists folders and reads small files::
+
+    walk ──▶ refuse half-saved folders ──┬─▶ matches       the files of a pattern
+                                         ├─▶ table         those of a Parquet folder
+                                         └─▶ saved_parts   those that ``save`` has written
+
+The walk lists only the folders that the pattern can enter. The ``glob`` of fsspec is not used,
+because it leaves out files without an error: those in folders that cannot be listed, keys that are
+also prefixes, and many forms of links in web pages.
+"""
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from itertools import chain
+from typing import Generic, TypeVar
+
+from map_reduce.client.inputs.discovery.patterns import Names, PathPattern, without_temporary
+from map_reduce.client.inputs.discovery.saved_folders import (
+    MANIFEST,
+    STAGING,
+    is_unfinished,
+    parse_manifest,
+)
+from map_reduce.errors import InputMissingError, InputUnreadableError, shortened
+from map_reduce.messages import Rows
+from map_reduce.readers.detection.names import is_system_file
+from map_reduce.util.redaction import redact_argument
+from map_reduce.util.user_warnings import warn
+
+SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
+"""Files that describe the other files of a table. The first two look like Parquet files."""
+
+MAGIC_BYTES = 6
+"""How many bytes it takes to recognise Parquet and Arrow."""
+
+_PART = re.compile(r"([^/=]*=[^/]*/)*part-\d{5,}(\.\w+)+")
+
+File = TypeVar("File")
+T = TypeVar("T")
+U = TypeVar("U")
+
+Entry = tuple[Names, File, bool]
+"""The path of a file or folder below the root, its description, and whether it is a folder."""
+
+
+class HalfSavedError(InputUnreadableError):
+    """A folder can have too many or too few rows. It is never skipped as one unreadable file."""
+
+
+class FileSearch(ABC, Generic[File]):
+    """One search for the files below a folder. Its methods raise InputError.
+
+    Args:
+        given: the pattern or the folder, as the user has written it.
+        root: the text with which all paths begin; usually it ends with a slash.
+        top: the description of that folder.
+
+    Attributes:
+        warnings: for the caller to give, since a search can run in any thread.
+    """
+
+    _no_match: str
+    """The end of the sentence "the pattern matches …", with advice."""
+
+    def __init__(self, given: str, root: str, top: File, pattern: PathPattern) -> None:
+        self.warnings: list[str] = []
+        self._given = given
+        self._root = root
+        self._top = top
+        self._pattern = pattern
+        self._saving: set[str] = set()  # the folders in which a manifest was seen
+        self._unlisted: set[str] = set()  # those in which the walk would not see one
+        while partition := re.search(r"[^/=]*=[^/]*/$", root):
+            root = root[: partition.start()]
+            self._unlisted.add(root)
+
+    def matches(self, table: Rows | None = None) -> list[File]:
+        """Return the files that match the pattern, in order. There is at least one."""
+        files = self._distinct(self._find())
+        paths = without_temporary(self._given, [*files], self.warnings)
+        if table:
+            paths = [path for path in paths if path.rpartition("/")[2] not in SUMMARIES]
+            self._check_versions(paths, table)
+        if not paths:
+            pattern = shortened(redact_argument(self._given), 300)
+            outcome = "no file with data" if files else self._no_match
+            reasons = "; ".join([outcome, *self.warnings])
+            raise InputMissingError(f"the pattern {pattern!r} matches {reasons}")
+        return [files[path] for path in paths]
+
+    def table(self, table: Rows) -> list[File]:
+        """Return the Parquet and Arrow files of the table in the folder."""
+        from map_reduce.client.inputs.discovery import table_folders  # late: few jobs need it
+
+        files = self._distinct(self._find())
+        paths = table_folders.table_files(
+            self._given,
+            [*files],
+            lambda some: self._map(self._read_magic, [files[path] for path in some]),
+            self.warnings,
+        )
+        self._check_versions(paths, table)
+        return [files[path] for path in paths]
+
+    def saved_parts(self) -> list[File]:
+        """Return the files of the folder in their order, if all are the parts of a save."""
+        # Any folder can be named by mistake, so its own names decide whether it is searched.
+        names = self._list_names(self._given) or []
+        if any(name.startswith(MANIFEST) for name in names):
+            names = [name for name in names if name != MANIFEST and not is_unfinished(name)]
+        if not all(
+            "=" in name or _PART.fullmatch(name) or STAGING.fullmatch(name) or is_system_file(name)
+            for name in names
+        ):
+            return []
+        files = self._find()
+        if not all(_PART.fullmatch(path, len(self._root)) for path in files):
+            return []
+        paths = sorted(files, key=lambda path: (path.rpartition("/")[0], len(path), path))
+        return [files[path] for path in paths]
+
+    def _find(self) -> dict[str, File]:
+        """Return the matching files by their paths, unless they are from a half-saved folder."""
+        files = self.walk()
+        folders = [one for one in sorted(self._saving | self._unlisted) if _below(one, files)]
+        manifests = [*self._map(self._try_read, [folder + MANIFEST for folder in folders])]
+        # A running save can have gone on between the listing and the reading of its manifest.
+        later = self.walk() if self._saving or any(manifests) else files
+        for folder, leftovers in zip(folders, map(parse_manifest, manifests), strict=True):
+            found = _below(folder, files)
+            state = (
+                f"a save is renaming its files in {redact_argument(folder or '.')!r}, or was "
+                "killed partway through"
+            )
+            cure = "If it has ended, the next save into this folder repairs it"
+            # All of the leftovers, without any other file, are one complete set too.
+            if (found & leftovers and found != leftovers) or found != _below(folder, later):
+                raise HalfSavedError(f"{state}, so rows could be missing or repeated. {cure}")
+            if leftovers:
+                self.warnings.append(f"{state}, so you get either the old or the new rows. {cure}")
+        return files
+
+    def walk(self) -> dict[str, File]:
+        """Return the matching files by their paths, in any order and without any check."""
+        files: dict[str, File] = {}
+        waiting: list[tuple[Names, File]] = [((), self._top)]
+        entered: set[Names] = set()
+        while waiting:
+            listings = self._map(lambda folder: self._list(*folder), waiting)
+            waiting = []
+            for path, file, is_folder in chain.from_iterable(listings):
+                if not is_folder:
+                    whole = self._root + "/".join(path)
+                    if path[-1] == MANIFEST:
+                        self._saving.add(whole.removesuffix(MANIFEST))
+                    if self._pattern.matches(path):
+                        files.setdefault(whole, file)
+                elif path not in entered and self._pattern.next_parts(path):
+                    entered.add(path)
+                    waiting.append((path, file))
+        return files
+
+    def warn_of_delta_logs(self, paths: Collection[str], table: Rows) -> None:
+        """Warn at once if a Delta log changes the rows of files that are named in full. They can be
+        anywhere on this disk or server, and of any version of their table."""
+        from map_reduce.client.inputs.discovery import table_folders, table_logs  # late: as above
+
+        roots = table_folders.list_parents(paths)
+        logs = self._map(self._list_names, [f"{root}/_delta_log" for root in roots])
+        read = partial(self._map, self._read)
+        for root, log in zip(roots, logs, strict=True):
+            if log:
+                files = table_folders.list_inside(root, paths)
+                table_logs.are_current_in_delta(root, files, log, read, table.partitions, warn)
+
+    def _check_versions(self, paths: list[str], table: Rows) -> None:
+        """Refuse files that can have old rows of a Delta, Hudi or Iceberg table."""
+        from map_reduce.client.inputs.discovery import table_folders  # late: few jobs need it
+
+        table_folders.refuse_versioned_tables(
+            paths,
+            partial(self._map, self._list_names),
+            partial(self._map, self._read),
+            table.partitions,
+            self.warnings,
+        )
+
+    def _map(self, function: Callable[[T], U], items: Sequence[T]) -> Iterable[U]:
+        """Return the results in order. A store sends the requests at the same time."""
+        return map(function, items)
+
+    @abstractmethod
+    def _list(self, path: Names, folder: File) -> Iterable[Entry[File]]:
+        """Return the entries of a folder that can match, and its manifest. They can be at any depth
+        below it. A subfolder without access causes a warning."""
+
+    @abstractmethod
+    def _list_names(self, folder: str) -> list[str] | None:
+        """Return the names in any folder, or None if it is missing or not accessible."""
+
+    @abstractmethod
+    def _distinct(self, files: dict[str, File]) -> dict[str, File]:
+        """Return the files in order, without those that only lead to another of them."""
+
+    @abstractmethod
+    def _read(self, path: str) -> bytes:
+        """Return the contents of a small file. Raises InputError or OSError."""
+
+    @abstractmethod
+    def _try_read(self, path: str) -> bytes:
+        """Like :meth:`_read`, but a file that is missing or not accessible is empty."""
+
+    @abstractmethod
+    def _read_magic(self, file: File) -> bytes | None:
+        """Return the first bytes of a file, or None if it cannot be read."""
+
+
+def _below(folder: str, paths: Iterable[str]) -> set[str]:
+    return {path.removeprefix(folder) for path in paths if path.startswith(folder)}

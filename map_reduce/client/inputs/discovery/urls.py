@@ -1,0 +1,94 @@
+"""Finds the files that an address names in a remote store.
+
+An address can name one file, the matches of a pattern, or a folder with a table or a save.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import groupby
+from typing import NamedTuple
+
+from map_reduce.client.inputs.discovery.search import HalfSavedError
+from map_reduce.client.inputs.discovery.store_search import RemoteSearch, StoreSearch, in_threads
+from map_reduce.client.inputs.discovery.web_search import WebSearch
+from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
+from map_reduce.messages import Rows
+from map_reduce.messages.splits import Storage
+from map_reduce.readers.storage.file_status import StoredFile
+from map_reduce.readers.storage.remote import open_store
+from map_reduce.readers.storage.store_errors import FolderError
+from map_reduce.readers.storage.web_store import WebStore
+from map_reduce.util.redaction import redact_address
+from map_reduce.util.user_warnings import are_warnings_shown
+
+_SCHEMES_WITHOUT_LOGS = ("http:", "https:", "hf:")
+"""There, the beginning of a file's address need not be a folder that can be listed."""
+
+
+class FoundFiles(NamedTuple):
+    """The files of an address. ``is_listed``: it is a pattern or a folder, not a file's name."""
+
+    files: list[StoredFile]
+    is_listed: bool = False
+    warnings: Sequence[str] = ()
+
+
+def find_all_files(
+    addresses: Sequence[str], storage: Storage, table: Rows | None = None
+) -> dict[str, FoundFiles]:
+    """Call :func:`find_files` for several addresses at once. The error of a file is returned."""
+
+    def find_or_error(address: str) -> FoundFiles:
+        try:
+            return find_files(address, storage, table)
+        except HalfSavedError:
+            raise
+        except InputError as error:
+            return FoundFiles([StoredFile(address, None, 0, error=error)])
+
+    distinct = list(dict.fromkeys(addresses))
+    found = dict(zip(distinct, in_threads(find_or_error, distinct), strict=True))
+    if table and are_warnings_shown():
+        named = sorted(
+            address for address, one in found.items() if not (one.is_listed or one.files[0].error)
+        )
+        for (scheme, *_), (*files,) in groupby(named, lambda address: address.split("/")[:3]):
+            if scheme.lower() not in _SCHEMES_WITHOUT_LOGS:
+                with suppress(InputError):  # the files can be readable although their log is not
+                    search = StoreSearch(open_store(files[0], storage), is_folder=True)
+                    search.warn_of_delta_logs(files, table)
+    return found
+
+
+def find_files(address: str, storage: Storage, table: Rows | None = None) -> FoundFiles:
+    """Return the file at an address, or the files of that pattern or saved folder, in order.
+
+    Args:
+        table: how the files are read, if they are tables. The address can then be their folder.
+
+    Raises:
+        InputMissingError: there is no such file, or no match.
+        InputUnreadableError: the store cannot be read or listed.
+    """
+    store = open_store(address, storage)
+    store.fails_fast = True
+    search: RemoteSearch
+    if isinstance(store, WebStore) and store.is_pattern():
+        search = WebSearch(store)
+    else:
+        try:
+            if file := store.stat():
+                if file.size == 0 or address.endswith("/"):
+                    store.check_not_folder()
+                return FoundFiles([file])
+        except FolderError as error:
+            search = StoreSearch(store, is_folder=True)
+            if files := search.table(table) if table else search.saved_parts():
+                return FoundFiles(files, True, search.warnings)
+            raise InputUnreadableError(str(error)) from None
+        if not store.is_pattern():
+            raise InputMissingError(f"no file {redact_address(address)!r}")
+        search = StoreSearch(store)
+    return FoundFiles(search.matches(table), True, search.warnings)

@@ -1,0 +1,127 @@
+"""Fixes the length of a file that another program may still be writing."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from functools import lru_cache
+
+from msgspec.structs import replace
+
+from map_reduce.messages import FileStamp, FileText, TextFormat
+from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.storage.compressed_files import detect_packing
+from map_reduce.readers.storage.local import (
+    OpenFile,
+    file_fingerprint,
+    open_file,
+    read_tail,
+    tail_checksum,
+    unreadable_error,
+)
+from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
+from map_reduce.readers.text.line_endings import line_ends
+from map_reduce.system.files import (
+    CAN_SEE_WRITERS,
+    await_write,
+    changed_at_ns,
+    file_identity,
+    has_other_writer,
+)
+
+log = logging.getLogger("map_reduce.client.inputs.files.growing")
+
+REMEMBERED_BYTES_MIN = 16 << 20
+"""The encoding of a file is guessed only once if it is too large to be rewritten unnoticed, within
+one tick of the file system's clock."""
+
+QUIET_S = 0.25
+"""If writers cannot be seen, a last line without an end counts once it is this old. Many new files
+cost only one such wait, because they age together."""
+
+RECENT_S = 60.0
+"""Until a last line is this old, the log says that it can be incomplete."""
+
+
+def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:
+    """Return all of a file, as it is now, as one split, and its stamp."""
+    try:
+        status = os.fstat(file.fileno())
+        size = status.st_size
+        last = read_tail(file, size)
+        if size and not last.endswith(b"\n"):
+            await_write(file.fileno(), size)
+            if not CAN_SEE_WRITERS and get_record_kind(format).is_text:
+                _await_quiet(path, status)
+            status = os.fstat(file.fileno())
+            size = _last_complete_line(path, file, format, size, status.st_size)
+            last = read_tail(file, size)
+        stamp = FileStamp(path, *file_identity(status), size, status.st_mtime_ns)
+        if format.rows.guesses_encoding and size > DETECTION_BYTES:
+            changed_ns = changed_at_ns(status)
+            guess = (
+                _recall_encoding if changed_ns and size >= REMEMBERED_BYTES_MIN else _guess_encoding
+            )
+            format = replace(format, encoding=guess(stamp, changed_ns) or format.encoding)
+    except OSError as error:
+        raise unreadable_error(path, error) from error
+    ending = tail_checksum(last, status)
+    whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending)
+    return replace(whole, fingerprint=file_fingerprint(last, status)), stamp
+
+
+def _guess_encoding(stamp: FileStamp, changed_ns: int) -> str:
+    """Look beyond the first bytes, which are all that a reader sees before it begins. Returns ""
+    for the usual encoding. ``changed_ns`` only tells the versions of a file apart."""
+    from map_reduce.readers.text import cp1252  # late: only for CSV
+
+    with open_file(stamp.path) as file:
+        first = file.read_at(0, DETECTION_BYTES)
+        if detect_packing(first, stamp.path):
+            return ""
+        return cp1252.WINDOWS if cp1252.is_windows_file(file.read_at, stamp.size, first) else ""
+
+
+_recall_encoding = lru_cache(maxsize=64)(_guess_encoding)
+
+
+def _last_complete_line(
+    path: str, file: OpenFile, format: TextFormat, size: int, new_size: int
+) -> int:
+    """Return the end of the last complete line of a file that had ``size`` bytes and now has
+    ``new_size``.
+
+    If no other program writes to it, its last line is complete as it is. Others write a few
+    kilobytes at a time, and so end in the middle of a line.
+    """
+    kind = get_record_kind(format)
+    is_written = new_size == size and has_other_writer(file.fileno())
+    if not (kind.unit and kind.is_text) or kind.is_scanned or not (new_size > size or is_written):
+        return size
+    first = file.read_at(0, DETECTION_BYTES)
+    if detect_packing(first, path):
+        return size
+    ends = line_ends(detect_encoding(first, kind.initial_format(format), path)[0])
+    width = len(ends.mark)
+    if is_written:
+        start = max(0, size - DETECTION_BYTES)
+        start -= start % width
+        end = ends.last(file.read_at(start, size - start))
+        if end and start + end < size:
+            log.info("%s is being written: its last line is incomplete and was skipped", path)
+        return start + end if end else size
+    start = size - size % width
+    more = file.read_at(start, min(DETECTION_BYTES, new_size - start))
+    return start + ends.first(more) if ends.first(more) else new_size
+
+
+def _await_quiet(path: str, status: os.stat_result) -> None:
+    """Give a writer the time to show itself, on a system that cannot tell whether there is one."""
+    age_s = time.time() - status.st_mtime
+    if abs(age_s) < QUIET_S:
+        time.sleep(QUIET_S - max(0.0, age_s))
+    if abs(age_s) < RECENT_S:
+        log.info(
+            "%s is new and does not end with a line break: a program may still be writing it", path
+        )

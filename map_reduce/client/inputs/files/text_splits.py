@@ -1,0 +1,537 @@
+"""Cuts text files into splits at line ends, with exact line numbers.
+
+A file can be cut without decoding it if the bytes of its line ends never mean anything else
+(``readers/text/lines.py``). Otherwise, or if the file is compressed, a node that opens the file
+itself gets all of it as one split. For nodes that cannot open it, the text is uncompressed, and
+re-encoded in UTF-8 if it could not be cut. Many small files can share a split if nodes open them
+themselves.
+
+To cut a file into several splits, its lines have to be counted, unless it is plain text whose line
+numbers nobody needs. This pass takes a tenth to a quarter of a second per gigabyte and processor,
+and the nodes make it for large inputs (``remote_line_counts.py``). A file that is one split needs
+none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from map_reduce.client.inputs.files.growing_files import snapshot_file
+from map_reduce.client.inputs.files.small_files import group_small_files
+from map_reduce.client.inputs.items.chunking import tapered_shares
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import InputError, blames_no_file
+from map_reduce.messages import FileStamp, FileText, FileTexts, LineCount, TextFormat, UnreadFile
+from map_reduce.readers.kinds import detect_format, get_record_kind
+from map_reduce.readers.split_reader import (
+    Text,
+    open_split,
+    read_downloaded_texts,
+    read_pipe_texts,
+    read_text_streams,
+)
+from map_reduce.readers.storage.compressed_files import detect_packing
+from map_reduce.readers.storage.decompressors import has_long_window
+from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
+from map_reduce.readers.text.encoding import DETECTION_BYTES
+from map_reduce.readers.text.line_endings import line_ends
+from map_reduce.readers.text.lines import Lines, Undecodable
+from map_reduce.scheduling.jobs.partitioning import split_bytes_for, splits_max_for
+
+if TYPE_CHECKING:
+    from map_reduce.readers.storage.range_reader import RemoteFile
+
+
+SPLITS_PER_SLOT = 4
+"""Splits of the usual size for each slot, if the two limits below allow that size."""
+
+
+SPLIT_BYTES_MIN = 1 << 20
+
+
+SPLIT_BYTES_MAX = 64 << 20
+"""Unless the job would then have too many splits (``split_bytes_for``)."""
+
+
+REMOTE_SPLIT_BYTES_MIN = 8 << 20
+"""For a file at an address. Counting its lines means fetching it twice, so only larger files are
+cut, and only if there are few files."""
+
+
+SCANNED_PARTS_MAX = 8
+"""For a compressed file or an array: the process that reads the last part has to read all of it.
+Cache keys depend on these cuts. Idle slots divide long parts further while the job runs."""
+
+
+FAST_COMPRESSIONS = ("gzip", "zstd", "lz4")
+
+
+COMPRESSION_PROBE_BYTES = 4 << 20
+
+
+BLOCK_BYTES_MIN = 4 << 20
+
+
+BLOCK_BYTES_MAX = 16 << 20
+
+
+WHOLE_BYTES_MAX = 1 << 20
+"""A larger file that is a single record is not used in a sample of records."""
+
+
+LineCounter = Callable[[Sequence[FileText]], Mapping[FileText, LineCount]]
+"""Has other processes count the lines of some of these parts."""
+
+
+def count_nothing(parts: Sequence[FileText]) -> dict[FileText, LineCount]:
+    """Leave all counting to this process."""
+    return {}
+
+
+class FilePlan(msgspec.Struct, frozen=True):
+    """The splits of some files, in order, for nodes that open the files themselves.
+
+    ``stamps`` has each file once, so that nodes can check that they see the same one. An empty file
+    has a stamp and no split. ``unread`` files are skipped, as the input allows.
+    """
+
+    splits: tuple[FileText | FileTexts, ...]
+    stamps: tuple[FileStamp, ...]
+    total_bytes: int
+    unread: tuple[UnreadFile, ...] = ()
+
+    def texts(self) -> Iterator[FileText]:
+        """Yield the files, or the parts of files that are cut."""
+        for split in self.splits:
+            if isinstance(split, FileTexts):
+                yield from split.texts()
+            else:
+                yield split
+
+
+class TextBlock(msgspec.Struct, frozen=True):
+    """Whole lines of a file. ``data`` is uncompressed text that starts at byte ``start`` of the
+    uncompressed (or re-encoded) file, with line ``first_line`` (from 0). The other fields are those
+    of BlockText.
+    """
+
+    data: bytes
+    path: str
+    start: int
+    first_line: int
+    format: TextFormat
+    packed: bool = False
+    bytes_in: int = 0
+    """Bytes of the file or its part that were read up to the end of this block."""
+
+    def records(self, bytes_max: int, *, typed: bool = False) -> list[tuple[Any, Any, str, int]]:
+        """Return the first records with their keys, file and number, without those that cannot be
+        decoded. Rows of CSV have all cells as text, unless ``typed``."""
+        cells = self.format.rows.cells if typed else None
+        rows = msgspec.structs.replace(self.format.rows, cells=cells, unread=())
+        if rows.kind == "csv" and not typed:
+            rows = msgspec.structs.replace(rows, partitions=None)
+        format = msgspec.structs.replace(self.format, rows=rows)
+        lines = Lines(self.path, format, self.start, keep_bad=True, is_sample=True)
+        kind = get_record_kind(self.format)
+        data = self.data[:bytes_max] if kind.is_text and kind.unit else self.data
+        if len(data) < len(self.data):
+            data = next(kind.whole(lines, [(data, 0), (self.data[bytes_max:], 0)]))[0]
+        return [
+            (number if kind.unit else self.path, record, self.path, number)
+            for numbers, records, _ in kind.read(lines, [(data, 0)], self.first_line)
+            for number, record in zip(numbers, records, strict=True)
+            if type(record) is not Undecodable
+        ]
+
+
+def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> FilePlan:
+    """Cut the files into splits, and count their lines in this process: see :class:`FileCuts`."""
+    return FileCuts(files, slots).plan(numbered=numbered)
+
+
+class FileCuts:
+    """Files that are cut at line ends, into a few parts for each of ``slots``. This reads little.
+
+    Args:
+        job_bytes: the size of all files of the job, if it has other inputs.
+
+    Raises (also :meth:`plan`):
+        InputMissingError, InputUnreadableError: a file cannot be opened or read.
+        InputChangedError: a file became shorter while it was read.
+        InputEncodingError: a file that has to be cut clearly has another encoding.
+    """
+
+    def __init__(self, files: FileInput, slots: int, job_bytes: int = 0) -> None:
+        self._files, self._slots = files, slots
+        self._size_bytes = max(1, files.size_bytes)
+        job_bytes = max(job_bytes, files.size_bytes)
+        self._even_bytes = max(
+            self._size_bytes // (slots * SPLITS_PER_SLOT), job_bytes // splits_max_for(slots)
+        )
+        self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(job_bytes))
+        self._local_bytes = _clamp(self._even_bytes, SPLIT_BYTES_MIN, self._bytes_max)
+        self._cut: list[tuple[int, int, list[FileText]]] = []  # number, size and parts of each file
+        self._unread: dict[int, UnreadFile] = {}
+        stamps: dict[str, FileStamp] = {}
+        for number, path in enumerate(files.paths):
+            with self._reading(number), open_input(path, files) as (file, whole, stamp):
+                if stamp is not None:
+                    stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
+                parts = self._cut_input(whole, file, number, is_local=stamp is not None)
+                self._cut.append((number, whole.end, parts))
+        self.stamps = tuple(stamps.values())
+
+    def parts(self) -> Iterator[FileText]:
+        """Yield the parts, whose lines are not counted yet."""
+        return (part for *_, parts in self._cut for part in parts)
+
+    def plan(self, *, numbered: bool = True, count: LineCounter = count_nothing) -> FilePlan:
+        """Return the splits.
+
+        Args:
+            numbered: whether the line numbers of plain text are needed.
+        """
+        uncounted = (parts for *_, parts in self._cut if _needs_count(parts, numbered))
+        known = count([part for parts in uncounted for part in parts[:-1]])
+        splits: list[FileText] = []
+        total_bytes = 0
+        for number, size_bytes, parts in self._cut:
+            with self._reading(number):
+                splits += _move_to_records(parts, known) if _needs_count(parts, numbered) else parts
+                total_bytes += size_bytes
+        multiple = 1 if get_record_kind(self._files.format).unit else self._files.multiple
+        combined = _combine_small_files(splits, self._local_bytes, self._slots, multiple)
+        unread = (*self._files.unread, *(file for _, file in sorted(self._unread.items())))
+        return FilePlan(combined, self.stamps, total_bytes, unread)
+
+    def plan_as_blocks(self) -> FilePlan | None:
+        """Return splits with the very records of :func:`read_file_blocks`, which reads all files.
+        Returns None unless all are local text that is read as it is."""
+        firsts = {parts[0].path: parts[0] for *_, parts in self._cut if parts}
+        if self._files.stored or not all(map(_is_verbatim, firsts.values())):
+            return None
+        splits = []
+        for block in read_file_blocks(self._files, self._slots):
+            if isinstance(block, UnreadFile):
+                return None
+            first = firsts.get(block.path)
+            end = block.start + len(block.data)
+            if first is None or end > first.file_size:  # it has grown meanwhile
+                return None
+            splits.append(
+                msgspec.structs.replace(
+                    first,
+                    start=block.start,
+                    end=end,
+                    first_line=block.first_line,
+                    format=block.format,
+                )
+            )
+        return FilePlan(tuple(splits), self.stamps, sum(one.end - one.start for one in splits))
+
+    def _cut_input(
+        self, whole: FileText, file: OpenFile | RemoteFile, number: int, *, is_local: bool
+    ) -> list[FileText]:
+        kind: Any = get_record_kind(self._files.format)
+        remote_bytes = max(self._even_bytes, REMOTE_SPLIT_BYTES_MIN)
+        pieces = round(whole.end / (self._local_bytes if is_local else remote_bytes))
+        if pieces <= 1 or not (kind.is_cut or kind.is_scanned):
+            return [whole] if whole.end or not kind.unit else []
+        pieces = max(pieces, round(whole.end / self._bytes_max))
+        processes = round(self._slots * whole.end / self._size_bytes)
+        if not is_local:
+            processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
+            if kind.is_table and self._files.begins_small:
+                # Each part fetches the footer, and each of its row groups from the beginning.
+                if self._files.skip_unreadable:  # damage costs the rest of a part, so no cut moves
+                    starts = kind.parts(file, whole, pieces, merges=True)
+                else:
+                    pieces = max(1, processes, round(whole.end / self._bytes_max))
+                    starts = kind.parts(file, whole, pieces, whole_groups=True)
+                return _splits_from_starts(whole, starts, whole.format)
+        is_last = is_local and number == len(self._files.paths) - 1
+        shares = tapered_shares(pieces, self._slots) if is_last else [1] * pieces
+        return _cut_file(whole, file, shares, processes)
+
+    @contextlib.contextmanager
+    def _reading(self, number: int) -> Iterator[None]:
+        """Skip the file with this number if it cannot be read, and the input allows that."""
+        files = self._files
+        try:
+            yield
+        except InputError as error:
+            if not files.skip_unreadable or blames_no_file(error):
+                raise
+            self._unread[number] = files.as_unread(files.paths[number], error)
+
+
+@contextlib.contextmanager
+def open_input(
+    path: str, files: FileInput
+) -> Iterator[tuple[OpenFile | RemoteFile, FileText, FileStamp | None]]:
+    """Open a file; also yield all of it as one split, and its stamp unless it has an address."""
+    if (stored := files.stored.get(path)) is not None:
+        with open_split(stored) as file:
+            yield file, stored, None
+    else:
+        with open_file(path) as file:
+            yield file, *snapshot_file(path, file, files.format)
+
+
+def split_file(
+    whole: FileText, file: OpenFile | RemoteFile, shares: Sequence[int], *, numbered: bool = True
+) -> list[FileText]:
+    """Cut the file into splits of about these relative sizes, if possible; a table into even
+    ones."""
+    parts = _cut_file(whole, file, shares)
+    return _move_to_records(parts, {}) if _needs_count(parts, numbered) else parts
+
+
+def _cut_file(
+    whole: FileText, file: OpenFile | RemoteFile, shares: Sequence[int], processes: int = 1
+) -> list[FileText]:
+    """Do what :func:`split_file` does, but cut text at any line ends, and count no lines.
+
+    ``processes``: number of parts for a compressed file or an array.
+    """
+    from map_reduce.client.inputs.files.line_boundaries import line_cuts  # late: for large files
+
+    path, size = whole.path, whole.end
+    kind: Any = get_record_kind(whole.format)
+    if not (kind.is_cut or kind.is_scanned):
+        return [whole]
+    if kind.is_table:
+        pieces = round(sum(shares) / shares[0])
+        return _splits_from_starts(whole, kind.parts(file, whole, pieces), whole.format)
+    try:
+        first = file.read_at(0, DETECTION_BYTES)
+        packing = detect_packing(first, path)
+        if packing and packing not in FAST_COMPRESSIONS:
+            return [whole]
+        if packing == "zstd" and has_long_window(first):  # each part would need that memory
+            return [whole]
+        if packing or kind.is_scanned:
+            return _split_by_scanning(whole, file, packing, processes)
+        format, start, line = detect_format(first, whole.format, path)
+        if get_record_kind(format).is_scanned:
+            return _split_by_scanning(whole, file, packing, processes)
+        ends = line_ends(format)
+        if ends.is_stateful:
+            return [whole]
+        cuts = line_cuts(file, path, size, shares, ends, start)
+    except OSError as error:
+        raise unreadable_error(path, error) from error
+    head, *later = _splits_from_starts(
+        whole, [(start, line), *((at, 0) for at in cuts[1:])], format
+    )
+    return [head, *(msgspec.structs.replace(part, is_numbered=False) for part in later)]
+
+
+def _is_verbatim(part: FileText) -> bool:
+    """Whether the blocks of this part's file are neither unpacked nor converted."""
+    try:
+        with open_file(part.path) as file:
+            first = file.read_at(0, DETECTION_BYTES)
+        if not get_record_kind(part.format).is_text or detect_packing(first, part.path):
+            return False
+        format = part.format if part.start else detect_format(first, part.format, part.path)[0]
+    except (InputError, OSError):  # sending the file reports or skips it
+        return False
+    return get_record_kind(format).is_cut and not line_ends(format).is_stateful
+
+
+def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:
+    """Whether lines must be counted. An error in a row is always reported with its number."""
+    is_cut = bool(parts) and not parts[-1].is_numbered
+    return is_cut and (numbered or bool(parts[0].format.rows.kind))
+
+
+def _move_to_records(
+    parts: Sequence[FileText], known: Mapping[FileText, LineCount]
+) -> list[FileText]:
+    """Return the parts of a file with their line numbers, and cut between records."""
+    from map_reduce.client.inputs.files.line_boundaries import record_starts
+
+    whole = msgspec.structs.replace(parts[0], end=parts[-1].end)
+    try:
+        return _splits_from_starts(whole, record_starts(parts, known), whole.format)
+    except OSError as error:
+        raise unreadable_error(whole.path, error) from error
+
+
+def _splits_from_starts(
+    whole: FileText, starts: list[tuple[int, int]], format: TextFormat
+) -> list[FileText]:
+    next_starts = [*(start for start, _ in starts[1:]), *([whole.end] if starts else ())]
+    return [
+        msgspec.structs.replace(whole, start=start, end=end, first_line=number, format=format)
+        for (start, number), end in zip(starts, next_starts, strict=True)
+    ]
+
+
+def _split_by_scanning(
+    whole: FileText, file: OpenFile | RemoteFile, packing: str, processes: int
+) -> list[FileText]:
+    """Cut the text in a compressed file or an array into parts of about the same length.
+
+    Each process also has to uncompress or scan everything before its part. That takes little of the
+    time of mapping.
+    """
+    parts = min(processes, SCANNED_PARTS_MAX, whole.end // SPLIT_BYTES_MIN)
+    if parts < 2:
+        return [whole]
+    try:
+        texts = read_text_streams(whole, COMPRESSION_PROBE_BYTES)
+        text = next(texts, None)
+        if text is None or text.path != whole.path:  # an archive
+            return [whole]
+        ends = line_ends(text.format)
+        if ends.is_stateful or len(ends.mark) > 1 or not get_record_kind(text.format).follows_lines:
+            return [whole]
+        data, read = next(iter(text.pieces), (b"", 0))
+    except InputError:
+        return [whole]  # the reader reports the damage, and maps the text before it
+    text_bytes = len(data) * whole.end // read if data else 0
+    declared_bytes = 0
+    if packing == "gzip":
+        declared_bytes = int.from_bytes(file.read_at(whole.end - 4, 4), "little")
+    if text_bytes // 2 < declared_bytes < text_bytes * 2:  # a single file below 4 GiB
+        text_bytes = declared_bytes
+    if text_bytes < parts:
+        return [whole]
+    cuts = [text_bytes * part // parts for part in range(parts)]
+    shares = [whole.end * part // parts for part in range(parts + 1)]
+    return [
+        msgspec.structs.replace(whole, start=start, end=end, text_start=cut, text_end=next_cut)
+        for start, end, cut, next_cut in zip(shares, shares[1:], cuts, [*cuts[1:], 0], strict=False)
+    ]
+
+
+def _combine_small_files(
+    texts: list[FileText], split_bytes: int, slots: int, multiple: int
+) -> tuple[FileText | FileTexts, ...]:
+    """Return the splits; neighbouring whole files share one, as ``small_files.py`` explains."""
+    sizes = [text.end - text.start for text in texts]
+    run_ends: list[int] = []
+    for (whole, _), run in itertools.groupby(
+        texts, lambda text: (text.end - text.start == text.file_size, text.storage)
+    ):
+        length = len(list(run))
+        first = len(run_ends)
+        run_ends += [first + length] * length if whole else range(first + 1, first + length + 1)
+    as_one_file = round(sum(min(size, split_bytes) for size in sizes) / split_bytes)
+    batches = max(slots, -(-len(texts) // multiple)) if multiple > 1 else len(texts)
+    groups = group_small_files(
+        sizes,
+        run_ends,
+        bytes_max=split_bytes * 3 // 2,  # a longer file is cut
+        splits_min=max(as_one_file, min(batches, slots * SPLITS_PER_SLOT)),
+        multiple=multiple,
+    )
+    return tuple(
+        FileTexts.of([texts[index] for index in group]) if len(group) > 1 else texts[group.start]
+        for group in groups
+    )
+
+
+def read_file_blocks(
+    files: FileInput, slots: int, block_bytes: int = 0
+) -> Iterator[TextBlock | UnreadFile]:
+    """Yield the uncompressed text of the files, in order, in blocks of whole lines; reads on
+    demand. Unless ``block_bytes`` is given, their size depends on the number of slots.
+
+    Raises:
+        InputMissingError, InputUnreadableError: a file cannot be opened, read or uncompressed.
+        InputEncodingError: a file that has to be re-encoded is not in its encoding; the message has
+            the position in the uncompressed file.
+    """
+    block_bytes = block_bytes or _clamp(
+        files.size_bytes // (slots * SPLITS_PER_SLOT), BLOCK_BYTES_MIN, BLOCK_BYTES_MAX
+    )
+    yield from files.unread
+    for path in files.paths:
+        try:
+            if path in files.pipes:
+                stored = files.stored.get(path)
+                texts = (
+                    read_pipe_texts(path, files.format, block_bytes)
+                    if stored is None
+                    else read_downloaded_texts(stored, block_bytes)
+                )
+            else:
+                with open_input(path, files) as (_, whole, _):
+                    pass
+                texts = read_text_streams(whole, block_bytes)
+            for text in texts:
+                try:
+                    yield from to_blocks((text,))
+                except InputError as error:
+                    is_whole = text.path == files.name_of(path)
+                    if not files.skip_unreadable or is_whole or blames_no_file(error):
+                        raise
+                    yield UnreadFile(text.path, str(error))  # an archive can have more files
+        except InputError as error:
+            if not files.skip_unreadable or blames_no_file(error):
+                raise
+            yield UnreadFile(files.name_of(path), str(error))
+
+
+def read_split_blocks(split: FileText, block_bytes: int) -> Generator[TextBlock, None, None]:
+    """Yield a file or a part of it in blocks of whole lines, each about ``block_bytes`` long."""
+    return to_blocks(read_text_streams(split, block_bytes))
+
+
+def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
+    """Yield the texts in blocks of whole records."""
+    for path, format, start, number, pieces, packed in texts:
+        lines = Lines(path, format, start, packed=packed)
+        kind = get_record_kind(format)
+        is_stateful = lines.ends.is_stateful and kind.is_text
+        if is_stateful:
+            utf_8 = {"encoding": "utf-8", "errors": "surrogatepass"}  # keeps lone surrogates
+            format = msgspec.structs.replace(format, **utf_8, compression="", line_end="\n")
+        for data, bytes_in in kind.whole(lines, pieces):
+            if is_stateful:
+                ended = data.endswith(lines.ends.mark)
+                text = "\r\n".join([*lines.decoded(data), *([""] if ended else [])])
+                data = text.encode("utf-8", "surrogatepass")
+            yield TextBlock(data, path, start, number, format, packed, bytes_in)
+            start += len(data)
+            number += kind.count(lines, data)
+
+
+def sample_blocks(
+    files: FileInput, places: int, bytes_max: int, count: LineCounter = count_nothing
+) -> Iterator[TextBlock]:
+    """Yield a few lines from about ``places`` places; more places if there are many files.
+
+    Lines are counted only if records can have several. Otherwise their numbers are estimates.
+    """
+    total = files.size_bytes
+    is_line = get_record_kind(files.format).unit
+    for path in files.paths[:: -(-len(files.paths) // places) or 1]:
+        with open_input(path, files) as (file, whole, _):
+            share = max(1, round(places * whole.end / max(1, total)))
+            if is_line:
+                parts = _cut_file(whole, file, [1] * share) if whole.end else []
+            else:
+                parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
+        if _needs_count(parts, False) and not get_record_kind(parts[0].format).follows_lines:
+            parts = _move_to_records(parts, count(parts[:-1]))
+        for part in parts:
+            if block := next(read_split_blocks(part, bytes_max), None):
+                if not part.is_numbered:
+                    lines = line_ends(block.format).count(block.data)
+                    first_line = part.start * lines // max(1, len(block.data))
+                    block = msgspec.structs.replace(block, first_line=first_line)
+                yield block
+
+
+def _clamp(value: int, low: int, high: int) -> int:
+    return max(low, min(value, high))

@@ -1,0 +1,101 @@
+"""Finds out before a job how its files are to be read, and tells the user.
+
+:func:`with_columns` turns bare paths into a table (``tables``). :func:`recognise_inputs` looks at
+samples for what no task can tell from its own split (``samples``, ``decimal_marks``,
+``column_types``). ``notices``, ``part_notices`` and ``table_warnings`` tell the user. The
+rules for the kind of a file are in ``readers/detection/``.
+
+**The recognition of tables is frozen** (decision 0021), because each guess that reads one more file
+misreads another. A new case gets a clear error or an argument, not another rule.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar, cast
+
+from map_reduce.client.inputs.inference.notices import KINDS_WITH_PARTS
+from map_reduce.client.inputs.kinds import AnyInput, FileInput, find_cell_rules
+from map_reduce.files import Files
+from map_reduce.maps import Fields
+from map_reduce.session.cluster import Session
+
+SomeInput = TypeVar("SomeInput", bound=AnyInput)
+
+
+def with_columns(data: Any, names: Sequence[str]) -> Any:
+    """Return the input in a form that has columns of these names, if it consists of paths."""
+    first = data[0] if isinstance(data, list | tuple) and data else data
+    if not (names and isinstance(first, str | os.PathLike | Files)):
+        return data
+    from map_reduce.client.inputs.inference.tables import as_table  # late: it reads files
+
+    return as_table(data, names)
+
+
+def with_only_reading(data: Any) -> Any:
+    """Return bare paths as ``Parquet`` or ``Excel`` if they name such files."""
+    first = data[0] if isinstance(data, list | tuple) and data else data
+    if not isinstance(first, os.PathLike) and not isinstance(data, str):
+        return data
+    from map_reduce.readers.detection.names import format_of_name
+
+    named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*|/+$", "", os.fsdecode(first)))
+    if named not in ("parquet", "excel"):
+        return data
+    from map_reduce.client.inputs.inference.tables import as_binary_table  # late: it reads files
+
+    return as_binary_table(data, named)
+
+
+def with_types(session: Session | None, source: SomeInput) -> SomeInput:
+    """Return an input with the types of its columns settled, if it is CSV that has some."""
+    cells = source.format.rows.cells if isinstance(source, FileInput) else None
+    if cells is None or cells.is_settled:
+        return source
+    from map_reduce.client.inputs.inference.column_types import settle_types  # late: it samples
+
+    return cast("SomeInput", settle_types(session, cast("FileInput", source)))
+
+
+def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
+    """Return the argument ``types={…}`` for each input or dataset whose types were inferred."""
+    found = []
+    for cells in map(find_cell_rules, sources):
+        if cells is not None and cells.is_inferred:
+            from map_reduce.readers.csv.cell_types import format_types  # late: few jobs need it
+
+            found.append(format_types(cells.types))
+    return tuple(found)
+
+
+def warn_of_named_partitions(
+    data: AnyInput, work: object, is_copied: Callable[[], bool] = lambda: False
+) -> None:
+    """Warn if ``work``, a plan or a job's functions, uses a column that needs ``partitions=``."""
+    if isinstance(data, FileInput) and data.format.rows.kind and "=" in "".join(data.paths[:1]):
+        from map_reduce.client.inputs.inference import partition_warnings  # few jobs need it
+
+        partition_warnings.warn_of_partitions(data, work, is_copied)
+
+
+def recognise_inputs(
+    session: Session | None, sources: Sequence[AnyInput], function: Any = None
+) -> tuple[list[AnyInput], Any]:
+    """Return described inputs and their map function, with what samples of the files show.
+    The user is told of it through ``session``."""
+    sources = [with_types(session, source) for source in sources]
+    has_findings = any(
+        one.format.rows.kind == "csv"
+        or (one.found_format and one.format.rows.kind not in KINDS_WITH_PARTS)
+        for one in sources
+        if isinstance(one, FileInput)
+    )
+    needs_mark = type(function) is Fields and function.is_number and not function.decimal
+    if not (has_findings or needs_mark):
+        return [*sources], function
+    from map_reduce.client.inputs.inference.samples import recognise  # late: few jobs need it
+
+    return recognise(session, sources, function)

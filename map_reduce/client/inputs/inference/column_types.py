@@ -1,0 +1,204 @@
+"""Settles the types of the columns of CSV before a job, from samples of its files.
+
+That is the decimal mark of each column of numbers, and for ``types="infer"`` the types themselves.
+They become part of the files' format, so all tasks use the same ones, and the cache knows them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+from operator import itemgetter
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.inference.decimal_marks import (
+    ColumnSample,
+    choose_evident_mark,
+    choose_mark,
+)
+from map_reduce.client.inputs.inference.notices import tell_recognised
+from map_reduce.client.inputs.inference.samples import FileSample, describe_mark, sample_files
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import InputUnreadableError, shown
+from map_reduce.messages.splits import CellRules, ColumnType
+from map_reduce.readers.csv.cell_types import (
+    CellReader,
+    Misfit,
+    format_override,
+    format_types,
+    infer_type,
+)
+from map_reduce.readers.csv.typed_rows import find_columns
+from map_reduce.session.cluster import Session
+from map_reduce.util.column_names import find_name
+from map_reduce.util.number_parsing import EITHER, NULL_TEXTS, UNKNOWN, UNKNOWN_VALUE
+from map_reduce.util.user_warnings import warn
+
+_NUMBERS = ("int", "float", "Decimal")
+
+ODD_MAX = 4
+"""A column with more different texts among its numbers or dates is text without a warning."""
+
+CELLS_PER_WORD, CELLS_PER_TYPO = 5, 50
+"""So is one in which words are more frequent than this, or texts with digits, such as ``12a``."""
+
+_CODE = r"\s*\+?\d+\s*"
+"""A code such as 007, which is a good reason for a column to be text."""
+
+
+class _SampledCells:
+    """The sampled cells of a column, in each file that has it.
+
+    Args:
+        names: those of all typed columns, which are no other spellings of this one.
+    """
+
+    def __init__(self, name: str, names: Sequence[str], samples: Sequence[FileSample]) -> None:
+        self._name = name
+        self._samples: list[FileSample] = []
+        self._parts: list[ColumnSample] = []
+        for sample in samples:
+            own = find_name(name, sample.format.rows.columns)
+            if own is not None and (own == name or own not in names):
+                texts = Counter(map(itemgetter(own), sample.records))
+                has_semicolons = sample.format.rows.separator.startswith(";")
+                self._samples.append(sample)
+                count_others = partial(_count_other_cells, sample, texts)
+                self._parts.append(ColumnSample(texts, count_others, has_semicolons))
+
+    def find_mark(self) -> str:
+        """Return the mark that ``number=`` would use."""
+        return choose_mark(self._parts)
+
+    def infer(self, given_mark: str, missing: Sequence[str]) -> ColumnType:
+        """Return the type that the cells evidently have."""
+        texts = {text for part in self._parts for text in part.texts}
+        absent = NULL_TEXTS.union(missing)
+        signed = (text for text in texts if "," in text or "." in text)
+        has_words = any(text.strip("0123456789.,eE+- ") for text in signed if text not in absent)
+        mark = given_mark or (UNKNOWN if has_words else choose_evident_mark(self._parts))
+        has_lists = any(sample.format.rows.separator.startswith(",") for sample in self._samples)
+        if has_lists and not given_mark and mark == ",":  # there, "1,2" can well be two numbers
+            mark = UNKNOWN
+        if has_lists and mark == EITHER and self._has(","):
+            return ColumnType(self._name, "str")
+        return infer_type(self._name, texts, mark, missing)
+
+    def is_empty(self, missing: Sequence[str]) -> bool:
+        """Return whether no cell has a value."""
+        absent = NULL_TEXTS.union(missing)
+        return all(text.strip() in absent for part in self._parts for text in part.texts)
+
+    def warn_of_odd_cells(self, given_mark: str, missing: Sequence[str]) -> None:
+        """Warn if the column is text only because of a few cells, such as ``n/a``."""
+        if not (odd := self._find_odd_cells(given_mark or EITHER, missing)):
+            return
+        if (kind := self.infer(given_mark, [*missing, *map(str.strip, odd)]).type) == "str":
+            return
+        sources = zip(self._samples, self._parts, strict=True)
+        path = next(sample.name for sample, part in sources if odd[0] in part.texts)
+        absent = sorted({*missing, *(text.strip() for text in odd)})
+        warn(
+            f"types='infer' reads the column {self._name!r} as text and not as {kind}, because "
+            f"{path!r} has {shown(odd[0])} in it. If that marks a missing value, pass Csv(…, "
+            f"missing={absent!r}). If the column is text, pass "
+            f"{format_override(self._name, 'str')}",
+            subject=f"the inferred type of {self._name!r}",
+        )
+
+    def _find_odd_cells(self, mark: str, missing: Sequence[str]) -> list[str]:
+        """Return the texts that lack the type of the others, if they are rare or mean "unknown"."""
+        absent = NULL_TEXTS.union(missing)
+        cells = (text for part in self._parts for text in part.texts if text.strip() not in absent)
+        first = (infer_type(self._name, [one], mark, ()) for one in islice(cells, 2 * ODD_MAX))
+        if (usual := next((column for column in first if column.type != "str"), None)) is None:
+            return []
+        usual = replace(usual, type="float") if usual.type == "int" else usual
+        counts = sum((part.texts for part in self._parts), Counter[str]())
+        read = CellReader(usual, missing, is_inferred=True).read_cell
+        odd = [*islice((text for text in counts if type(read(text)) is Misfit), ODD_MAX + 1)]
+        others = [text for text in odd if not re.fullmatch(UNKNOWN_VALUE, text.strip())]
+        if len(odd) > ODD_MAX or any(re.fullmatch(_CODE, text) for text in others):
+            return []
+        cells_per_odd = CELLS_PER_TYPO if re.search(r"\d", "".join(others)) else CELLS_PER_WORD
+        values = sum(count for text, count in counts.items() if text.strip() not in absent)
+        return odd if cells_per_odd * sum(counts[text] for text in others) <= values else []
+
+    def describe(self, mark: str) -> list[str]:
+        """Return the findings about the mark that are worth telling."""
+        marks = filter(None, (describe_mark(mark, part) for part in self._parts))
+        return [f"{text} in {self._name!r} (decimal=, --decimal)" for text in marks]
+
+    def _has(self, sign: str) -> bool:
+        return any(sign in text for part in self._parts for text in part.texts)
+
+
+def _count_other_cells(sample: FileSample, own: Counter[str]) -> Counter[str]:
+    return Counter(cell for row in sample.records for cell in row.values()) - own
+
+
+def settle_types(session: Session | None, files: FileInput) -> FileInput:
+    """Return the files with complete rules for their cells, and tell the user what was found.
+
+    Raises:
+        InputUnreadableError: a file lacks a column that the user has named.
+    """
+    rules, given = files.format.rows.cells, files.format.rows.decimal
+    assert rules is not None
+    needs_marks = not given and any(column.type in _NUMBERS for column in rules.types)
+    sampled = sample_files(files, with_records=rules.is_inferred or needs_marks)
+    samples = [sample for sample in sampled if sample.format.rows.columns]
+    _check_names(rules, samples, needs_all=not files.skip_unreadable)
+    named = {column.name: column for column in rules.types}
+    names = [*named]
+    if rules.is_inferred:
+        names = [*(rules.columns or _list_names(samples))]
+        spellings = {find_name(name, names): name for name in named}
+        names = [*dict.fromkeys([*(spellings.get(name, name) for name in names), *named])]
+    types, findings, unseen = [], [], []
+    for name in names:
+        cells = _SampledCells(name, names, samples)
+        column = named.get(name) or cells.infer(given, rules.missing)
+        if name in named and column.type in _NUMBERS:
+            column = replace(column, form=given or cells.find_mark())
+        if column.type in _NUMBERS and not given:
+            findings += cells.describe(column.form)
+        if name not in named and column.type == "str":
+            if cells.is_empty(rules.missing):
+                unseen.append(name)
+            elif session is not None and name not in files.format.rows.unread:
+                cells.warn_of_odd_cells(given, rules.missing)
+        types.append(column)
+    if rules.is_inferred:
+        findings.append(format_types(types))
+    if session is not None and samples:
+        path, has_others = samples[0].name, len(samples) > 1
+        tell_recognised(session, path, dict.fromkeys(findings), has_others=has_others)
+    settled = replace(rules, types=tuple(types), is_settled=True, unseen=tuple(unseen))
+    return files.with_rows(cells=settled)
+
+
+def _check_names(rules: CellRules, samples: Sequence[FileSample], *, needs_all: bool) -> None:
+    """Raise the error of a file that lacks a column, unless the job can skip it and has others."""
+    errors = []
+    for sample in samples:
+        try:
+            find_columns(rules, sample.format.rows.columns, sample.name)
+        except InputUnreadableError as error:
+            errors.append(error)
+    if errors and (needs_all or len(errors) == len(samples)):
+        raise errors[0]
+
+
+def _list_names(samples: Sequence[FileSample]) -> list[str]:
+    """Return the names of all files, each in its first spelling."""
+    names: list[str] = []
+    for sample in samples:
+        own = sample.format.rows.columns
+        others = [name for name in names if name not in own]
+        names += [name for name in own if name not in names and not find_name(name, others)]
+    return names

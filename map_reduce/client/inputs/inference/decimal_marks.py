@@ -1,0 +1,196 @@
+"""Chooses the decimal mark of a column from a sample of its cells.
+
+``7,5`` and ``1,200.5`` *show* their mark. ``1.200`` and ``1,200`` are *doubtful*: the mark changes
+them by a factor of 1,000. So a few stray cells never decide about them. If the sample leaves two
+readings, the mark is ``EITHER``, with which a doubtful number is an error that names ``decimal=``.
+
+``1,250,000`` and ``1,250.50`` also *prove* that the column separates thousands, which no slip of
+the finger does. They decide about any number of doubtful cells, with a warning.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from map_reduce.util.number_parsing import EITHER, MARK_NAMES, UNKNOWN, read_both_ways
+from map_reduce.util.user_warnings import warn
+
+STRAY_SHARE_MAX = 0.1
+
+_THOUSANDS = {".": "1,200", ",": "1.200"}
+
+_LIST = re.compile(r"[1-9]\d*,(0|[1-9]\d*)|0,\d|0\d+,\d+")
+"""Texts such as ``1,2``, which can be two whole numbers as well."""
+
+
+class ColumnSample(NamedTuple):
+    """How often each text occurs in a column of one file."""
+
+    texts: Counter[str]
+    count_others: Callable[[], Counter[str]]
+    """Counts the texts of the file's other columns. Few samples need that."""
+    has_semicolons: bool
+    """Semicolons separate the columns where commas are decimal."""
+
+
+class Signs(NamedTuple):
+    """How many cells show each mark, and how many are doubtful."""
+
+    points: int
+    commas: int
+    doubtful_points: int
+    doubtful_commas: int
+    plain: int
+    """Those of ``doubtful_points`` that Python reads."""
+
+    @property
+    def doubtful(self) -> int:
+        return self.doubtful_points + self.doubtful_commas
+
+
+def count_signs(texts: Counter[str]) -> Signs:
+    """Return what these cells say about their decimal mark."""
+    shown: Counter[str] = Counter()
+    doubtful: Counter[str] = Counter()
+    plain = 0
+    for text, count in texts.items():
+        if "." not in text and "," not in text:
+            continue
+        is_plain = text.strip().lstrip("+-").replace(".", "", 1).isdecimal()
+        if is_plain and "." in text[-3:]:  # most numbers, so they are told quickly
+            shown["."] += count
+        elif len(values := read_both_ways(text)) == 1:
+            shown[min(values)] += count
+        elif values:
+            doubtful["." if "." in text else ","] += count
+            plain += count * is_plain
+    return Signs(shown["."], shown[","], doubtful["."], doubtful[","], plain)
+
+
+def choose_mark(columns: Sequence[ColumnSample]) -> str:
+    """Return one mark for all these columns, as ``util/number_parsing.py`` defines it."""
+    mark = choose_evident_mark(columns)
+    signs = [count_signs(column.texts) for column in columns]
+    shown = {"." for one in signs if one.points} | {"," for one in signs if one.commas}
+    if len(shown) != 1 or mark in shown:
+        return mark
+    [proved], proofs = shown, []
+    for column, own in zip(columns, signs, strict=True):
+        if own.doubtful and choose_evident_mark([column]) != proved:
+            found = [text for text in column.texts.elements() if _is_proof(text)]
+            # One 1.250,50 does not change numbers that have a reading without it.
+            is_read = proved == "," and own.plain and mark in (UNKNOWN, ".")
+            if not found or (is_read and "".join(found).count(".") < 2):
+                return mark
+            proofs += found
+    if not proofs:
+        return mark
+    warn(
+        f"numbers are read with {MARK_NAMES[proved]}, so that {_THOUSANDS[proved]} is 1200, "
+        f"because their column also has {proofs[0].strip()!r}. To confirm that, pass "
+        f"decimal={proved!r} or --decimal {proved!r}",
+        subject=f"thousands beside {MARK_NAMES[proved]}",
+    )
+    return proved
+
+
+def _is_proof(text: str) -> bool:
+    return text.count(".") + text.count(",") > 1 and len(read_both_ways(text)) == 1
+
+
+def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
+    """Like :func:`choose_mark`, but a cell that proves a mark counts no more than others."""
+    marks = set()
+    for has_semicolons in {column.has_semicolons for column in columns}:
+        alike = [column for column in columns if column.has_semicolons == has_semicolons]
+        joined = ColumnSample(Counter(), partial(_count_others, alike), has_semicolons)
+        for column in alike:
+            joined.texts.update(column.texts)
+        marks.add(mark := _choose_for_column(joined))
+        for column in alike if len(alike) > 1 else ():  # no file is forced to follow the others
+            signs = count_signs(column.texts)
+            if not _is_enough(signs.commas if mark == "," else signs.points, signs.doubtful):
+                marks.add(_choose_for_column(column))
+    known = {mark for mark in marks if mark is not None}
+    if known == {".", UNKNOWN}:
+        return "."
+    return EITHER if len(known) > 1 else next(iter(known), UNKNOWN)
+
+
+def _count_others(columns: Sequence[ColumnSample]) -> Counter[str]:
+    others: Counter[str] = Counter()
+    for column in columns:
+        others.update(column.count_others())
+    return others
+
+
+def _is_stray(cells: int, others: int) -> bool:
+    """Whether these cells are too few to count against the others."""
+    return cells < others and (cells <= 1 or cells < STRAY_SHARE_MAX * others)
+
+
+def _is_enough(cells: int, doubtful: int) -> bool:
+    """Whether these cells, which show a mark, are enough to decide about the doubtful ones."""
+    return 2 * cells >= doubtful
+
+
+def _choose_for_column(column: ColumnSample) -> str | None:
+    """Return the mark, or None if nothing speaks for or against one."""
+    signs = count_signs(column.texts)
+    points, commas, plain = signs.points, signs.commas, signs.plain
+    if not signs.doubtful:
+        if points and not commas:
+            return "."
+        if commas > 1 and not points:
+            return ","
+        return EITHER if commas or column.has_semicolons else None
+    has_few_commas = _is_stray(commas, points + plain)
+    if column.has_semicolons:  # there, 1,250 usually has a decimal comma
+        has_points = _is_enough(points, signs.doubtful_commas)
+    else:
+        has_points = not _is_stray(points, signs.doubtful_commas)
+    if points and has_few_commas and has_points:
+        return "."
+    unread = commas + signs.doubtful - plain
+    if plain and not column.has_semicolons and (unread <= 1 or _is_stray(unread, points + plain)):
+        return UNKNOWN
+    if (
+        commas >= min(2, signs.doubtful)
+        and _is_stray(points, commas)
+        and _is_enough(commas, signs.doubtful_points)
+        and (column.has_semicolons or commas >= plain)
+    ):
+        return _use_commas(commas, signs)
+    return _choose_by_others(column, signs)
+
+
+def _choose_by_others(column: ColumnSample, own: Signs) -> str:
+    """Return the mark that the other columns show, if the column itself does not contradict it."""
+    needed = min(2, own.doubtful)
+    texts = column.count_others()
+    if own.plain:
+        texts = Counter({text: n for text, n in texts.items() if not _LIST.fullmatch(text.strip())})
+    others = count_signs(texts)
+    has_points = others.points >= needed and _is_stray(others.commas, others.points)
+    if has_points and own.commas <= 1 and not (column.has_semicolons and own.doubtful_commas):
+        return "."
+    has_commas = others.commas >= needed and _is_stray(others.points, others.commas)
+    is_enough = _is_enough(others.commas, own.doubtful_points)
+    if has_commas and is_enough and column.has_semicolons and not own.points:
+        return _use_commas(others.commas, own)
+    return EITHER
+
+
+def _use_commas(evidence: int, own: Signs) -> str:
+    if evidence == 1 and own.plain:
+        warn(
+            "a number such as 1.200 is read with a thousands separator, although only one other "
+            "cell has a decimal comma. To confirm or change that, pass decimal=',' or decimal='.', "
+            "or --decimal",
+            subject="one decimal comma",
+        )
+    return ","

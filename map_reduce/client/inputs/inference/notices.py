@@ -1,0 +1,61 @@
+"""Tells the user what was recognised in the files of a job, such as a title or an encoding."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.client.reporting.progress_bar import print_notice
+from map_reduce.files import INPUT_FORMATS
+from map_reduce.messages import TextFormat
+
+if TYPE_CHECKING:
+    from map_reduce.session.cluster import Session
+
+KINDS_WITH_PARTS = ("array", "workbook")
+"""The kinds of records about which ``selection_notices.py`` tells."""
+
+_FORMAT_NAMES = {
+    "csv": "CSV",
+    "jsonl": "JSON lines",
+    "json": "a JSON array",
+    "excel": "Excel",
+    "parquet": "Parquet",
+}
+
+
+def tell_recognised(
+    session: Session, path: str, findings: Iterable[str], *, has_others: bool = False
+) -> None:
+    """Print a notice with what the session has not told yet, unless it is quiet.
+
+    Args:
+        path: the name of the file, without secrets.
+        findings: each with the argument that overrides it, as in ``"cp1252 (encoding=)"``.
+        has_others: whether some findings are about other files.
+    """
+    new = [text for text in findings if f"{path}: {text}" not in session.notices]
+    if new and not session.is_quiet:
+        session.notices.update(f"{path}: {text}" for text in new)
+        place = f"{path} and other files" if has_others else path
+        print_notice(f"recognised in {place}: {'; '.join(new)}")
+
+
+def describe_format(files: FileInput) -> list[str]:
+    """Return the finding about the kind of table, if the user has not named that."""
+    if not files.found_format:
+        return []
+    reader = INPUT_FORMATS[files.found_format].__name__
+    return [f"{_FORMAT_NAMES[files.found_format]} ({reader}(…), --input-format)"]
+
+
+def describe_guesses(format: TextFormat) -> list[str]:
+    """Return the findings that a reader has noted in the format of a file."""
+    findings = []
+    if lines := format.rows.title_lines:
+        what = "1 line" if lines == 1 else f"{lines} lines"
+        findings.append(f"{what} above the names (skip_lines=, --skip-lines)")
+    if format.rows.guesses_encoding and format.encoding == "cp1252":
+        findings.append("the encoding cp1252, for Western Europe (encoding=, --encoding)")
+    return findings

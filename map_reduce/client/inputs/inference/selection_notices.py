@@ -1,0 +1,30 @@
+"""Tells which sheet of a workbook, or which array of a JSON object, a job reads."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+
+from map_reduce.client.inputs.files.text_splits import open_input
+from map_reduce.client.inputs.inference.notices import describe_format, tell_recognised
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import InputError
+from map_reduce.readers.record_kind import ConvertedText
+from map_reduce.readers.split_reader import read_text_streams
+from map_reduce.session.cluster import Session
+
+
+def tell_chosen_part(session: Session, files: FileInput) -> None:
+    """Tell what the reader chooses in the first file, unless that can be read only once."""
+    if session.is_quiet or not files.paths or files.paths[0] in files.pipes:
+        return
+    with suppress(InputError, OSError):  # the job reads the entire file and reports the error
+        with open_input(files.paths[0], files) as (_, whole, _):
+            pass
+        with closing(read_text_streams(whole)) as texts:
+            text = next(texts, None)
+            if text is not None:
+                findings = describe_format(files)
+                if isinstance(text.pieces, ConvertedText):
+                    next(iter(text.pieces), None)
+                    findings += text.pieces.findings
+                tell_recognised(session, text.path, findings)

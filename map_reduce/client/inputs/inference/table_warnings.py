@@ -1,0 +1,201 @@
+"""Warns of input that looks like a table, but has rows that are not data.
+
+Tables made for people often have such rows: units below the names of columns, or totals at the end.
+They would be mapped like all others, and a sum would count its total again. No program can be
+sure about them, so the job only begins with a warning that says what to write. The check reads the
+first and last rows of the first files, which costs little.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from map_reduce.client.inputs.discovery.listing import stat_file
+from map_reduce.client.inputs.files import text_splits
+from map_reduce.client.inputs.files.text_splits import TextBlock
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.errors import InputError, shortened
+from map_reduce.messages import FileText
+from map_reduce.readers.storage import local
+from map_reduce.readers.text import line_endings
+from map_reduce.util.number_parsing import UNKNOWN_VALUE
+from map_reduce.util.user_warnings import warn
+
+FILES_MAX = 3
+INSPECTED_BYTES = 1 << 14
+ROWS_COMPARED = 10
+WORKBOOK_BYTES_MAX = 256 << 10
+SHEET_BYTES_MAX = 16 << 20
+"""The last row of a sheet is found only by reading all of it."""
+
+# Compiled when they are first used, since few scripts read tables.
+_is_number = partial(re.fullmatch, r"(?i)\W{0,3}\d[\d.,'\s]*(e[+-]?\d+)?\s*\W?")
+_is_figure = partial(re.fullmatch, r"[-+]?\d[-+\d.,:/ TZ]*")
+_is_year = partial(re.fullmatch, r"(19|20)\d\d")
+_is_unit = partial(re.fullmatch, r"(?!\W*\d).{1,20}")
+_is_unknown = partial(re.fullmatch, UNKNOWN_VALUE)
+_is_total = partial(
+    re.fullmatch,
+    r"(?i)(grand |sub-?)?totals?|total g[eé]n[eé]ral|sum|summe|gesamt(summe)?|somme|suma|totale"
+    r"|totaal|итого|всего|合計|合计|总计|總計|합계",
+)
+
+
+def warn_of_non_data_rows(files: FileInput) -> None:
+    """Warn of the first row of a table that is not data, or of a JSON array read as lines."""
+    check = {"csv": _check_csv_rows, "json": _check_json_array, "workbook": _check_sheet_rows}.get(
+        files.format.rows.kind
+    )
+    if check is None:
+        return
+    for path in files.paths[:FILES_MAX]:
+        if path in files.pipes or path in files.stored:
+            continue
+        with suppress(InputError, OSError):  # the job reads the entire file and reports the error
+            if text := check(path, files):
+                warn(text)
+                return
+
+
+def _check_json_array(path: str, files: FileInput) -> str:
+    """Return the warning about a file whose only line is an array of objects, or ""."""
+    with local.open_file(path) as file:
+        data = file.read_at(0, INSPECTED_BYTES).removeprefix(codecs.BOM_UTF8).strip()
+    if not re.match(rb"\[\s*\{", data) or b"\n" in data:
+        return ""
+    return (
+        f"{path!r} seems to be one JSON array. To map its items, pass JsonArray(…) or "
+        "--input-format json"
+    )
+
+
+def _check_csv_rows(path: str, files: FileInput) -> str:
+    """Return the warning about a row of this file that is not data, or ""."""
+    status = stat_file(path)
+    size = status.st_size
+    whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, files.format)
+    block = next(text_splits.read_split_blocks(whole, INSPECTED_BYTES), None)
+    if block is None:
+        return ""
+    numbered = [(number, row) for number, row, *_ in block.records(INSPECTED_BYTES)]
+    if len(numbered) < 3:
+        return ""
+    rows = [_cells(row) for _, row in numbered]
+    number, columns = numbered[0][0], block.format.rows.columns
+    written = [name.strip() for name in (block.format.rows.header or columns)[: len(columns)]]
+    where = f"line {number + 1} of {path!r}"
+    advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
+    if files.format.rows.columns and _casefold(rows[0]) == _casefold(written):
+        return f"{where} repeats the column names; to skip it, {advice}"
+    if not files.format.rows.columns and _is_data(written, rows[:ROWS_COMPARED]):
+        return (
+            f"the column names in {path!r} seem to be data: {shortened(', '.join(written))!r}. If "
+            "the first row has no names, pass Csv(…, header=False), or a list of names as header"
+        )
+    others = rows[1 : 1 + ROWS_COMPARED]
+    if "" in written and _has_names(rows[0], others):
+        shown = shortened(", ".join(rows[0]))
+        return (
+            f"{where} seems to name the columns, below group names: {shown!r}. To use these "
+            f"names, pass Csv(…, skip_lines={number})"
+        )
+    if columns and _has_units(rows[0], others):
+        shown = shortened(", ".join(filter(None, rows[0])))
+        return f"{where} seems to contain units, not data: {shown!r}. To skip it, {advice}"
+    if block.packed:
+        return ""
+    last = rows[-1] if block.start + len(block.data) >= size else _last_row(whole, block)
+    return _check_total(last, columns, path)
+
+
+def _check_sheet_rows(path: str, files: FileInput) -> str:
+    """Return the warning about a row of totals in a small workbook, or ""."""
+    with text_splits.open_input(path, files) as (_, whole, _):
+        if whole.end > WORKBOOK_BYTES_MAX:
+            return ""
+    block = None
+    for block in text_splits.read_split_blocks(whole, INSPECTED_BYTES):
+        if block.start > SHEET_BYTES_MAX:
+            return ""
+    if block is None:
+        return ""
+    row = block.records(len(block.data))[-1][1]
+    return _check_total(["" if cell is None else str(cell) for cell in row.values()], [*row], path)
+
+
+def _check_total(last: list[str], columns: Sequence[str], path: str) -> str:
+    """Return the warning about a last row that is the total of the others, or ""."""
+    total = next((index for index, cell in enumerate(last) if _is_total(cell.strip(" :"))), None)
+    if total is None or not any(map(_is_number, last)):
+        return ""
+    cell = f"row[{columns[total] if columns else total!r}]"
+    return (
+        f"the last row of {path!r} seems to be the total of the others: "
+        f"{shortened(', '.join(last))!r}. To skip it, return [] from map where "
+        f"{cell} == {last[total]!r}"
+    )
+
+
+def _cells(row: Any) -> list[str]:
+    return [*row.values()] if isinstance(row, dict) else row
+
+
+def _casefold(cells: Sequence[str]) -> list[str]:
+    return [cell.strip().casefold() for cell in cells]
+
+
+def _numeric_columns(rows: list[list[str]]) -> list[bool]:
+    """For each column, whether it has numbers."""
+    return [
+        any(cells) and all(not cell or _is_number(cell) for cell in cells)
+        for cells in zip(*rows, strict=False)
+    ]
+
+
+def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
+    """Whether the names look like the numbers below them. Years and 0, 1, 2… can be names."""
+    if not any(names) or [*names] == [str(number) for number in range(len(names))]:
+        return False
+    alike = [
+        not _is_year(name) and _digit_pattern(name) in map(_digit_pattern, cells)
+        for name, *cells in zip(names, *rows, strict=False)
+        if all(map(_is_figure, filter(None, cells)))
+    ]
+    return bool(alike) and all(alike)
+
+
+def _digit_pattern(cell: str) -> str:
+    return re.sub(r"\d+", "0", cell)
+
+
+def _has_names(first: list[str], others: list[list[str]]) -> bool:
+    """Whether all cells of this row are filled, and none has a number, as some others have."""
+    return all(first) and not any(map(_is_number, first)) and any(_numeric_columns(others))
+
+
+def _has_units(first: list[str], others: list[list[str]]) -> bool:
+    """Whether this row has words in columns of numbers, and nothing else."""
+    numeric = _numeric_columns(others)
+    words = [cell for cell, is_number in zip(first, numeric, strict=True) if is_number and cell]
+    others_empty = not any(
+        cell.strip(" -") for cell, is_number in zip(first, numeric, strict=True) if not is_number
+    )
+    return others_empty and not all(map(_is_unknown, words)) and all(map(_is_unit, words))
+
+
+def _last_row(whole: FileText, block: TextBlock) -> list[str]:
+    """Return the last row of a file that is longer than its first ``block``."""
+    start = whole.end - INSPECTED_BYTES
+    start -= start % 4  # a character has up to four bytes
+    with local.open_file(whole.path) as file:
+        data = file.read_at(start, INSPECTED_BYTES + 4)
+    cut = line_endings.line_ends(block.format).first(data)
+    rows = text_splits.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
+        len(data)
+    )
+    return _cells(rows[-1][1]) if rows else []

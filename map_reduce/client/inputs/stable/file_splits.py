@@ -1,0 +1,186 @@
+"""Makes splits of files that a later run makes again, and describes their contents.
+
+Each file or part of a file (``content_chunking.py``) is a split, unless there are very many tiny
+files. Those after the first few hundred share splits. A file's own digest decides whether it is the
+last of its split, so adding, removing or changing a file leaves the splits of all but its
+neighbours as they are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from map_reduce.client.inputs.files.text_splits import FilePlan, TextBlock
+from map_reduce.client.inputs.kinds import FileInput
+from map_reduce.client.inputs.stable.content_chunking import FileScan, scan_files
+from map_reduce.client.inputs.stable.contents import (
+    SplitContent,
+    digest_values,
+    format_for_keys,
+    place_of,
+)
+from map_reduce.errors import InputError, blames_no_file
+from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat
+from map_reduce.messages.cache import ContentStamp
+from map_reduce.messages.splits import without_columns
+from map_reduce.readers.kinds import get_record_kind
+from map_reduce.readers.storage.checksums import hash_bytes
+from map_reduce.readers.tables.partition_columns import (
+    find_partition_texts,
+    parse_partition_columns,
+)
+
+TINY_BYTES_MAX = 64 << 10
+
+SINGLE_FILES_MAX = 512
+"""This many tiny files each get their own split, whatever follows, as each can take an hour."""
+
+GROUP_FILES_USUAL = 32
+
+GROUP_FILES_MAX = 256
+
+BLOCK_BYTES = 4 << 20
+"""The size of blocks of text, for nodes that cannot open the files."""
+
+UNPACKING_VERSION = 2
+"""Raise it when the same archive or workbook would give other records or warnings."""
+
+
+class _FilePart(NamedTuple):
+    """A file or a part of it. ``digest`` is as in SplitContent; empty if there is none.
+    ``released`` has those that 0.6.0, 0.5.0 and 0.4.0 gave to the same records."""
+
+    text: FileText
+    digest: bytes
+    released: tuple[bytes, ...]
+    stamp: ContentStamp | None
+
+
+def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent | None, ...]]:
+    """Cut the files into splits, and return these with their contents.
+
+    Raises as :func:`~map_reduce.client.inputs.files.text_splits.plan_file_splits`.
+    """
+    parts: list[_FilePart] = []
+    stamps: dict[str, FileStamp] = {}
+    unread = list(files.unread)
+    total_bytes = 0
+    columns = files.format.rows.unread  # they change neither cuts nor contents
+    scans = scan_files(files.with_rows(unread=()) if columns else files)
+    for path, scan in zip(files.paths, scans, strict=True):
+        if isinstance(scan, InputError):
+            if not files.skip_unreadable or blames_no_file(scan):
+                raise scan
+            unread.append(files.as_unread(path, scan))
+            continue
+        parts += _describe_parts(scan, files.versions.get(path))
+        total_bytes += scan.size_bytes
+        if scan.stamp is not None:
+            stamps[path] = scan.stamp
+    groups = list(_group_tiny_files(parts))
+    splits = tuple(
+        FileTexts.of([part.text for part in group]) if len(group) > 1 else group[0].text
+        for group in groups
+    )
+    splits = tuple(without_columns(split, columns) for split in splits) if columns else splits
+    plan = FilePlan(splits, tuple(stamps.values()), total_bytes, tuple(unread))
+    return plan, tuple(map(_describe_group, groups))
+
+
+def describe_block(block: TextBlock) -> SplitContent:
+    """Return the content of text that this process has read."""
+    key = "" if get_record_kind(block.format).unit else block.path
+    data = hash_bytes(block.data)
+    format = format_for_keys(block.format)
+    digest = digest_values("block", data, format, block.first_line, block.start > 0, key)
+    if folders := _list_folders(block.path, block.format):
+        digest = digest_values(digest, *folders)
+    return SplitContent(digest, place_of(block.path, block.start), (block.path,))
+
+
+def _list_folders(path: str, format: TextFormat) -> list[str | None]:
+    """Return the texts in a path that become cells, because ``partitions=`` names them."""
+    return [find_partition_texts(path).get(name, "") for name, _ in format.rows.partitions or ()]
+
+
+def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Iterator[_FilePart]:
+    if not scan.digests:
+        yield from (_FilePart(text, b"", (), None) for text in scan.parts)
+        return
+    for text, data in zip(scan.parts, scan.digests, strict=True):
+        kind = get_record_kind(text.format)
+        of_whole_file = kind.is_table or scan.stamp is None
+        reading = (
+            format_for_keys(text.format),
+            text.first_line,
+            # At the start of a file, the reader completes the format from these same bytes.
+            (text.start, text.end) if of_whole_file else text.start > 0,
+            "" if kind.unit else text.path,
+            parse_partition_columns(text.path, None, (), text.format.rows.texts)
+            if kind.is_table
+            else None,
+            *(
+                [UNPACKING_VERSION]
+                if scan.is_archive or text.format.rows.kind == "workbook"
+                else []
+            ),
+        )
+        title = [("title", scan.title_lines)] if scan.title_lines else []
+        folders = _list_folders(text.path, text.format)
+        digest = digest_values("file", data, *reading, *title, *folders)
+        released = (digest,) * 3
+        if title and not scan.has_preamble:
+            released = digest, digest, digest_values("file", data, *reading, *folders)
+        elif versions:
+            released = (digest_values("file", versions[1], *reading, *folders),) * 3
+        stamp = None
+        if scan.stamp is not None:
+            start, end = (0, text.file_size) if of_whole_file else (text.start, text.end)
+            stamp = ContentStamp(text.path, start, end, data, scan.changed_ns, scan.stamp.inode)
+        yield _FilePart(text, digest, released, stamp)
+
+
+def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
+    """Yield the parts of each split, in order."""
+    group: list[_FilePart] = []
+    tiny_files = 0
+    for part in parts:
+        text = part.text
+        is_tiny = text.end - text.start == text.file_size <= TINY_BYTES_MAX
+        tiny_files += is_tiny
+        can_share = is_tiny and tiny_files > SINGLE_FILES_MAX
+        if group and not (can_share and _are_alike(group[-1], part)):
+            yield group
+            group = []
+        group.append(part)
+        if not can_share or _is_complete(group):
+            yield group
+            group = []
+    if group:
+        yield group
+
+
+def _are_alike(first: _FilePart, second: _FilePart) -> bool:
+    return first.text.storage == second.text.storage and bool(first.digest) == bool(second.digest)
+
+
+def _is_complete(group: Sequence[_FilePart]) -> bool:
+    """Whether a split ends with this file. Copies of one file do not each end a split."""
+    if len(group) < 2 or group[-1].digest == group[-2].digest:
+        return len(group) == GROUP_FILES_MAX
+    return group[-1].digest[0] % GROUP_FILES_USUAL == 0 or len(group) == GROUP_FILES_MAX
+
+
+def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
+    if not group[0].digest:
+        return None
+    digest = digest_values(*(part.digest for part in group))
+    released = tuple(map(digest_values, *(part.released for part in group)))
+    return SplitContent(
+        digest,
+        place_of(*((part.text.path, part.text.start) for part in group)),
+        tuple(part.text.path for part in group),
+        tuple(part.stamp for part in group if part.stamp is not None),
+        released=() if {*released} == {digest} else released,
+    )

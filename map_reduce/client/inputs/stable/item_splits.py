@@ -1,0 +1,86 @@
+"""Cuts items into chunks that a later run makes again, and describes their contents.
+
+A chunk's end depends only on the items before it, so a list that has grown keeps all of its chunks
+but the last. Sizes are the smallest one times a power of two, and a chunk ends at a multiple of its
+size. So if an item of another length changes the size of one chunk, later ends stay where they are.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+
+from map_reduce.client.inputs.items.chunking import (
+    CHUNK_BYTES_TARGET,
+    batch_reader,
+    keeps_its_items,
+    pickle_chunks,
+)
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.stable.chunk_meter import ChunkMeter
+from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
+from map_reduce.execution.calls.alternate_keys import list_other_forms
+from map_reduce.fingerprints import Fingerprint, fingerprint_items
+from map_reduce.messages import InlineItems
+from map_reduce.shipping.items import unpickle
+
+log = logging.getLogger("map_reduce.client.inputs.stable.item_parts")
+
+CHUNKS_PER_DOUBLING = 32
+"""A chunk has between 1/64 and 1/32 as many items as there are before it."""
+
+OTHER_FORMS_MAX = 8
+"""The maximum number of other forms to try for a ``server.map`` chunk with no cached results."""
+
+
+def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:
+    """Yield the items in order, in pickled chunks.
+
+    Raises as :func:`~map_reduce.client.inputs.items.chunking.item_chunks`.
+    """
+    take = batch_reader(items)
+    size = smallest = items_per_chunk + -items_per_chunk % items.multiple
+    index = 0
+    meter = ChunkMeter()
+    while batch := take(size - index % size):
+        data_bytes = 0
+        for chunk in pickle_chunks(batch, index, items.keyed):
+            data_bytes += len(chunk.data)
+            yield chunk
+        index += len(batch)
+        if not keeps_its_items(items.records):
+            data_bytes = meter.measure(batch, data_bytes)
+        most = min(index // CHUNKS_PER_DOUBLING, CHUNK_BYTES_TARGET * len(batch) // data_bytes)
+        size = smallest << max(0, (most // smallest).bit_length() - 1)
+
+
+def describe_chunk(chunk: InlineItems, *, is_of_map: bool = False) -> SplitContent | None:
+    """Return the content of a chunk that was just pickled; None if its items have no fingerprint.
+
+    It is taken from a copy, which is what ``map`` gets: pickling uses up iterators within items.
+
+    Args:
+        is_of_map: whether it is for ``server.map``, whose results can have been paid for.
+    """
+    try:
+        fingerprint = fingerprint_items(unpickle(chunk.data))
+    except MemoryError:
+        raise
+    except Exception as error:  # noqa: BLE001  a user's unpickling code can raise anything
+        log.info("the items from %d on are not cached: %r", chunk.first_index, error)
+        return None
+    content = SplitContent(_digest(chunk, fingerprint), tokens=fingerprint.tokens)
+    if is_of_map and b"Decimal" in chunk.data:  # its pickle names the class
+        return content._replace(list_other_digests=partial(_list_other_digests, chunk))
+    return content
+
+
+def _digest(chunk: InlineItems, fingerprint: Fingerprint) -> bytes:
+    return digest_values("items", fingerprint.digest, chunk.first_index, chunk.keyed)
+
+
+def _list_other_digests(chunk: InlineItems) -> list[bytes]:
+    forms = islice(list_other_forms(unpickle(chunk.data)), OTHER_FORMS_MAX)
+    return [_digest(chunk, fingerprint_items(items)) for items in forms]

@@ -1,0 +1,49 @@
+"""Extrapolates the cost of a job from a run over a sample of its input, for ``server.explain``."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import msgspec
+
+from map_reduce.client.explain import Explanation, Sizes, build_explanation
+from map_reduce.client.inputs.sampling.costs import SampleInput
+from map_reduce.client.reporting.formatting import format_duration
+from map_reduce.job import Job
+from map_reduce.messages import Figures
+from map_reduce.scheduling.jobs.partitioning import partitions_for
+from map_reduce.scheduling.jobs.stats import spread
+
+
+def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
+    """Estimate a job over all of the input from the metrics of a job over a sample."""
+    splits = spread(sample.split_bytes)
+    total = int(splits.total)
+    return build_explanation(
+        "estimated",
+        sample.text,
+        figures,
+        splits=Sizes.of(splits),
+        input_bytes=total,
+        scale=sample.scale,
+        partitions=partitions_for(splits.count, figures.slots, total),
+        combines=combines,
+    )
+
+
+def explain_estimated_calls(
+    figures: Figures, sample: SampleInput, job: Job, records: int, called: int
+) -> Explanation:
+    """Estimate a job with managed calls. Of the sample's ``records``, only some were ``called``."""
+    policy, calls = job.call_policy, round(records * sample.scale)
+    assert policy is not None
+    shuffled_bytes = figures.shuffled_bytes * records // max(1, called)
+    explanation = explain_estimated(
+        msgspec.structs.replace(figures, shuffled_bytes=shuffled_bytes),
+        msgspec.structs.replace(sample, text=f"{sample.text}; map was called for {called} of them"),
+        combines=job.combine is not None,
+    )
+    advice = f"the times do not include the job's calls to map (about {calls:,})"
+    if policy.rate_per_s:
+        advice += f"; at its rate they take at least {format_duration(calls / policy.rate_per_s)}"
+    return dataclasses.replace(explanation, advice=(advice,))

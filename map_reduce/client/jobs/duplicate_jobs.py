@@ -1,0 +1,169 @@
+"""Makes a cached run wait for an equal job that is running on a cluster without its script.
+
+Both jobs would otherwise make the remaining calls (``docs/decisions/0073-a-rerun-waits.md``).
+
+- A cached job has a *work key*: a digest of its owner, its input and its cached code. Nodes list it
+  with the job.
+- A script *claims* each of its cached jobs (``session/claims.py``). The claim ends with the
+  process, and at Ctrl-C.
+- If an equal job is running without a claim, a new run blocks until that job has ended. Only then
+  does it look up the cache and submit its own job.
+- A waiting run has a claim with a *ticket*, the time at which the run started. Later runs wait for
+  that run and then for its job, so only one run continues the work of a job that has failed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Mapping
+
+from map_reduce.client.cluster.job_poller import JobPoller
+from map_reduce.client.cluster.outage import Outage
+from map_reduce.client.reporting.formatting import short_id
+from map_reduce.client.reporting.progress_bar import print_notice
+from map_reduce.dht.transport.threads import map_at_once
+from map_reduce.errors import ClusterError, JobLostError, Refused, Unreachable
+from map_reduce.messages import CLAIM_PREFIX, ENDED, JobLine, NodeStatus
+from map_reduce.session.claims import Claim
+from map_reduce.session.cluster import Session
+
+POLL_S = 0.5
+
+GRACE_POLLS = 3
+"""Number of pauses before a run that has found an equal job decides whether to wait for it. A node
+needs up to a second to notice that a claim has ended, and a cancelled job needs time to stop."""
+
+CLAIMS_MAX = 32
+"""Each claim needs a connection. Further jobs are claimed only once the script waits for them."""
+
+NO_TICKET = 0
+"""The ticket in the claim of a job that has been submitted."""
+
+
+def claim_job(session: Session, work_key: str, job_id: str) -> None:
+    """Claim a job that this script has submitted. This replaces the claim with its ticket."""
+    session.end_claim(job_id)
+    claim = session.claims[job_id] = Claim(session.peers, work_key, job_id, NO_TICKET)
+    if len(session.claims) <= CLAIMS_MAX:
+        claim.renew(session.last_members)
+
+
+def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
+    """Block until it is this run's turn. Returns whether the cache can have grown meanwhile.
+
+    The caller must then call :func:`claim_job`, or end the run's claim if it submits no job.
+
+    Raises:
+        JobLostError: the cluster stopped responding during the wait.
+    """
+    ticket = time.time_ns()
+    for pauses in range(GRACE_POLLS + 1):
+        is_last = pauses == GRACE_POLLS
+        try:
+            predecessors = _find_predecessors(session, work_key, ticket, trusts_claims=is_last)
+        except ClusterError:
+            # The submission reports an unreachable cluster.
+            predecessors = {}
+        if not predecessors:
+            return pauses > 0
+        if not is_last:
+            time.sleep(POLL_S)
+
+    claim = session.claims[job_id] = Claim(session.peers, work_key, job_id, ticket)
+    announced: set[str] = set()
+    outage: Outage | None = None
+    while predecessors:
+        claim.renew(session.last_members)
+        _announce(session, predecessors, announced)
+        time.sleep(POLL_S)
+        silences = session.peers.silences
+        try:
+            predecessors = _find_predecessors(session, work_key, ticket, predecessors)
+            outage = None
+        except ClusterError as error:
+            outage = outage or Outage(session)
+            is_silent = session.peers.silences > silences
+            if not outage.allows_retry(is_silent=is_silent, is_busy=isinstance(error, Refused)):
+                raise outage.describe_loss(min(predecessors), error) from error
+    return True
+
+
+def choose_predecessors(
+    work_key: str,
+    ticket: int,
+    lines: Collection[JobLine],
+    claims: Mapping[str, int],
+    awaited: Iterable[str] = (),
+) -> set[str]:
+    """Return the ids of the jobs and waiting runs that a run must wait for, unless they have ended.
+
+    Args:
+        lines: the jobs that the nodes list, as masters or as watchers.
+        claims: the tickets of the claimed runs with this work key, by job id.
+        awaited: the predecessors at the previous check.
+    """
+    unclaimed = {line.job_id for line in lines if line.work_key == work_key} - claims.keys()
+    waiting_longer = {job_id for job_id, other in claims.items() if NO_TICKET < other < ticket}
+    ended = {line.job_id for line in lines if line.progress.phase in ENDED}
+    return {*unclaimed, *waiting_longer, *awaited} - ended
+
+
+def _find_predecessors(
+    session: Session,
+    work_key: str,
+    ticket: int,
+    awaited: Iterable[str] = (),
+    *,
+    trusts_claims: bool = True,
+) -> dict[str, bool]:
+    """Return the runs to wait for, and whether each has a job. Raises ClusterError.
+
+    Without ``trusts_claims``, the result includes the equal jobs that other scripts claim.
+    """
+    session.check_usable()
+    replies = map_at_once(session.ask_status, session.listed_members())
+    nodes = [reply for reply in replies if isinstance(reply, NodeStatus)]
+    if not nodes:
+        raise Unreachable(f"no node answers: {'; '.join(map(str, replies))}")
+    listed = _parse_claims((name for node in nodes for name in node.claims), work_key)
+    # The nodes can lag behind this session, which knows its own claims.
+    own = session.claims.copy()
+    claims = _parse_claims((claim.name for claim in own.values() if claim.is_active), work_key)
+    for job_id in listed.keys() - own.keys():
+        if trusts_claims or listed[job_id] != NO_TICKET:
+            claims[job_id] = listed[job_id]
+    lines = [line for node in nodes for line in (*node.jobs, *node.watched)]
+    chosen = choose_predecessors(work_key, ticket, lines, claims, awaited)
+    waiting = {job_id for job_id in chosen if claims.get(job_id, NO_TICKET) != NO_TICKET}
+    running = {job_id for job_id in chosen - waiting if _is_running(session, job_id)}
+    return {job_id: job_id in running for job_id in waiting | running}
+
+
+def _parse_claims(names: Iterable[str], work_key: str) -> dict[str, int]:
+    """Return the tickets of the claims with this work key, by job id."""
+    fields = (name.split("/") for name in names if name.startswith(f"{CLAIM_PREFIX}{work_key}/"))
+    return {job_id: int(ticket) for *_, job_id, ticket in fields}
+
+
+def _announce(session: Session, predecessors: Mapping[str, bool], announced: set[str]) -> None:
+    """Print each notice about these predecessors once. ``announced`` has the printed notices."""
+    notices = {
+        f"waiting for job {short_id(job_id)}, which an earlier run of the same work left "
+        "running, to reuse its results. To cancel that job and continue here: "
+        f"map-reduce cancel {short_id(job_id)}{session.flags}"
+        for job_id, has_job in predecessors.items()
+        if has_job
+    }
+    if not notices and not announced:
+        notices = {"waiting for an earlier run of the same work, which is about to start"}
+    for notice in sorted(notices - announced):
+        print_notice(notice)
+    announced.update(notices)
+
+
+def _is_running(session: Session, job_id: str) -> bool:
+    """Ask the job's master, because a watcher also lists finished jobs. Raises ClusterError."""
+    try:
+        return JobPoller(session, job_id, None).status().progress.phase not in ENDED
+    except JobLostError:
+        return False

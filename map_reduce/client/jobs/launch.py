@@ -1,0 +1,178 @@
+"""Takes a user's data and functions to a running job, and returns its handle.
+
+The way is always the same: the data is described (``client/inputs/describe.py``), and then split,
+sampled and submitted (``submission.py``). Inputs that are in the ring stay pinned while the job
+reads them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.cluster.job_poller import JobPoller
+from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
+from map_reduce.client.inputs.describe import (
+    describe_input,
+    describe_inputs,
+    pin_inputs,
+    searching_here,
+)
+from map_reduce.client.inputs.inference import (
+    list_inferred_types,
+    recognise_inputs,
+    warn_of_named_partitions,
+    with_columns,
+    with_types,
+)
+from map_reduce.client.inputs.kinds import AnyInput, collect_converters
+from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import SubmittedJob, submit_dataset
+from map_reduce.client.reporting.idle_slots import find_job_reason, watch_idle_slots
+from map_reduce.files import Parquet
+from map_reduce.job import Job, Options
+from map_reduce.maps import column_names
+from map_reduce.messages import JobStatus
+from map_reduce.session.cluster import Session
+
+if TYPE_CHECKING:
+    from map_reduce.client import explain
+
+NEW_MASTER_S_MAX = 5.0
+"""How long a client that attaches waits for a new master to read the job's specification."""
+
+
+SAMPLED_CALLS = 8
+"""About how many records an estimate maps if the map function has limits or retries."""
+
+Submit = Callable[..., SubmittedJob]
+"""Takes the first arguments of ``submit``. For a job with managed calls, it plans the stages."""
+
+
+def start_job(
+    session: Session,
+    job: Job,
+    data: Any,
+    submit: Submit,
+    *,
+    show_progress: bool | None,
+    keeper: object,
+) -> JobHandle:
+    """Submit a job over ``data``. The handle keeps ``keeper`` alive."""
+    began_s = time.monotonic()
+    data = with_columns(data, column_names(job.map))
+    if isinstance(data, Parquet):
+        session.expect_tables()
+    with contextlib.ExitStack() as undo:
+        pinned = pin_inputs(data)
+        for part in pinned:
+            undo.callback(part.let_go)
+        job, sources = _describe(session, job, data)
+        slots, loads = session.capacity()
+        submitted = submit(session, job, sources, slots, loads)
+        undo.pop_all()
+    idle_watch = watch_idle_slots(session, job.options, slots, partial(find_job_reason, job))
+    return JobHandle(
+        session,
+        submitted._replace(inferred_types=list_inferred_types(sources), idle_watch=idle_watch),
+        job.name,
+        show_progress=show_progress,
+        keeper=keeper,
+        began_s=began_s,
+        combines=job.combine is not None,
+        reads=pinned,
+        job=job,
+    )
+
+
+def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
+    """Return the job and its inputs, with what is recognised in their files."""
+    with searching_here(has_cluster=not session.is_embedded):
+        sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
+    for source in sources:
+        warn_of_named_partitions(source, (job.map, job.combine, job.reduce))
+    sources, function = recognise_inputs(session, sources, job.map)
+    return job if function is job.map else replace(job, map=function), sources
+
+
+def find_submitted(session: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
+    """Return a job that the cluster already has, with its status.
+
+    A new master knows neither the job's name nor its stages until it has read the specification,
+    so this waits a moment for that.
+    """
+    poller = JobPoller(session, job_id, None)
+    status = poller.status()
+    if status.progress.phase == "waiting" and not (status.name or status.waiting_for):
+        status = poller.status(hold_s=NEW_MASTER_S_MAX, begun=False)
+    return SubmittedJob(job_id, status.master), status
+
+
+def dataset_job(name: str, ttl_s: float, *, for_cache: bool = False) -> Job:
+    """Return the job without input that owns the blocks of a dataset.
+
+    Args:
+        for_cache: cut the data as a job with a cache does, so that a later run recognises it.
+    """
+    options = Options(result_ttl_s=ttl_s, cache=for_cache)
+    return Job(no_map, no_reduce, None, name or "dataset", options)
+
+
+def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
+    """Store ``data`` in blocks that belong to a :func:`dataset_job`."""
+    slots, loads = session.capacity()
+    with searching_here(has_cluster=not session.is_embedded):
+        source = with_types(session, describe_input(data))
+    submitted, stored = submit_dataset(session, job, source, slots, loads)
+    handle = JobHandle(session, submitted, job.name, show_progress=False, keeper=keeper)
+    converters = collect_converters([source])
+    return Dataset(handle, submitted.job_id, stored.splits, stored.contents, converters)
+
+
+def estimate_job(
+    session: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
+) -> explain.Explanation:
+    """Run the job on a share of ``data``, and scale its metrics up to all of the data."""
+    from map_reduce.client.inputs.sampling import costs
+    from map_reduce.client.jobs import cost_estimate
+
+    data = with_columns(data, column_names(job.map))
+    with contextlib.ExitStack() as cleanup:
+        for part in pin_inputs(data):
+            cleanup.callback(part.let_go)
+        slots, loads = session.capacity()
+        job, sources = _describe(session, job, data)
+        sample = costs.sample_inputs(sources, share, slots, session.cluster.items_per_chunk)
+        sample = replace(sample, converters=collect_converters(sources))
+        reuse = ""
+        each = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
+        if job.call_policy is not None:  # its calls are cached one by one, so they are not lost
+            submit = partial(submit, records_max=each)
+        elif job.options.cache:
+            from map_reduce.client.cache import jobs as cached_jobs
+
+            job, sources = _describe(session, job, data)
+            reuse = cached_jobs.forecast_reuse(session, job, sources, slots)
+            job = replace(job, options=replace(job.options, cache=False))
+        submitted = submit(session, job, [sample], slots, loads)
+        handle = JobHandle(
+            session, submitted, job.name, show_progress=False, keeper=keeper, outlives=False
+        )
+        cleanup.callback(handle.release)
+        handle.wait()
+        status = JobPoller(session, handle.id, submitted.master).status(tally=True)
+    figures = replace(status.figures, cache=reuse)
+    if job.call_policy is not None:
+        records = status.progress.records
+        called = min(records, each * len(sample.pieces))
+        estimate = cost_estimate.explain_estimated_calls(figures, sample, job, records, called)
+    else:
+        estimate = cost_estimate.explain_estimated(
+            figures, sample, combines=job.combine is not None
+        )
+    return estimate._with_types(list_inferred_types(sources))

@@ -1,0 +1,628 @@
+"""Submits a job to the cluster.
+
+:func:`submit` takes described inputs (``client/inputs/describe.py``). It splits them, samples their
+keys if the job sorts, and submits the specification::
+
+    functions ──pickle──▶ inline or block ┐
+    items ──chunks──▶ inline or blocks    ├─▶ JobSpec ──block──▶ a node, which begins
+    files ──plan──▶ byte ranges or blocks ┘
+
+The job's id is the hash of a *birth certificate*: a digest of the functions, a nonce, and the first
+members of the job's record. The specification is stored at the place of the id on the ring, and
+that submits the job: each node that holds it makes sure that the job has a master. The first of
+them is told not to wait, neither for that nor for the other copies. The submission ends when a
+majority has the specification and the job's record was written. If the members that the certificate
+names are gone, this is impossible; then the client submits the job again under a new id, and stores
+its data again.
+
+Small data is inside the specification. If all nodes see the same files, they read them in place;
+otherwise the files' text is stored in the ring. If the submission fails, the stored data is
+deleted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from map_reduce._version import PYTHON
+from map_reduce.client.checks.function_check import FunctionCheck
+from map_reduce.client.cluster.job_poller import JobPoller
+from map_reduce.client.inputs.files.line_numbers import asks_for_origins, needs_line_numbers
+from map_reduce.client.inputs.kinds import (
+    AnyInput,
+    Converters,
+    FileInput,
+    ItemInput,
+    RingInput,
+    collect_converters,
+)
+from map_reduce.client.inputs.pending_blocks import PendingBlocks
+from map_reduce.client.inputs.splitter import (
+    SPEC_INLINE_BYTES_MAX,
+    InputSplitter,
+    SplitInput,
+    has_many_splits,
+)
+from map_reduce.client.jobs.acceptance import await_acceptance
+from map_reduce.client.jobs.task_settings import (
+    check_placement,
+    describe_imports,
+    find_held_secrets,
+    make_task_rules,
+)
+from map_reduce.client.reporting.titles import make_title
+from map_reduce.counters import PerTask
+from map_reduce.dht.records.record import Birth
+from map_reduce.dht.ring.placement import CHOICES, BlockPlacement
+from map_reduce.errors import (
+    ClusterError,
+    InputError,
+)
+from map_reduce.job import Job
+from map_reduce.messages import (
+    SPEC_BYTES_MAX,
+    BlockRef,
+    CachePlan,
+    Done,
+    Functions,
+    InlineItems,
+    JobSpec,
+    ReleaseJob,
+    Split,
+    Stage,
+    StagePlan,
+    StoredStage,
+    SubmitJob,
+    derive_key,
+    get_split_block,
+    names,
+)
+from map_reduce.messages.identifiers import Member, distance, identifier_of
+from map_reduce.pickling.buffers import without_buffers
+from map_reduce.scheduling.jobs.partitioning import partitions_for, splits_max_for
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.functions import gather_functions, pickle_functions
+from map_reduce.shipping.modules import UsedModules
+from map_reduce.system.names import user_name
+from map_reduce.util.compression import compress
+from map_reduce.util.user_warnings import warnings_so_far
+
+if TYPE_CHECKING:
+    from map_reduce.client.cache.evictions import EvictionWatch
+    from map_reduce.client.checks.required_modules import NeededModule
+    from map_reduce.client.inputs.sampling.costs import SampleInput
+    from map_reduce.client.reporting.idle_slots import IdleWatch
+    from map_reduce.execution.pipeline.plan import PipelinePlan
+
+log = logging.getLogger("map_reduce.client.submission")
+
+
+NONCE_BYTES = 16
+
+
+SUBMISSIONS_MAX = 5
+"""How often a job is submitted, each time with other members of its record."""
+
+PutBlock = Callable[[bytes], BlockRef]
+
+
+class SubmittedJob(NamedTuple):
+    """A submitted job, and the node that has taken it, if any; that node is asked first.
+
+    ``inferred_types`` are those of its inputs, as ``explain`` shows them. ``evictions`` watches the
+    cache, if the job stores work there.
+    """
+
+    job_id: str
+    master: Member | None
+    inferred_types: tuple[str, ...] = ()
+    evictions: EvictionWatch | None = None
+    idle_watch: IdleWatch | None = None
+
+
+class PipelineStages(NamedTuple):
+    """The stages of a pipeline, and whether its steps need the numbers of lines.
+
+    Attributes:
+        work: what the stages were made from.
+        plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
+            a function that stores a block of the job's input, and one for a block that stays after
+            the job's end.
+        is_hidden, source_names, streams, has_loop, begins_small, had_gpus: as in
+            :class:`StagePlan`.
+        is_awaited: whether the script does nothing else until the end, so that its files stay.
+        identify_code: if it has a cache, returns a digest of its cached code, or "" if it must not
+            wait for an equal job. It is called before ``plan_cache``.
+    """
+
+    stages: tuple[Stage, ...]
+    numbered: bool
+    work: Job | PipelinePlan
+    plan_cache: Callable[[SplitInput, str, PutBlock, PutBlock], CachePlan] | None = None
+    is_hidden: bool = False
+    source_names: tuple[str, ...] = ()
+    streams: bool = False
+    has_loop: bool = False
+    begins_small: bool = False
+    is_awaited: bool = False
+    had_gpus: bool = False
+    identify_code: Callable[[SplitInput], str] | None = None
+
+
+def submit(
+    session: Session,
+    job: Job,
+    sources: Sequence[AnyInput | SampleInput],
+    slots: int,
+    loads: Mapping[Member, float] | None = None,
+    stages: PipelineStages | None = None,
+) -> SubmittedJob:
+    """Submit a job.
+
+    Args:
+        sources: the job's inputs, mapped one after another.
+        slots: worker processes in the cluster; the size of splits depends on their number.
+        loads: about how many bytes each node owns, if known; used to place the input's blocks.
+        stages: if the job is a pipeline, its stages, which say how the sources are read.
+
+    Raises:
+        UserCodeError, InputError: the functions or the data cannot be used; nothing has run.
+        ConfigError: no node has a package that the job needs; or the packages of the nodes differ,
+            and the job's options forbid that.
+        ClusterError: the cluster does not answer, or did not take the job.
+        JobLostError: the cluster stopped responding while this run waited for an equal job.
+    """
+    session.check_usable()
+    check_placement(session, job.options)
+    if not session.is_embedded:
+        from map_reduce.client.cluster import health_notice
+
+        health_notice.tell_new_problems(session)
+    lookup = None
+    if job.options.caching is not None:
+        from map_reduce.client.cache import jobs as cached_jobs
+
+        lookup = cached_jobs.open_lookup(session, job)
+    if any(has_many_splits(source, session.cluster.items_per_chunk) for source in sources):
+        session.expect_work()  # workers start while the functions are pickled
+    chained = any(isinstance(source, RingInput) for source in sources)
+    sent, converters = job, collect_converters(sources)
+    if job.options.seed is not None and not stages:
+        from map_reduce.client.inputs import seeding
+
+        sent = seeding.seed_job(job, sources)
+    submission = session.with_retries(
+        lambda: _Submission(session, sent, loads or {}, chained, converters)
+    )
+    with submission.undone_on_failure():
+        avoided = submission.check_packages(job if stages is None else stages.work)
+        functions = submission.ship_functions()
+        check = FunctionCheck(session, submission.job_id, functions, job.options, avoided)
+        if stages is None:
+            numbered = needs_line_numbers(sent, without_buffers(submission.pickled))
+        else:
+            numbered = stages.numbered or asks_for_origins(job, without_buffers(submission.pickled))
+
+        is_cached = lookup is not None
+        splitter = InputSplitter(
+            session,
+            slots,
+            submission.put_input,
+            partial(submission.pending.begin_check, check.run),
+            numbered=numbered,
+            stable=is_cached,
+            counter=check,
+            is_awaited=stages is not None and stages.is_awaited,
+            hides_splits=stages is not None and stages.begins_small,
+        )
+        keep_sample = job.sort and not is_cached
+        sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
+        split_input = splitter.split(sources)
+        submission.pending.flush()
+        check.avoid(submission.check_readers(split_input))
+
+        if stages is not None:
+            plan = StagePlan(
+                stages.stages,
+                split_input.ends,
+                slots,
+                stages.is_hidden,
+                splits_max_for(slots),
+                source_names=stages.source_names,
+                streams=stages.streams,
+                has_loop=stages.has_loop,
+                begins_small=stages.begins_small,
+                had_gpus=stages.had_gpus,
+            )
+            if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
+                from map_reduce.client.jobs import sigterm  # late: few jobs make calls
+
+                sigterm.keep_answers_at_sigterm(session)
+            if stages.identify_code is not None:
+                submission.await_equal_jobs(stages.identify_code(split_input), split_input)
+            cache = None
+            if stages.plan_cache is not None:
+                puts = submission.put_input, submission.put_dataset_block
+                cache = stages.plan_cache(split_input, submission.job_id, *puts)
+            return submission.submit(functions, split_input, partitions=1, plan=plan, cache=cache)
+
+        if lookup is not None:
+            use = cached_jobs.look_up_job(lookup, job, sources, split_input)
+            feed = use.feeds[0].feed
+            if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input):
+                use = lookup.look_up([feed])
+            lookup.note_run(use, submission.job_id)
+            # The ranges of a sort would need a sample, for which records are mapped again.
+            partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
+            return submission.submit(functions, split_input, partitions, cache=use.plan())
+
+        partitions, bounds = _count_partitions(job, split_input, slots), b""
+        # For a sample, this process would call the converters, or map some records twice.
+        if job.sort and (converters or session.inline is not None):
+            partitions = 1
+        if job.sort and partitions > 1:
+            from map_reduce.client.inputs.sampling import key_ranges
+
+            count = partial(splitter.count_lines, split_input.readers)
+            sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources, count))
+            submission.pending.flush()
+            ranges = check.find_key_ranges(sample, partitions)
+            partitions, bounds = ranges.bounds + 1, ranges.pickled
+
+        return submission.submit(functions, split_input, partitions, bounds)
+
+
+def submit_dataset(
+    session: Session,
+    job: Job,
+    source: ItemInput | FileInput,
+    slots: int,
+    loads: Mapping[Member, float] | None = None,
+) -> tuple[SubmittedJob, RingInput]:
+    """Store an input for other jobs. It is kept as long as the job without input that owns it.
+
+    If that job has a cache, the input is split as for one. Raises as :func:`submit`.
+    """
+    session.check_usable()
+    submission = session.with_retries(lambda: _Submission(session, job, loads or {}))
+    with submission.undone_on_failure():
+        put, is_cached = submission.put_dataset_block, bool(job.options.cache)
+        stored = InputSplitter(session, slots, put, lambda: None, stable=is_cached).store(source)
+        submission.dataset_splits = stored.splits
+        submitted = submission.submit(
+            submission.ship_functions(), SplitInput((), (), 0), partitions=1
+        )
+        return submitted, RingInput(submission.dataset_splits, stored.contents)
+
+
+def _reduces_alone(job: Job) -> bool:
+    return isinstance(job.reduce, PerTask) and job.reduce.alone
+
+
+def _count_partitions(job: Job, split_input: SplitInput, slots: int) -> int:
+    splits = len(split_input.splits)
+    if _reduces_alone(job):
+        return 1
+    if job.sort and splits == 1:  # key ranges would need a sample
+        return 1
+    return partitions_for(splits, slots, split_input.input_bytes)
+
+
+class _Submission:
+    """Stores the data of one job under its id, and then its specification.
+
+    Attributes:
+        job_id: changes if the job has to be submitted again.
+        pickled: the job's functions.
+        pending: the blocks of its input that are not stored yet.
+        dataset_splits: the splits of the dataset that the job owns, if any.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        job: Job,
+        loads: Mapping[Member, float],
+        chained: bool = False,
+        converters: Converters | None = None,
+    ) -> None:
+        self._session = session
+        self._job = job
+        self._used = UsedModules()
+        self._avoided: frozenset[Member] = frozenset()
+        if session.inline is None:
+            self.pickled = pickle_functions(
+                job,
+                private=session.is_private,
+                chained=chained,
+                used=self._used,
+                converters=converters,
+            )
+        else:
+            self._lent = session.inline.lend(gather_functions(job, converters), job.options.caching)
+            self.pickled = self._lent.token
+        self._secrets = find_held_secrets(self.pickled, session.is_private)
+        self._imports = self._modules = b""
+        self._user = session.certificate_name or user_name()
+        self._work_key = ""
+        self._certificate = self._create_certificate(session.last_members or session.members())
+        self.job_id = self._certificate.name
+        self._block_numbers = itertools.count()
+        self._placement = BlockPlacement(loads, loads)
+        self.pending = PendingBlocks(session)
+        self._has_stored = False
+        self._owner: Member | None = None  # the node that has taken the job
+        self.dataset_splits: tuple[Split, ...] | None = None
+
+    def _create_certificate(self, nodes: Sequence[Member]) -> Birth:
+        """Choose the first members of the job's record from all nodes, because the answer of a
+        lookup may not contain all of them."""
+        nonce = os.urandom(NONCE_BYTES)
+        position = identifier_of(nonce.hex())
+        nearest = sorted(nodes, key=lambda node: distance(position, node.identifier))
+        members = self._session.records.choose_odd_members(nearest)
+        starter = min(nearest, key=lambda node: self._session.peers.is_silent(node.address))
+        return Birth(self._session.blocks.digest_of(self.pickled), nonce, members, starter)
+
+    def check_packages(self, work: Job | PipelinePlan) -> frozenset[Member]:
+        """Note the job's packages, compare them with the nodes', and return the nodes to avoid."""
+        self._imports, self._modules = describe_imports(
+            self._session, self.pickled, self._used, work
+        )
+        if self._session.is_embedded:
+            return self._avoided
+        from map_reduce.client.checks.required_modules import list_for_work
+
+        policy = self._job.options.on_package_mismatch
+        self._require([*list_for_work(work, UsedModules() if policy == "ignore" else self._used)])
+        if packages := self._used.installed:
+            from map_reduce.client.checks import package_check
+
+            self._avoid(package_check.check_packages(self._session, packages, policy))
+        return self._avoided
+
+    def check_readers(self, split_input: SplitInput) -> frozenset[Member]:
+        """Do the same for the packages that the input needs."""
+        if not self._session.is_embedded:
+            from map_reduce.client.checks.required_modules import list_for_input
+
+            self._require([*list_for_input(split_input.splits)])
+        return self._avoided
+
+    def _require(self, needs: Sequence[NeededModule]) -> None:
+        if needs:
+            from map_reduce.client.checks import package_check
+
+            self._avoid(package_check.require_modules(self._session, needs))
+
+    def _avoid(self, nodes: frozenset[Member]) -> None:
+        """Avoid these nodes too, unless none would be left."""
+        if not (self._avoided | nodes).issuperset(self._session.last_members):
+            self._avoided |= nodes
+
+    def store_large_splits(self, sample: tuple[Split, ...]) -> tuple[Split, ...]:
+        """Return the splits of a sample, small enough for one message: large ones become blocks."""
+        bytes_max = SPEC_INLINE_BYTES_MAX // max(1, len(sample))
+        return tuple(
+            split.in_block(self.put_input(split.data))
+            if isinstance(split, InlineItems) and len(split.data) > bytes_max
+            else split
+            for split in sample
+        )
+
+    def await_equal_jobs(self, code: str, split_input: SplitInput) -> bool:
+        """Wait for equal jobs that have lost their scripts. Returns whether it has waited.
+
+        Args:
+            code: a digest of the job's cached code, or "" if the job must not wait.
+        """
+        digests = [content.digest for content in split_input.contents if content is not None]
+        is_known = digests and len(digests) == len(split_input.splits)
+        if self._session.is_embedded or not (code and is_known):
+            return False
+        from map_reduce.client.jobs import duplicate_jobs  # late: few jobs need it
+
+        self._work_key = derive_key(self._user, code, repr(self._job.options.seed), *digests)
+        return duplicate_jobs.await_equal_jobs(self._session, self._work_key, self.job_id)
+
+    def submit(
+        self,
+        functions: Functions,
+        split_input: SplitInput,
+        partitions: int,
+        bounds: bytes = b"",
+        plan: StagePlan | None = None,
+        cache: CachePlan | None = None,
+    ) -> SubmittedJob:
+        """Store the specification, and wait until the cluster has accepted the job."""
+        splits, readers, input_bytes, *_ = split_input
+        are_readers_avoided = bool(readers) and self._avoided.issuperset(readers)
+        avoided = () if are_readers_avoided else tuple(sorted(self._avoided))
+        self.pending.flush()
+        spec = JobSpec(
+            job_id=self.job_id,
+            birth=self._certificate.encode(),
+            name=self._job.name,
+            functions=functions,
+            combines=self._job.combine is not None,
+            splits=splits,
+            partitions=partitions,
+            readers=tuple(member.address for member in readers),
+            input_bytes=input_bytes,
+            python=PYTHON,
+            submitted_at_s=time.time(),
+            rules=make_task_rules(self._job.options, avoided, is_inline=bool(self._session.inline)),
+            bounds=bounds,
+            plan=plan,
+            cache=cache,
+            owner=self._user,
+            title=make_title(self._job.name, splits, plan.source_names if plan else ()),
+            warnings=warnings_so_far(),
+            dataset=self.dataset_splits,
+            input_ends=() if plan or self._job.options.seed is None else split_input.ends,
+            uploaded_bytes=self.pending.uploaded_bytes,
+            work_key=self._work_key,
+        )
+        evictions = None
+        if cache is not None:
+            from map_reduce.client.cache.evictions import EvictionWatch  # late: few jobs need it
+
+            evictions = EvictionWatch(self._session.cache)
+            evictions.check()
+        for retry in range(SUBMISSIONS_MAX):
+            if retry:
+                spec = self._with_new_id(spec)
+                self.pending.flush()
+            data = msgspec.msgpack.encode(spec)
+            if len(data) > SPEC_BYTES_MAX:
+                raise InputError(
+                    f"the list of the job's {len(splits)} files and splits takes {len(data)} "
+                    f"bytes; the limit is {SPEC_BYTES_MAX}. Pass fewer, larger files, or run "
+                    "several jobs"
+                )
+            self._has_stored, self._owner = True, None
+            if self._session.inline is not None:
+                self._session.inline.keep(self.job_id, self._lent)
+            name = names.specification(self.job_id)
+            self._session.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
+            if await_acceptance(self._session, self._certificate, self._owner):
+                if self._work_key:
+                    from map_reduce.client.jobs import duplicate_jobs
+
+                    duplicate_jobs.claim_job(self._session, self._work_key, self.job_id)
+                return SubmittedJob(self.job_id, self._owner, evictions=evictions)
+        raise ClusterError(
+            f"the job was submitted {SUBMISSIONS_MAX} times, and each time most of the nodes "
+            "for its record failed before it began; submit it again when the cluster is stable"
+        )
+
+    def _with_new_id(self, spec: JobSpec) -> JobSpec:
+        """Return the same job under a new certificate, with everything that was stored for it."""
+        old_id = self.job_id
+        try:
+            self._session.records.forget_replicas()
+            self._certificate = self._session.with_retries(
+                lambda: self._create_certificate(self._session.members())
+            )
+            self.job_id = self._certificate.name
+            self._block_numbers = itertools.count()
+            log.warning("job %s was resubmitted as job %s", old_id, self.job_id)
+            if spec.dataset:
+                self.dataset_splits = self._copy_blocks(
+                    spec.dataset, old_id, self.put_dataset_block
+                )
+            return msgspec.structs.replace(
+                spec,
+                job_id=self.job_id,
+                birth=self._certificate.encode(),
+                functions=self.ship_functions(),
+                splits=self._copy_blocks(spec.splits, old_id, self.put_input),
+                dataset=self.dataset_splits,
+                cache=None if spec.cache is None else self._copy_reused_stages(spec.cache),
+            )
+        finally:
+            self._session.end_claim(old_id)
+            self._release(old_id)
+
+    def _copy_blocks(
+        self, splits: tuple[Split, ...], old_id: str, put: Callable[[bytes], BlockRef]
+    ) -> tuple[Split, ...]:
+        """Return the splits, with the blocks of job ``old_id`` stored again for this job."""
+        copies = []
+        for split in splits:
+            block = get_split_block(split)
+            if block is not None and names.job_of(block.name) == old_id:
+                split = msgspec.structs.replace(split, ref=put(self._session.blocks.get(block)))
+            copies.append(split)
+        return tuple(copies)
+
+    def _copy_reused_stages(self, cache: CachePlan) -> CachePlan:
+        """Return the plan, with the outputs of its stages stored again for this job."""
+
+        def copy(block: BlockRef) -> BlockRef:
+            return self.put_input(self._session.blocks.get(block))
+
+        def copy_bad_records(stored: StoredStage) -> StoredStage:
+            data = map(self._session.blocks.get, stored.tally.bad_blocks)
+            blocks = tuple(map(self.put_dataset_block, data))
+            tally = msgspec.structs.replace(stored.tally, bad_blocks=blocks)
+            return msgspec.structs.replace(stored, tally=tally)
+
+        stages = (
+            msgspec.structs.replace(
+                stage,
+                stored=None if stage.stored is None else copy_bad_records(stage.stored),
+                blocks=tuple(map(copy, stage.blocks)),
+                sample=None if stage.sample is None else copy(stage.sample),
+            )
+            for stage in cache.stages
+        )
+        return msgspec.structs.replace(cache, stages=tuple(stages))
+
+    def put_input(self, data: bytes) -> BlockRef:
+        return self._put(data, names.input_block)
+
+    def put_dataset_block(self, data: bytes) -> BlockRef:
+        return self._put(data, names.dataset_block)
+
+    def _put(self, data: bytes, block_name: Callable[[str, int, int], str]) -> BlockRef:
+        self._has_stored = True
+        number = next(self._block_numbers)
+        choices = [block_name(self.job_id, number, choice) for choice in range(CHOICES)]
+        compressed = compress(data) if self._session.compresses else None
+        stored = compressed or data
+        ref = self.pending.put(self._placement.choose(choices, len(stored)), stored)
+        return msgspec.structs.replace(ref, plain_bytes=len(data)) if compressed else ref
+
+    def _notify_owner(self, ref: BlockRef, owner: Member) -> None:
+        """Note which node begins the job, while others get the specification. A node in this
+        process is told to begin; if it refuses, the job is submitted all the same."""
+        if not self._session.is_embedded:
+            self._owner = owner
+            return
+        try:
+            self._session.peers.request(owner.address, SubmitJob(self.job_id, ref), Done)
+        except ClusterError as error:
+            log.info("job %s: the nodes that have it will start it: %s", self.job_id, error)
+        else:
+            self._owner = owner
+
+    @contextlib.contextmanager
+    def undone_on_failure(self) -> Iterator[None]:
+        """Delete the stored data if the submission fails. An error of the check comes first."""
+        try:
+            yield
+        except BaseException as error:  # also for Ctrl-C and errors of the user's iterator
+            self._session.end_claim(self.job_id)
+            try:
+                if isinstance(error, Exception):
+                    self.pending.await_check()
+            finally:
+                if self._has_stored:
+                    self._release(self.job_id)
+            raise
+
+    def _release(self, job_id: str) -> None:
+        # Nodes that cannot be reached now delete the data later by themselves.
+        with contextlib.suppress(ClusterError):
+            JobPoller(self._session, job_id, None).send(ReleaseJob(job_id))
+
+    def ship_functions(self) -> Functions:
+        """Return the functions as nodes get them: inline if they are small, else in a block."""
+        pickled = self.pickled
+        digest = self._certificate.about
+        if len(pickled) <= SPEC_INLINE_BYTES_MAX:
+            return Functions(pickled, None, digest, self._imports, self._secrets, self._modules)
+        self._has_stored = True
+        ref = BlockRef(names.functions(self.job_id), len(pickled), digest)
+        self.pending.store_functions(ref, pickled)
+        return Functions(b"", ref, digest, self._imports, self._secrets, self._modules)

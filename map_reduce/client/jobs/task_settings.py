@@ -1,0 +1,93 @@
+"""Describes what nodes must know to run a user's functions, for jobs and for loops."""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from map_reduce.errors import ConfigError
+from map_reduce.job import Job, Options
+from map_reduce.messages.base import SECONDS_MAX
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.work import TaskRules
+from map_reduce.pickling.buffers import without_buffers
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.installed_imports import (
+    digest_of_imports,
+    find_packages_of_job,
+    list_modules_for_workers,
+    select_preloadable,
+)
+from map_reduce.shipping.modules import UsedModules
+from map_reduce.util.environment import Secrets, known_secrets
+
+if TYPE_CHECKING:
+    from map_reduce.execution.pipeline.plan import PipelinePlan
+
+
+def check_placement(session: Session, options: Options) -> None:
+    """Raise ConfigError if the session's workers cannot be placed as the options say."""
+    if session.uses_engine and (options.workers_per_node or options.gpus_per_worker):
+        raise ConfigError(
+            "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
+            "by itself. Limit the engine's own workers, or run the job on a ring"
+        )
+
+
+def describe_imports(
+    session: Session,
+    pickled: bytes,
+    used: UsedModules,
+    work: Job | PipelinePlan,
+    item_packages: Iterable[str] = (),
+) -> tuple[bytes, bytes]:
+    """Return ``Functions.imports`` and ``Functions.modules`` for this work's functions."""
+    if not session.is_private or session.inline is not None:
+        return (b"" if session.is_embedded else digest_of_imports()), b""
+    named = find_packages_of_job(without_buffers(pickled), used.installed, used.own)
+    named.update(item_packages)
+    packages = set(select_preloadable(named))
+    if session.reads_tables:
+        packages.add("pyarrow")
+    if not isinstance(work, Job) or work.save_as:
+        from map_reduce.client.checks.required_modules import (
+            list_table_packages,  # late: for a quick start
+        )
+
+        packages |= list_table_packages(work)
+    modules = " ".join(list_modules_for_workers(named | packages)).encode()
+    return " ".join(sorted(packages)).encode(), modules and zlib.compress(modules, 1)
+
+
+def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
+    """Return the secrets in pickled functions that workers do not get with their environment."""
+    secrets = tuple(one for one in known_secrets() if not (is_private and one[0] in os.environ))
+    if not secrets:
+        return ()
+    from map_reduce.util.secret_values import find_secrets  # late: many programs have no secret
+
+    return find_secrets(without_buffers(pickled), secrets)
+
+
+def make_task_rules(
+    options: Options, avoided: tuple[Member, ...] = (), *, is_inline: bool = False
+) -> TaskRules:
+    """Return the options as nodes get them. Inline tasks use whichever GPUs the script has."""
+    skip = options.skip
+    return TaskRules(
+        skips=skip is not None,
+        skips_max=-1 if skip is None or skip.up_to is None else skip.up_to,
+        skips_share_max=0.0 if skip is None or skip.share is None else float(skip.share),
+        timeout_s=min(float(options.timeout_s or 0.0), SECONDS_MAX),
+        memory_mb_max=options.memory_mb_max or 0,
+        backups=options.backups,
+        priority=float(options.priority),
+        result_ttl_s=float(options.result_ttl_s or 0.0),
+        profile=options.profile,
+        workers_per_node=options.workers_per_node or 0,
+        gpus_per_worker=0 if is_inline else options.gpus_per_worker,
+        avoided_nodes=avoided,
+        divide_by_time=options.divide_by_time,
+    )

@@ -1,0 +1,89 @@
+"""Sends the items of a loop in batches, if it has no rate or concurrency limits."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from map_reduce.client.loops.batch_sizing import BATCH_S_MIN, BatchPacer, choose_batch_s
+from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.feeder import LoopInput, Outcomes
+from map_reduce.client.loops.run import LoopRun
+from map_reduce.errors import InputTypeError
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
+
+
+class BatchFeeder:
+    """A ``Feeder`` whose batches grow if their items are quick."""
+
+    def __init__(self, items: LoopInput, run: LoopRun, needs: ItemNeeds) -> None:
+        self._input = items
+        self._run = run
+        self._needs = needs
+        self._pacer = BatchPacer()
+        self._knows_speed = False
+        self._start_s = time.monotonic()
+
+    def can_feed(self) -> bool:
+        # Until the first result arrives, each batch is a single item. Fill only half of the queue
+        # with those.
+        wanted = self._run.latest.batches_wanted // (1 if self._knows_speed else 2)
+        return self._run.batches_in_flight < max(1, wanted) and self._input.can_read()
+
+    def feed(self) -> Iterable[Outcomes]:
+        start_s = time.monotonic()
+        if batch := self._input.read(self._choose_size(start_s)):
+            try:
+                self._send(batch, time.monotonic() - start_s)
+            except InputTypeError as error:
+                self._input.end_before(self._run.items_added, error)
+        return ()
+
+    def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
+        self._knows_speed = True
+        self._pacer.note_outcomes(outcomes)
+        return ()
+
+    def finish(self) -> None:
+        """Do nothing: this feeder has no warnings."""
+
+    def close(self) -> None:
+        """Do nothing: this feeder holds no resources."""
+
+    def _choose_size(self, now_s: float) -> int:
+        """Return the number of items for the next batch."""
+        items = self._input
+        latest = self._run.latest
+        pacer = self._pacer
+        # A failure loses the results of its batch, so earlier items would be called again.
+        if items.must_go_singly or self._run.is_inline:
+            return 1
+        # With batches shorter than a round trip, workers would wait for the network.
+        batch_s = max(choose_batch_s(now_s - self._start_s), latest.round_trip_s)
+        size = pacer.size(batch_s)
+        if items.length is None:
+            return size
+        # Batches shrink near the end, so that all slots finish together. They keep a minimum size,
+        # because each batch has a fixed cost.
+        left = items.length - items.count
+        least = pacer.size(max(BATCH_S_MIN, latest.round_trip_s) / 4)
+        half_share = left // (2 * latest.slots)
+        return min(size, max(half_share, least))
+
+    def _send(self, batch: list[Any], read_s: float) -> None:
+        """Send a batch.
+
+        If an item cannot be pickled, send those before it, and raise InputTypeError.
+        """
+        half = len(batch) // 2
+        try:
+            size_bytes = self._run.add(batch, self._needs, self._pacer.item_s)
+        except InputTypeError:
+            if not half:
+                raise
+            # Nothing was sent. Bisect until the bad item is alone; its error ends the recursion.
+            self._send(batch[:half], read_s / 2)
+            self._send(batch[half:], read_s / 2)
+        else:
+            self._pacer.note_sent(len(batch), size_bytes, read_s)

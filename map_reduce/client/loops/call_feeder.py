@@ -1,0 +1,197 @@
+"""Sends the items that need a call to the lanes of a loop with rate or concurrency limits.
+
+    input ──▶ digest ──▶ equal to an earlier item? ──▶ in the cache? ──▶ a lane
+                               │ (with dedupe)              │
+                               └────────▶ results ◀─────────┘
+
+An item reaches a worker only if the script finds no existing result for it (``loop_cache.py``).
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from map_reduce.client.inputs.items.snapshots import restore
+from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.feeder import READ_BYTES_MAX, LoopInput, Outcomes, ReusedResults
+from map_reduce.client.loops.run import CallItem, LoopRun
+from map_reduce.errors import InputTypeError
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
+from map_reduce.util.size_meter import SizeMeter
+
+if TYPE_CHECKING:
+    from map_reduce.client.loops.dedupe import EqualItems
+    from map_reduce.client.loops.loop_cache import LoopCache
+    from map_reduce.execution.calls.cached_results import FoundAnswer, Question
+
+GROUP_ITEMS_MAX, GROUP_S_MAX = 1024, 0.02
+"""Items are looked up in groups. These limit a group, and so does ``READ_BYTES_MAX``."""
+
+_ReadItem = tuple[int, Any, int, "Question | None"]
+"""The number of an item, the item, the number of the first equal item, and its question."""
+
+
+class CallFeeder:
+    """The ``Feeder`` of a loop with limits on calls.
+
+    Args:
+        cache: has the answers of earlier runs, if the loop uses the cache.
+        equal_items: lets equal items share a call, if the loop has ``dedupe``.
+        stand_in: unless it is ``...``, an item gets this result instead of a call.
+    """
+
+    def __init__(
+        self,
+        items: LoopInput,
+        run: LoopRun,
+        needs: ItemNeeds,
+        cache: LoopCache | None,
+        equal_items: EqualItems | None,
+        stand_in: Any,
+    ) -> None:
+        self._stand_in = stand_in
+        self._input = items
+        self._run = run
+        self._needs = needs
+        self._cache = cache
+        self._equal_items = equal_items
+        self._group: list[_ReadItem] = []
+        self._calls_saved = 0  # in the last group
+
+    def can_feed(self) -> bool:
+        if self._equal_items is not None and self._equal_items.is_full:
+            return False
+        return self._count_free_capacity() > 0 and (bool(self._group) or self._input.can_read())
+
+    def feed(self) -> Iterable[Outcomes]:
+        group = self._group or self._read_group()
+        found: Sequence[FoundAnswer | None] = [None] * len(group)
+        if self._cache is not None and group:
+            found = self._cache.look_up([question for *_, question in group if question])
+        call_ranges: list[list[CallItem]] = [[]]  # separated by cached items
+        reused, copies, uncalled = [], [], []
+        handled = copied_bytes = 0
+        for (number, item, first, question), answer in zip(group, found, strict=False):
+            if copied_bytes > READ_BYTES_MAX:
+                break
+            handled += 1
+            if self._equal_items is not None and self._equal_items.is_called(first):
+                for copy in self._equal_items.copy(first, number):
+                    copies.append(copy)
+                    copied_bytes += len(copy.results)
+            elif answer is not None:
+                reused.append((number, first, answer))
+                # A duplicate never had a call of its own, so it does not end a failure streak.
+                if number == first and (call_ranges[-1] or len(call_ranges) == 1):
+                    call_ranges.append([])
+            elif self._stand_in is not ...:
+                uncalled.append(ReusedResults(number, number + 1, [self._stand_in], 0))
+            else:
+                if self._cache is not None and question is not None:
+                    self._cache.note_call(number, question)
+                call_ranges[-1].append(CallItem(number, item, self._digest_to_store(question)))
+                if self._equal_items is not None:
+                    self._equal_items.note_call(first, number)
+        self._group, self._calls_saved = group[handled:], handled - sum(map(len, call_ranges))
+        for index, calls in enumerate(call_ranges):
+            if index:
+                self._run.end_call_range()
+            self._send(calls)
+        return *self._reuse(reused), *self._count_copies(copies), *uncalled
+
+    def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
+        if self._cache is not None:
+            self._cache.evictions.poll()
+            if outcomes.stored_id is not None:
+                self._cache.note_used([outcomes.stored_id])
+        if self._equal_items is None:
+            return ()
+        return self._count_copies(self._equal_items.note(outcomes, self._run.unpickle(outcomes)))
+
+    def finish(self) -> None:
+        if self._cache is not None:
+            self._cache.evictions.check()
+
+    def close(self) -> None:
+        if self._cache is not None:
+            self._cache.close()
+        if self._equal_items is not None:
+            self._equal_items.close()
+
+    def _count_free_capacity(self) -> int:
+        return self._run.latest.batches_wanted - self._run.batches_in_flight
+
+    def _read_group(self) -> list[_ReadItem]:
+        items, cache, equal_items = self._input, self._cache, self._equal_items
+        size = min(max(self._count_free_capacity(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
+        if items.must_go_singly or (items.can_change and not (cache or equal_items)):
+            size = 1
+        group: list[Any] = []
+        deadline_s, meter, due = time.monotonic() + GROUP_S_MAX, SizeMeter(), 1
+        while len(group) < size and (read := items.read(1)):
+            group += read
+            if len(group) == due < size:
+                meter.add(group[-1])
+                due += meter.stride
+            if time.monotonic() > deadline_s or meter.size_bytes > READ_BYTES_MAX:
+                break
+        asked: list[_ReadItem] = []
+        for number, item in enumerate(restore(group), items.count - len(group)):
+            first = number if equal_items is None else equal_items.find(item, number)
+            asked.append((number, item, first, None if cache is None else cache.ask(item, first)))
+        return asked
+
+    def _digest_to_store(self, question: Question | None) -> bytes:
+        if self._cache is None or question is None:
+            return b""
+        # An answer must never be stored for contents that its call has not seen.
+        return (
+            self._cache.digest(question.values) if self._input.can_change else question.key.digest
+        )
+
+    def _send(self, calls: Sequence[CallItem]) -> None:
+        """Send items up to the first that cannot be pickled, at which the input then ends."""
+        if not calls or calls[0].number >= self._input.count:
+            return
+        try:
+            self._run.add_calls(calls, self._needs, self._cache.tokens if self._cache else ())
+        except InputTypeError as error:
+            if half := len(calls) // 2:
+                self._send(calls[:half])
+                self._send(calls[half:])
+            else:
+                self._input.end_before(calls[0].number, error)
+                self._group = []
+
+    def _reuse(self, reused: Sequence[tuple[int, int, FoundAnswer]]) -> list[ReusedResults]:
+        """Count the items that have stored answers, and join those that are neighbours."""
+        counters: Counter[str] = Counter()
+        runs: list[list[tuple[int, FoundAnswer]]] = []
+        for number, first, answer in reused:
+            if number >= self._input.count:
+                break
+            if answer.stored.counters and number == first:
+                counters.update(answer.stored.counters)
+            if not runs or runs[-1][-1][0] != number - 1:
+                runs.append([])
+            runs[-1].append((number, answer))
+        if runs:
+            self._run.note_reused(sum(map(len, runs)), counters)
+        return [
+            ReusedResults(
+                run[0][0],
+                run[-1][0] + 1,
+                [answer.result for _, answer in run],
+                sum(len(answer.stored.pickled) for _, answer in run),
+            )
+            for run in runs
+        ]
+
+    def _count_copies(self, copies: Sequence[ItemOutcomes]) -> list[ItemOutcomes]:
+        copies = [copy for copy in copies if copy.first < self._input.count]
+        if copies:
+            self._run.note_copies(copies)
+        return copies

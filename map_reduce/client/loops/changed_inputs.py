@@ -1,0 +1,89 @@
+"""Handles a loop whose body changes its input, such as a to-do list or a cursor of SQLite."""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, MappingView, Sequence
+from itertools import islice
+from typing import Any
+
+from map_reduce.client.inputs.items.chunking import keeps_its_items
+from map_reduce.client.inputs.items.lengths import count_items, has_exact_length
+from map_reduce.client.loops.feeder import LoopInput
+from map_reduce.util.plurals import format_count
+from map_reduce.util.user_warnings import warn
+
+CURSOR_ROWS = 1 << 12
+"""This many rows are read ahead: as many as in the first window of a loop that runs as jobs."""
+
+_ADVICE = "Pass a copy, as in list(items), and map any new items in another loop"
+
+
+def read_ahead(items: Iterable[Any]) -> Iterator[Any]:
+    """Return an iterator that reads a collection or a cursor before the body can change it."""
+    if keeps_its_items(items) and isinstance(items, list | dict | set | deque | MappingView):
+        return _read_copy(items)
+    return _read_cursor(iter(items)) if _is_cursor(items) else iter(items)
+
+
+def watch_for_loss(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
+    """Return a function that takes the number of items at the loop's end, and warns of a loss."""
+    inputs = [one.iterable if _is_instance(one, "tqdm", "tqdm") else one for one in inputs]
+    length = count_items(inputs) if all(map(has_exact_length, inputs)) else None
+    queries = [(one, one.description) for one in inputs if _is_cursor(one)]
+
+    def check(count: int) -> None:
+        is_short = length is not None and count < max(length, count_items(inputs) or 0)
+        if is_short or any(cursor.description is not columns for cursor, columns in queries):
+            warn(
+                f"the input of {name} was changed during the loop, which ended after "
+                f"{format_count(count, 'item')} and may have missed others. {_ADVICE}"
+            )
+
+    return check
+
+
+def _read_copy(items: Any) -> Iterator[Any]:
+    copy = list(items)
+    if type(items) is list:  # a plain loop refuses a change in the size of the others
+        yield from _skip_removed(items, copy)
+    else:
+        yield from copy
+    if type(items) is list and len(items) > len(copy) and all(map(operator.is_, items, copy)):
+        warn(f"the list of server.map has grown, so its new items are called too. {_ADVICE}")
+        yield from islice(items, len(copy), None)
+
+
+def _skip_removed(items: list[Any], copy: list[Any]) -> Iterator[Any]:
+    """Yield the copy's items, but none that the body has removed before its turn."""
+    known_length = None
+    ids: set[int] = set()
+    for from_end, item in enumerate(copy, -len(copy)):
+        length = len(items)
+        # The usual body removes only earlier items, which needs no search.
+        if length >= len(copy) or (-from_end <= length and items[from_end] is item):
+            yield item
+            continue
+        if length != known_length:
+            known_length = length
+            ids = {*map(id, items)}
+        if id(item) in ids:
+            yield item
+
+
+def _read_cursor(cursor: Iterator[Any]) -> Iterator[Any]:
+    rows = LoopInput(cursor, None, start_singly=False, can_change=True)
+    while rows.has_more:
+        yield from rows.read(CURSOR_ROWS)
+    if rows.error is not None:
+        raise rows.error
+
+
+def _is_cursor(value: Any) -> bool:
+    return _is_instance(value, "sqlite3", "Cursor")
+
+
+def _is_instance(value: Any, module: str, name: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))

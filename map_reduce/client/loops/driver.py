@@ -1,0 +1,398 @@
+"""Runs the scheduler of a loop in a thread of the script, and carries out its orders.
+
+    the loop's thread ── batches ──▶ ┌ actions ─▶ scheduler ─▶ orders ┐ ──▶ a link for each node
+                      ◀── outcomes ─ └────────────────────────────────┘ ◀── events, capacity
+
+This one thread runs every action. As a result, the scheduler needs no lock, Ctrl-C never
+interrupts it, and calls continue while the body of the user's loop is running.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.client.loops.dependencies import SharedBytes
+from map_reduce.client.loops.job_status import LoopIdentity, describe_loop, describe_progress
+from map_reduce.client.loops.node_links import (
+    LinkIsCleared,
+    LocalLink,
+    LoopIsOver,
+    NodeLink,
+    RemoteLink,
+)
+from map_reduce.client.reporting.formatting import format_gpu_wait
+from map_reduce.errors import ClusterError, JobCancelledError, MapReduceError
+from map_reduce.messages.history import PastJob
+from map_reduce.messages.identifiers import Member, distance, identifier_of
+from map_reduce.messages.jobs import Progress
+from map_reduce.messages.loops import LinesPrinted, LoopCapacity, LoopEvent
+from map_reduce.messages.work import Failure
+from map_reduce.scheduling.history.entries import without_secrets
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
+from map_reduce.scheduling.loops.scheduler import LoopScheduler
+from map_reduce.session.cluster import Session
+
+if TYPE_CHECKING:
+    from map_reduce.client.loops.membership import RingWatch
+
+log = logging.getLogger("map_reduce.client.items.driver")
+
+TICK_S = 0.1
+"""Interval at which the scheduler checks its timers, and the progress is updated."""
+
+SHOW_S = 0.5
+"""Interval at which the loop's state is sent to the node that shows it as a job."""
+
+FIRST_LINKS = 16
+"""Number of nodes that a loop uses at first. It doubles whenever all their slots are busy."""
+
+SILENT_ROUNDS_MAX = 5
+"""A silent node is dropped once the ring drops it, or after this many member lists."""
+
+END_S_MAX = 3.0
+"""How long a script waits until the nodes know that a loop is over."""
+
+SETTLE_S_MAX = 2.0
+"""How long a loop with a cache that fails waits for its other calls, so that these are stored."""
+
+STORE_S_MAX = 30.0
+"""How long a script waits until the nodes have stored the answers of a loop that is over."""
+
+
+class RunUpdate(NamedTuple):
+    """The scheduler's state and new outcomes, which the driver sends to the loop's thread."""
+
+    outcomes: Sequence[ItemOutcomes] = ()
+    batches_done: int = 0
+    batches_wanted: int = 0
+    slots: int = 1
+    round_trip_s: float = 0.0
+    is_failing: bool = False
+    failure: Failure | None = None
+    bytes_done: int = 0
+
+
+class LoopDriver:
+    """The thread of one loop. :meth:`call_soon`, :meth:`close` and :meth:`wait` are for any thread.
+
+    Args:
+        data: all that the loop's batches refer to, by name.
+
+    Attributes:
+        updates: gets a :class:`RunUpdate` after each change, or an error that ends the loop.
+            Other threads can put None there, to wake its reader.
+        on_tick: is called in this thread at each tick.
+        last_state: gets the loop's entry for the history, when it is closed.
+        reached_s: the latest ``reached_s`` of all its links.
+        progress: as it was at the last tick.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        identity: LoopIdentity,
+        scheduler: LoopScheduler,
+        data: Mapping[str, SharedBytes],
+    ) -> None:
+        self.updates: SimpleQueue[RunUpdate | BaseException | None] = SimpleQueue()
+        self.on_tick: Callable[[], None] = lambda: None
+        self.last_state: SimpleQueue[PastJob | None] = SimpleQueue()
+        self.is_closing = False
+        self.reached_s = 0.0
+        self.progress = Progress()
+        self._session = session
+        self._identity = identity
+        self._scheduler = scheduler
+        self._data = data
+        self._actions: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._members: list[Member] = []  # in ring order, from the place of the loop's id
+        self._links: dict[Member, NodeLink] = {}
+        self._links_max = FIRST_LINKS
+        self._link_numbers = itertools.count(1)
+        self._lost: set[Member] = set()  # since the members were last listed
+        self._silent_rounds: Counter[Member] = Counter()
+        self._hosts: list[Member] = []  # the nodes that were asked to show the loop
+        self._watch: RingWatch | None = None
+        self._ticked_s = time.monotonic()
+        self._shown_s = -math.inf
+        self._published = RunUpdate()
+        self._ending: tuple[str, Failure | None] | None = None
+        self._is_aborted = False
+        self._thread = threading.Thread(target=self._run, name="map-reduce-loop", daemon=True)
+        session.loops.add(self)
+        self._thread.start()
+
+    @property
+    def has_calls(self) -> bool:
+        return not self.is_closing and len(self._scheduler.ledger) > 0
+
+    def call_soon(self, action: Callable[[], None]) -> None:
+        self._actions.put(action)
+
+    def close(self, phase: str = "cancelled", failure: Failure | None = None) -> None:
+        """End the loop in this phase, unless it has failed or was closed already."""
+        self.is_closing = True
+        self.call_soon(partial(self._end, phase, failure))
+
+    def wait(self) -> None:
+        """After :meth:`close`, wait until the nodes know that, and have stored the answers."""
+        if self._thread.is_alive() and threading.current_thread() is not self._thread:
+            storing_s = SETTLE_S_MAX + STORE_S_MAX if self._scheduler.has_cache else 0
+            self._thread.join(END_S_MAX + storing_s + 1)
+
+    def note_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
+        self.call_soon(partial(self._on_capacity, link, capacity))
+
+    def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
+        self.call_soon(partial(self._on_events, link, events))
+
+    def note_end(self, link: NodeLink, error: Exception) -> None:
+        self.call_soon(partial(self._on_end, link, error))
+
+    def _run(self) -> None:
+        try:
+            self._begin()
+            while self._ending is None:
+                self._act()
+                self._run_actions()
+            if self._ending[0] == "failed" and self._scheduler.has_cache:
+                self._await_calls()
+        except BaseException as error:  # noqa: BLE001  the loop's thread raises it
+            self._abort(error)
+        try:
+            self._finish()
+        finally:
+            # Other threads can be blocked on either queue, even if _finish() has failed.
+            self.last_state.put(None)
+            self.updates.put(ClusterError("the loop was closed"))
+            self._session.loops.discard(self)
+
+    def _begin(self) -> None:
+        session = self._session
+        if not session.is_embedded:
+            from map_reduce.client.loops.membership import RingWatch
+
+            self._watch = RingWatch(
+                session,
+                self._identity.job_id,
+                lambda: not all(link.is_silent for link in [*self._links.values()]),
+                lambda members: self.call_soon(partial(self._on_members, members)),
+                lambda error: self.call_soon(partial(self._abort, error)),
+            )
+        own = [Member(session.entries[0], 0)]
+        self._set_members(own if session.is_embedded else session.last_members)
+
+    def _await_calls(self) -> None:
+        """Give running calls a moment to end, so that the next run does not pay for them again."""
+        deadline_s = time.monotonic() + SETTLE_S_MAX
+        self._scheduler.end_calls()
+        while self._scheduler.has_calls_to_await and time.monotonic() < deadline_s:
+            if self._is_aborted:
+                return
+            self._act()
+            self._run_actions()
+
+    def _run_actions(self) -> None:
+        """Wait up to a tick for an action, and run those that are queued."""
+        with suppress(Empty):
+            self._actions.get(timeout=TICK_S)()
+            # The number is fixed first, so a steady flow of actions cannot hold up the orders.
+            for _ in range(self._actions.qsize()):
+                self._actions.get_nowait()()
+            self._actions.get_nowait()()  # fetching from the node in this process adds an action
+
+    def _act(self) -> None:
+        """Do the periodic work that is due, send the scheduler's orders, and publish its state."""
+        scheduler = self._scheduler
+        now_s = time.monotonic()
+        if now_s - self._ticked_s >= TICK_S:
+            self._ticked_s = now_s
+            self._tick(now_s)
+        if now_s - self._shown_s >= SHOW_S and self._links:
+            self._shown_s = now_s
+            self._show("map", scheduler.ledger.failure)
+        for member, order in scheduler.take_orders():
+            self._links[member].queue(order)
+        for link in self._links.values():
+            link.flush()
+        self._publish()
+
+    def _tick(self, now_s: float) -> None:
+        scheduler = self._scheduler
+        scheduler.tick()
+        self.on_tick()
+        scheduler.metrics.mark(now_s, scheduler.ledger, len(scheduler.attempts), scheduler.slots)
+        self.progress = describe_progress(self._identity, scheduler, "map", scheduler.failures)
+        for link in self._links.values():
+            link.drop_unused_data()
+        if len(self._members) > self._links_max and len(scheduler.attempts) >= scheduler.slots:
+            self._links_max *= 2
+            self._open_links()
+        if self._session.is_embedded:
+            scheduler.note_members(self._members)
+
+    def _publish(self) -> None:
+        """Send new outcomes and the scheduler's state to the user's thread."""
+        scheduler = self._scheduler
+        ledger = self._scheduler.ledger
+        state = RunUpdate(
+            batches_done=ledger.batches_added - len(ledger.batches),
+            batches_wanted=scheduler.batches_wanted,
+            slots=max(1, scheduler.slots),
+            round_trip_s=scheduler.round_trip_s,
+            is_failing=ledger.is_failing,
+            failure=ledger.failure,
+            bytes_done=ledger.bytes_done,
+        )
+        # Outcomes and failures always go out. Other changes wait until the queue is empty, or they
+        # would pile up while the body of the user's loop runs.
+        if ledger.outcomes or (
+            state != self._published and (ledger.is_failing or self.updates.empty())
+        ):
+            self.updates.put(state._replace(outcomes=ledger.outcomes))
+            self._published = state
+            ledger.outcomes = []
+
+    def _set_members(self, members: Sequence[Member]) -> None:
+        # The id is random, so different loops begin with different nodes of a large ring.
+        place = identifier_of(self._identity.job_id)
+        self._members = sorted(members, key=lambda member: distance(place, member.identifier))
+        self._open_links()
+
+    def _open_links(self) -> None:
+        session = self._session
+        kind = LocalLink if self._session.is_embedded else RemoteLink
+        for member in self._members[: self._links_max]:
+            if member not in self._links and member not in self._lost:
+                number = next(self._link_numbers)
+                link = kind(session, self._identity.job_id, member, number, self._data, self)
+                link.open()
+                self._links[member] = link
+                self._scheduler.pending_nodes.add(member)
+                # A known capacity saves a round trip.
+                if (capacity := session.loop_capacities.get(member)) is not None:
+                    self._scheduler.note_capacity(member, capacity, is_cached=True)
+
+    def _on_members(self, members: Sequence[Member]) -> None:
+        """Take a new list of members: drop nodes that stay silent, and try lost ones again."""
+        self._lost.clear()
+        for member, link in [*self._links.items()]:
+            self._silent_rounds[member] = self._silent_rounds[member] + 1 if link.is_silent else 0
+            rounds_max = SILENT_ROUNDS_MAX if member in members else 0
+            if self._silent_rounds[member] > rounds_max:
+                self._lose(link, "it did not answer")
+        self._set_members(members)
+        awaited_gpus = self._scheduler.awaits_gpus
+        self._scheduler.note_members(members)
+        if self._scheduler.awaits_gpus and not awaited_gpus:
+            log.warning("%s", format_gpu_wait(self._identity.job_id, self._session.flags))
+
+    def _on_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
+        self.reached_s = max(self.reached_s, link.reached_s)
+        if self._links.get(link.member) is link:
+            self._session.loop_capacities[link.member] = capacity
+            self._scheduler.note_capacity(link.member, capacity)
+            # Take the median, so that one distant node does not decide the size of all batches.
+            times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
+            self._scheduler.round_trip_s = times[len(times) // 2] if times else 0.0
+
+    def _on_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
+        """Pass events to the scheduler, unless their link was dropped while they were queued."""
+        if self._links.get(link.member) is link:
+            for event in events:
+                if not isinstance(event, LinesPrinted):  # the link has shown those
+                    self._scheduler.note_event(link.member, event)
+
+    def _on_end(self, link: NodeLink, error: Exception) -> None:
+        """Handle a link's error. A loop survives the loss of a node, unless that is embedded."""
+        if isinstance(error, LoopIsOver):
+            self._abort(JobCancelledError(str(error)))
+        elif self._session.is_embedded or not isinstance(error, ClusterError):
+            self._abort(error)
+        elif self._links.get(link.member) is link:
+            if isinstance(error, LinkIsCleared):
+                self._relink(link, error)
+            else:
+                self._lose(link, str(error))
+
+    def _relink(self, link: NodeLink, cleared: LinkIsCleared) -> None:
+        """Return at once to a node that has found this script absent."""
+        if cleared.calls_started is not None:
+            self._scheduler.settle_calls(link.member, dict(cleared.calls_started))
+        self._lose(link, str(cleared))
+        self._lost.remove(link.member)
+        self._open_links()
+
+    def _lose(self, link: NodeLink, reason: str) -> None:
+        member = link.member
+        link.close(ends_loop=False)
+        del self._links[member], self._silent_rounds[member]
+        self._lost.add(member)
+        self._session.loop_capacities.pop(member, None)
+        self._scheduler.lose(member, reason)
+        self._shown_s = -math.inf  # if that node showed the loop, another one takes over at once
+
+    def _show(self, phase: str, failure: Failure | None) -> PastJob:
+        """Send the loop's state to the nodes that show it, or else to the first that answers."""
+        links = [self._links[member] for member in self._members if member in self._links]
+        addresses = {member.address for member in self._hosts}  # a history outlasts a restart
+        hosts = [link for link in self._links.values() if link.member.address in addresses]
+        if all(link.is_silent for link in hosts):
+            hosts += itertools.islice((link for link in links if not link.is_silent), 1)
+            self._hosts += (link.member for link in hosts if link.member not in self._hosts)
+        state = describe_loop(self._identity, self._scheduler, len(self._hosts), phase, failure)
+        redacted = state
+        if state.job.failure is not None or state.job.skipped or phase != "map":
+            redacted = replace(state, job=without_secrets(state.job))  # nodes do not know them
+        for link in hosts:
+            link.show(redacted)
+        return state.job
+
+    def _abort(self, error: BaseException) -> None:
+        self._is_aborted = True
+        self.updates.put(error)
+        kind = type(error) if isinstance(error, MapReduceError) else MapReduceError
+        self._end("failed", Failure(kind.__name__, str(error)))
+
+    def _end(self, phase: str, failure: Failure | None) -> None:
+        # The first reason counts, since close() is also called after a success or a failure.
+        self._ending = self._ending or (phase, failure or self._scheduler.ledger.failure)
+
+    def _finish(self) -> None:
+        assert self._ending is not None
+        self.is_closing = True
+        if self._watch is not None:
+            self._watch.close()
+        self._scheduler.finish(is_done=self._ending == ("done", None))
+        job = self._show(*self._ending)
+        for link in self._links.values():
+            link.close(ends_loop=True)
+        # The user's thread waits for the last state. With a cache, it gets that only when the
+        # answers are stored, so that the next run finds them.
+        if not self._scheduler.has_cache:
+            self.last_state.put(job)
+        deadline_s = time.monotonic() + END_S_MAX
+        for link in self._links.values():
+            link.join(deadline_s)
+        if self._scheduler.has_cache:
+            self._await_storing()
+            self.last_state.put(job)
+
+    def _await_storing(self) -> None:
+        deadline_s = time.monotonic() + STORE_S_MAX
+        for member, link in self._links.items():
+            if not link.await_storing(deadline_s):
+                text = "node %s may not have stored the last answers of %s; calls may be repeated"
+                log.warning(text, member, self._identity.name)

@@ -1,0 +1,67 @@
+"""Pickles the function of a loop, and finds the nodes that cannot run it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from map_reduce.client.jobs.task_settings import describe_imports, find_held_secrets
+from map_reduce.client.loops.dependencies import CodeBytes
+from map_reduce.errors import ClusterError
+from map_reduce.job import Job
+from map_reduce.messages.identifiers import Member
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.functions import gather_functions, pickle_functions
+from map_reduce.shipping.modules import UsedModules
+
+if TYPE_CHECKING:
+    from map_reduce.shipping.large_values import SeparateBuffers
+
+
+def pickle_code(
+    session: Session,
+    job: Job,
+    function: object,
+    item_packages: Iterable[str] = (),
+    separate: SeparateBuffers | None = None,
+) -> tuple[CodeBytes, set[Member]]:
+    """Return the job's functions as workers get them, and the nodes to avoid for their packages.
+
+    Args:
+        function: the one that every item needs.
+        item_packages: those that workers need for the items themselves.
+        separate: receives the buffers, which are then not part of the code.
+
+    Raises:
+        FunctionError: the functions cannot be pickled.
+        ConfigError: no node has a package that they need.
+    """
+    if session.inline is not None:
+        # Inline mode calls the script's own objects, so a token replaces the pickle.
+        lent = session.inline.lend(gather_functions(job), job.options.caching)
+        code = CodeBytes(lent.token, b"", ())
+        code.lent = lent
+        return code, set()
+    used = UsedModules()
+    avoided = set[Member]()
+    data = pickle_functions(job, private=session.is_private, used=used, separate=separate)
+    if used.installed and not session.is_embedded:
+        from map_reduce.client.checks import package_check, required_modules
+
+        with contextlib.suppress(ClusterError):  # the run waits for that, or reports it
+            session.recent_members()
+        policy = job.options.on_package_mismatch
+        if policy != "ignore":
+            needs = required_modules.list_for_function(function, used)
+            avoided |= package_check.require_modules(session, needs)
+        others = package_check.check_packages(session, used.installed, policy)
+        # Nodes with other versions of packages are avoided only if some node remains.
+        if not (avoided | others).issuperset(session.last_members):
+            avoided |= others
+    pickles = [data] if separate is None else [data, *separate.pickles]
+    secrets = {
+        secret: None for part in pickles for secret in find_held_secrets(part, session.is_private)
+    }
+    imports, modules = describe_imports(session, data, used, job, item_packages)
+    return CodeBytes(data, imports, tuple(secrets), modules), avoided

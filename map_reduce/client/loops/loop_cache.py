@@ -1,0 +1,130 @@
+"""Looks up the cached results for the items of a loop, from within the script.
+
+Results are stored under digests that the workers compute. For built-in types, the script computes
+the same digests. For any other item, it computes a different digest, under which a lane stores a
+link to the result (``execution/loops/linked_calls.py``).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from map_reduce.cache.call_results.reader import AnswerReader
+from map_reduce.cache.store import EntryOwner
+from map_reduce.calls import CallPolicy
+from map_reduce.client.cache.call_keys import describe_loop
+from map_reduce.client.cache.evictions import EvictionWatch
+from map_reduce.client.cache.last_run import warn_of_changed_limits
+from map_reduce.client.cache.lookup import CacheLookup
+from map_reduce.counters import Origin
+from map_reduce.execution.calls.cached_results import AnswerLookup, FoundAnswer, Question
+from map_reduce.execution.calls.outcomes import digest_origin
+from map_reduce.execution.calls.shared_results import UsedAnswers
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.fingerprints.items import ItemDigester, digest_builtin_item
+from map_reduce.job import Job
+from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey
+from map_reduce.session.cluster import Session
+from map_reduce.shipping.items import unpickle
+from map_reduce.util.user_warnings import warn
+
+WATCHED_ITEMS = 4096
+"""A loop warns if a later item repeats one of this many first ones. Release 0.5.0 gave such items
+of an iterator copies of the first answer, which is cheaper, but wrong if they are samples."""
+
+
+class LoopCache:
+    """The cache, as one loop sees it. It warns at once if stored answers go unused.
+
+    Attributes:
+        key: the key under which nodes store the new answers.
+        evictions: warns if the cache drops answers during the loop.
+
+    Raises:
+        ConfigError: the session has no cache, or a declared dependency is missing.
+    """
+
+    def __init__(self, session: Session, job: Job, loop: LoopFunction, policy: CallPolicy) -> None:
+        store, run_id = session.cache, os.urandom(32).hex()
+        lookup = CacheLookup(session, job.name, job.options)
+        calls = describe_loop(loop, policy.version, lookup)
+        self.evictions = EvictionWatch(store)
+        lookup.note_run(lookup.look_up([]), run_id, [calls.code])
+        calls.warn_if_starting_over(store, job.name)
+        calls.note_run(store, job.name, run_id)
+        self.evictions.check()
+        self.key = calls.key
+        self._loop = loop
+        owner = EntryOwner(run_id, job.name)
+        self._note_columns = partial(calls.note_columns, store, owner)
+        self._before_first_call: Callable[[], None] | None = partial(
+            warn_of_changed_limits, store, owner, calls.feed
+        )
+        self._first_digests: set[bytes] = set()
+        self._function_tokens = calls.fingerprint.tokens
+        self._used = None if policy.dedupe else UsedAnswers()
+        self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
+        self._reader = AnswerReader(store, calls.key)
+        self._answers = AnswerLookup(
+            self._reader.find, self._digester, self._function_tokens, unpickle
+        )
+
+    @property
+    def has_answers(self) -> bool:
+        """Whether anything was stored for the function when the loop began."""
+        return not self._reader.is_empty
+
+    @property
+    def tokens(self) -> ObjectTokens:
+        """Those of the function and of all items so far."""
+        return tuple(sorted({*self._function_tokens, *self._digester.tokens}))
+
+    def ask(self, item: Any, number: int) -> Question:
+        """Return the question for an item."""
+        if number == 0 and type(item) is dict:
+            self._note_columns(item)
+        # With dedupe, the seed of a call follows from the worker's digest of its item.
+        lacks_place = self._loop.dedupes and digest_builtin_item([item]) is None
+        values = self._loop.list_key_values(number, item, "its digest" if lacks_place else "")
+        return Question(AnswerKey(self.digest(values), digest_origin(Origin("", number))), values)
+
+    def digest(self, values: Sequence[Any]) -> bytes:
+        """Return the digest of a question's values as they are now."""
+        if (digest := digest_builtin_item(values)) is not None:
+            return digest
+        return SCRIPT_PREFIX + self._digester.digest(values)
+
+    def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
+        """Return the answers to the first questions, or to all of them."""
+        found = self._answers.look_up(questions)
+        self.note_used(answer.stored.id for answer in found if answer is not None)
+        return found
+
+    def note_call(self, number: int, question: Question) -> None:
+        """Warn if an item that is about to be called may have been paid for already."""
+        if self._before_first_call is not None:
+            self._before_first_call()
+            self._before_first_call = None
+        if number < WATCHED_ITEMS:
+            self._first_digests.add(question.key.digest)
+        elif question.key.digest in self._first_digests:
+            self._first_digests.clear()
+            warn(
+                f"{self._loop.label.text}: item {number:,} equals an earlier one, and each of them "
+                "costs a call. If equal items can share an answer, pass dedupe=True. If they are "
+                "samples, no change is needed"
+            )
+
+    def note_used(self, ids: Iterable[int]) -> None:
+        """Note that items received these stored answers, and warn if two received the same."""
+        if self._used is not None:
+            for subject, text in self._used.add(self._loop.label.text, ids):
+                self._used = None
+                warn(text, subject=subject)
+
+    def close(self) -> None:
+        self._reader.close()

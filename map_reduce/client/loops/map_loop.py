@@ -1,0 +1,226 @@
+"""Feeds items to the run of a ``server.map`` and yields its results, in the user's thread.
+
+Items are read slightly ahead of the results that the user has consumed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from typing import Any, NamedTuple
+
+from map_reduce.client.loops.batch_sizing import BATCH_S_MIN
+from map_reduce.client.loops.context import LoopContext
+from map_reduce.client.loops.feeder import Feeder, LoopInput, Outcomes, ReusedResults
+from map_reduce.client.loops.run import LoopRun
+from map_reduce.client.loops.skip_limit import SkipLimit
+from map_reduce.client.reporting.progress_bar import ProgressBar
+from map_reduce.job import Job
+from map_reduce.system import signals
+from map_reduce.util.user_warnings import prepare_warning
+
+WAITING_BYTES_MAX = 256 << 20
+"""Maximum size of the results that wait for a slow reader, or for a slow item before them.
+
+At this size no items are added, and only items before these results are started.
+"""
+
+TAKEN_BYTES_MIN = 1 << 20
+"""The run learns of consumed results in portions of this size, or sooner if memory is low."""
+
+INPUT_WAIT_S_MAX = 3.0
+"""If the input keeps results or earlier items waiting for this long, the loop warns."""
+
+FEED_S_MAX = 0.2
+"""After adding items for this long, the loop looks for results."""
+
+BAR_S = 0.2
+"""How often the progress bar is drawn while no result arrives."""
+
+
+class StartedRun(NamedTuple):
+    """A run, its feeder, and the subjects of the warnings that its start has raised."""
+
+    run: LoopRun
+    feeder: Feeder
+    warned: set[str]
+
+
+class MapLoop:
+    """One use of ``server.map``.
+
+    Args:
+        start: is called when there is a first item.
+        default: the result of an item that is skipped, or ``...``.
+    """
+
+    _run: LoopRun
+    _feeder: Feeder
+
+    def __init__(
+        self,
+        context: LoopContext,
+        job: Job,
+        items: LoopInput,
+        start: Callable[[], StartedRun],
+        default: Any,
+    ) -> None:
+        self._context = context
+        self._name = job.name
+        self._input = items
+        self._start = start
+        self._default = default
+        self._bar = ProgressBar(job.name, context.show_progress)
+        skip = job.options.skip
+        self._skips = None if skip is None else SkipLimit(skip, items.length)
+        self._waiting: dict[int, Outcomes] = {}  # by the numbers of their first items
+        self._waiting_bytes = 0
+        self._items_done = 0
+        self._taken: list[int] = []  # the first items of outcomes that the run still counts
+        self._taken_bytes = 0
+        self._items_fed = 0
+        self._warn_of_input: Callable[[str], None] | None = None
+
+    def results(self, ordered: bool) -> Iterator[Any]:
+        """Yield the results. An error of the input is raised after those of the items before it."""
+        with closing(self._input):
+            if not self._input.is_empty():
+                self._run, self._feeder, warned = self._start()
+                with closing(self._feeder), closing(self._run):
+                    self._watch_input()
+                    try:
+                        with self._bar:
+                            yield from self._yield_results(ordered)
+                    finally:
+                        if (failed := self._run.last_state) is not None:
+                            self._bar.summarize(failed, failed.progress.elapsed_s, "item")
+                    state = self._run.finish()
+                    self._feeder.finish()
+                if state is not None:
+                    if state.failure is not None:  # such as too many counters in the last batch
+                        raise self._run.fail(state.failure)
+                    self._context.report_end(state, warned)
+        if self._input.error is not None:
+            raise self._input.error
+        self._input.on_end(self._input.count)
+
+    def _watch_input(self) -> None:
+        self._input.on_arrival = self._run.wake
+        self._warn_of_input = prepare_warning()
+        self._run.watch(self._check_input)
+
+    def _check_input(self) -> None:
+        """Cut a slow read short, and warn once if the input holds up results or earlier items.
+
+        This runs in the driver's thread, because the user's thread can be blocked in the input.
+        """
+        items = self._input
+        items.hurry()
+        is_blocking = self._run.has_outcomes or items.count_so_far > self._items_fed
+        if is_blocking and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
+            warn = self._warn_of_input
+            self._warn_of_input = None
+            warn(
+                f"{self._name} has waited {INPUT_WAIT_S_MAX:g} seconds for its input to yield the "
+                "next item, and cannot return results until then. If the input is slow, or waits "
+                "for these results, pass read_in_thread=True to server.map"
+            )
+
+    def _yield_results(self, ordered: bool) -> Iterator[Any]:
+        items = self._input
+        run = self._run
+        skips = self._skips
+        waiting = self._waiting
+        has_default = self._default is not ...
+        wanted = 0  # the number of the next item in order
+        while items.has_more or self._items_done < items.count:
+            self._advance()
+            while waiting and (wanted in waiting or not ordered):
+                outcomes = waiting.pop(wanted) if ordered else waiting.pop(next(iter(waiting)))
+                wanted = outcomes.end
+                self._note_taken(outcomes)
+                self._bar.make_room()
+                if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
+                    # Too many items were skipped. As in a plain loop, the results before the error
+                    # still come out.
+                    yield from self._list_results(outcomes)[:count]
+                    raise run.fail(skips.describe())
+                yield from self._list_results(outcomes)
+        if skips is not None and items.error is None:
+            # The length of an iterator is known only here, and a limit can be a share of it.
+            skips.length = items.count
+            if skips.is_exceeded:
+                raise run.fail(skips.describe())
+
+    def _note_taken(self, outcomes: Outcomes) -> None:
+        size_bytes = outcomes.memory_bytes
+        self._waiting_bytes -= size_bytes
+        self._taken_bytes += size_bytes
+        self._taken.append(outcomes.first)
+        if self._taken_bytes >= TAKEN_BYTES_MIN:
+            self._report_taken()
+
+    def _report_taken(self) -> None:
+        self._run.note_taken(self._taken)
+        self._taken = []
+        self._taken_bytes = 0
+
+    def _list_results(self, outcomes: Outcomes) -> list[Any]:
+        if isinstance(outcomes, ReusedResults):
+            return outcomes.values
+        results = self._run.unpickle(outcomes)
+        if self._default is not ...:
+            # The numbers rise, so all earlier positions are filled before each insertion.
+            for number in outcomes.left_out:
+                results.insert(number - outcomes.first, self._default)
+        return results
+
+    def _advance(self) -> None:
+        """Add items, and wait for outcomes."""
+        # The ledger counts taken results until they are reported. It could hold back the very task
+        # for which this thread is about to wait.
+        if self._taken and self._waiting_bytes + self._taken_bytes >= WAITING_BYTES_MAX:
+            self._report_taken()
+        run = self._run
+        timeout_s = self._feed()
+        expects_update = self._items_done < self._input.count or self._input.is_awaited
+        if expects_update or run.latest.is_failing or timeout_s == 0:
+            # In inline mode, the user's function runs during the wait, and can print.
+            if run.is_inline:
+                self._bar.make_room()
+            elif timeout_s != 0:
+                self._bar.restore()
+            for outcomes in run.receive(timeout_s):
+                self._keep([outcomes])
+                self._keep(self._feeder.note(outcomes))
+        self._bar.show(run.progress)
+
+    def _feed(self) -> float | None:
+        """Add items while there is capacity. Returns the timeout for the next outcomes."""
+        deadline_s = time.monotonic() + FEED_S_MAX
+        while self._has_capacity():
+            start_s = time.monotonic()
+            done = self._items_done
+            # Reading the input can run user code, which can print.
+            self._bar.make_room()
+            self._keep(self._feeder.feed())
+            self._items_fed = self._input.count
+            # Results that needed no worker, such as cached ones, can be yielded at once.
+            if self._items_done > done:
+                return 0.0
+            if (taken_s := time.monotonic() - start_s) > BATCH_S_MIN and self._has_capacity():
+                return min(taken_s, BAR_S)  # the results need not wait for a slow input
+            if start_s > deadline_s:
+                return 0.0
+        return BAR_S if self._bar.is_shown else signals.TURN_S
+
+    def _has_capacity(self) -> bool:
+        has_memory = self._waiting_bytes < WAITING_BYTES_MAX and self._run.has_memory_for_items
+        return has_memory and not self._run.latest.is_failing and self._feeder.can_feed()
+
+    def _keep(self, arrived: Iterable[Outcomes]) -> None:
+        for outcomes in arrived:
+            self._waiting[outcomes.first] = outcomes
+            self._items_done += outcomes.end - outcomes.first
+            self._waiting_bytes += outcomes.memory_bytes

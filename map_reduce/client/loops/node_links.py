@@ -1,0 +1,414 @@
+"""Sends a loop's orders to one node, and receives the node's reports (``messages/loops.py``)."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Protocol, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.client.loops.dependencies import SharedBytes
+from map_reduce.client.reporting.task_output import tell_of_kept_lines
+from map_reduce.errors import ClusterError, NotListening, NotTrusted, Refused, Unreachable
+from map_reduce.messages import names
+from map_reduce.messages.base import AMOUNT_MAX, Busy, Done, Message, msgpack_decoder
+from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.jobs import NoJob
+from map_reduce.messages.loops import (
+    AttendLoop,
+    AwaitLoopAnswers,
+    BatchEnded,
+    DropData,
+    EndLoop,
+    GetLoopData,
+    GetLoopEvents,
+    LinesPrinted,
+    LinkCleared,
+    LoopCapacity,
+    LoopData,
+    LoopEvent,
+    LoopEvents,
+    LoopOrder,
+    LoopOver,
+    OrderLoop,
+    PutData,
+    ShowLoop,
+    TakeLoopData,
+)
+from map_reduce.messages.splits import BlockItems
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
+from map_reduce.messages.work import (
+    BatchProgressed,
+    MapOutput,
+    MapWork,
+    OutputPart,
+    StartAttempt,
+    WrittenLine,
+)
+from map_reduce.scheduling.loops.lender import get_results_block
+from map_reduce.session.cluster import Session
+from map_reduce.session.heartbeat import Attendance
+
+PIECE_BYTES = 1 << 20
+"""Data travels in pieces of this size. A message ends with the order that exceeds twice that."""
+
+HOLD_S = 10.0
+"""How long a node can hold a request for events while it has none (long polling)."""
+
+TIMEOUT_S_MIN = 5.0
+"""First timeout of a request. It doubles each time it expires, since the network can be slow."""
+
+TIMEOUT_S_MAX = 120.0
+
+RETRY_S = 0.2
+"""Pause before a request to a silent node is repeated."""
+
+_Reply = TypeVar("_Reply", bound=Message)
+_Outcome = TypeVar("_Outcome")
+
+
+class LoopIsOver(Refused):
+    """A node reported that the loop was cancelled."""
+
+
+class LinkIsCleared(Refused):
+    """A node has freed what a link had there. ``calls_started`` is as in its answer."""
+
+    def __init__(self, answer: LinkCleared) -> None:
+        super().__init__("it lost its connection to this script")
+        self.calls_started = answer.calls_started
+
+
+class LinkListener(Protocol):
+    """Receives the replies from links. Any thread can call it, and it never waits."""
+
+    def note_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None: ...
+
+    def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None: ...
+
+    def note_end(self, link: NodeLink, error: Exception) -> None:
+        """The link is of no more use."""
+
+    def call_soon(self, action: Callable[[], None]) -> None:
+        """Call a function in the thread that sends orders."""
+
+
+class NodeLink:
+    """The conversation with one node.
+
+    Args:
+        number: higher than that of any earlier link of the loop.
+        data: all that the loop's orders can refer to, by name.
+
+    Attributes:
+        is_silent: whether the node has failed to answer the latest request.
+        round_trip_s: the shortest time in which it has answered orders; 0 until then.
+        reached_s: when the latest orders that it has accepted were sent; 0 until then.
+    """
+
+    _piece_bytes = PIECE_BYTES
+
+    def __init__(
+        self,
+        session: Session,
+        job_id: str,
+        member: Member,
+        number: int,
+        data: Mapping[str, SharedBytes],
+        listener: LinkListener,
+    ) -> None:
+        self.member = member
+        self.is_silent = False
+        self.round_trip_s = 0.0
+        self.reached_s = 0.0
+        self._session = session
+        self._job_id = job_id
+        self._number = number
+        self._data = data
+        self._listener = listener
+        self._queue: deque[LoopOrder | SharedBytes] = deque()
+        self._states: deque[ShowLoop] = deque(maxlen=1)
+        self._data_sent: set[str] = set()
+        # Requests carry these counts, which makes it safe to repeat them: the node executes each
+        # message once, and keeps each event until a request confirms it.
+        self._ordered = 0
+        self._received = 0
+
+    def queue(self, order: LoopOrder) -> None:
+        """Add an order, after the data that it needs. :meth:`flush` sends it."""
+        for name in _list_needs(order):
+            if name not in self._data_sent:
+                self._data_sent.add(name)
+                self._queue.append(self._data[name])
+        self._queue.append(order)
+
+    def show(self, state: ShowLoop) -> None:
+        """Send this state of the loop with the next orders, in place of any earlier one."""
+        self._states.append(state)
+
+    def drop_unused_data(self) -> None:
+        """Tell the node to delete the data that the script no longer holds."""
+        for name in [name for name in self._data_sent if name not in self._data]:
+            self._data_sent.remove(name)
+            self._queue.append(DropData(name))
+
+    def open(self) -> None:
+        """Begin to fetch events."""
+        raise NotImplementedError
+
+    def flush(self) -> None:
+        """Send the queued orders soon, without waiting for another machine."""
+        raise NotImplementedError
+
+    def close(self, *, ends_loop: bool) -> None:
+        """Fetch no more events, and drop the queued orders. ``ends_loop``: try once to notify the
+        node that the loop is over."""
+        self._queue.clear()
+        if ends_loop:
+            self._queue.append(EndLoop())
+        else:
+            self._states.clear()
+
+    def join(self, deadline_s: float) -> None:
+        """After :meth:`close`, wait until the node has received the orders, or until that time."""
+
+    def await_storing(self, deadline_s: float) -> bool:
+        """After :meth:`close`, wait until the node has stored the loop's answers, or until that
+        time. Returns whether it has confirmed that."""
+        with suppress(ClusterError):
+            while not self.is_silent:
+                reply = self._send(AwaitLoopAnswers(self._job_id))
+                if not isinstance(reply, Busy) or time.monotonic() >= deadline_s:
+                    return isinstance(reply, Done)
+        return False
+
+    def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
+        """Send a request, and return its reply. Raises Refused if that is not of this kind."""
+        reply = self._send(message)
+        self.is_silent = False
+        if isinstance(reply, kind):
+            return reply
+        if isinstance(reply, LoopOver):
+            raise LoopIsOver(reply.reason)
+        if isinstance(reply, LinkCleared):
+            raise LinkIsCleared(reply)
+        raise Refused("it was restarted" if isinstance(reply, NoJob) else str(reply))
+
+    def _send(self, message: Message) -> Message:
+        return self._session.peers.send(self.member.address, message)
+
+    def _take_orders(self) -> Iterator[LoopOrder]:
+        """Empty the queues, the loop's state first. Data becomes orders that carry its pieces."""
+        while True:
+            try:
+                order = (self._states or self._queue).popleft()
+            except IndexError:  # a check beforehand would race with close() in another thread
+                return
+            if not isinstance(order, SharedBytes):
+                yield order
+            elif not self._pass_on(order):
+                for start in range(0, len(order.data), self._piece_bytes):
+                    yield PutData(order.name, order.data[start : start + self._piece_bytes])
+
+    def _pass_on(self, shared: SharedBytes) -> bool:
+        """Get data to the node as an upload that nodes share. Returns whether the node has it."""
+        if shared.give is None:
+            return False
+        if not self._ordered:  # a silent node must not get the turn for which the others wait
+            self._order([])
+        if (kept := shared.give(self.member)) is None:
+            return False
+        take = TakeLoopData(self._job_id, self._number, self._ordered, shared.name, kept)
+        return isinstance(self._send(take), Done)
+
+    def _order(self, orders: list[LoopOrder]) -> None:
+        message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
+        asked_s = time.monotonic()
+        capacity = self._ask(message, LoopCapacity)
+        taken_s = time.monotonic() - asked_s
+        # The shortest time is closest to the latency. Longer ones include transfers and retries.
+        self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
+        self.reached_s = asked_s
+        self._ordered += 1
+        self._listener.note_capacity(self, capacity)
+
+    def _fetch_events(self, hold_s: float) -> list[LoopEvent]:
+        """Return the next events, with all results inline. Printed lines are shown in this thread,
+        so if the script's output is slow, further lines wait on the node."""
+        message = GetLoopEvents(self._job_id, self._number, self._received, self._ordered, hold_s)
+        reply = self._ask(message, LoopEvents)
+        if reply.has_printed:
+            self._listener.call_soon(partial(tell_of_kept_lines, self._session, self._job_id))
+        events = [*reply.events]
+        for place, event in enumerate(events):
+            if isinstance(event, BatchEnded):
+                events[place] = BatchEnded(event.attempt, self._with_results(event.outcome))
+            elif isinstance(event, BatchProgressed):
+                part = OutputPart(event.part.records, self._fetch(event.part), None)
+                events[place] = replace(event, part=part)
+            elif isinstance(event, LaneAnswers):
+                answers = map(self._with_result, event.answers)
+                events[place] = replace(event, answers=tuple(answers))
+            elif isinstance(event, LinesPrinted):
+                lines = msgpack_decoder(list[WrittenLine]).decode(self._fetch(event.part))
+                self._session.show_lines(self._job_id, lines)
+        self._received += len(events)
+        return events
+
+    def _with_result(self, answer: ItemAnswer) -> ItemAnswer:
+        if isinstance(answer.outcome, MapOutput):
+            return ItemAnswer(answer.number, self._with_results(answer.outcome))
+        return answer
+
+    def _with_results(self, outcome: _Outcome) -> _Outcome:
+        if not isinstance(outcome, MapOutput) or get_results_block(outcome) is None:
+            return outcome
+        assert outcome.kept is not None
+        part = replace(outcome.kept.part, inline=self._fetch(outcome.kept.part), ref=None)
+        return replace(outcome, kept=replace(outcome.kept, part=part))
+
+    def _fetch(self, part: OutputPart) -> bytes:
+        if (ref := part.ref) is None:
+            return part.inline
+        size = min(3 * self._piece_bytes, ref.size_bytes)
+        return b"".join(
+            self._ask(GetLoopData(self._job_id, ref.name, offset, size), LoopData).data
+            for offset in range(0, ref.size_bytes, size)
+        )
+
+
+class LocalLink(NodeLink):
+    """The link to the node in this process. It needs no thread of its own."""
+
+    _piece_bytes = AMOUNT_MAX  # within a process, cutting data into pieces would only copy it
+
+    def open(self) -> None:
+        self._wake = partial(self._listener.call_soon, partial(self._try, self._receive))
+        self._session.changes.listen(self._job_id, self._wake)
+
+    def flush(self) -> None:
+        if self._queue or self._states or not self._ordered:
+            self._try(lambda: self._order([*self._take_orders()]))
+
+    def close(self, *, ends_loop: bool) -> None:
+        self._session.changes.leave(self._job_id, self._wake)
+        super().close(ends_loop=ends_loop)
+        self.flush()
+
+    def _receive(self) -> None:
+        if events := self._fetch_events(0.0):
+            self._listener.note_events(self, events)
+            self._wake()  # there can be more, and the node can delete these
+
+    def _try(self, action: Callable[[], None]) -> None:
+        try:
+            action()
+        except ClusterError as error:
+            self._listener.note_end(self, error)
+
+
+class RemoteLink(NodeLink):
+    """The link to another process: one thread sends, and one waits for events. Both repeat a
+    request for as long as the node is silent, since only the loop can decide to drop it."""
+
+    def open(self) -> None:
+        self._has_orders = threading.Event()
+        self._closed = threading.Event()
+        self._threads = [
+            threading.Thread(target=self._run, args=(work,), name="map-reduce-link", daemon=True)
+            for work in (self._send_all, self._receive_all)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def flush(self) -> None:
+        if self._queue or self._states or not self._ordered:
+            self._has_orders.set()
+
+    def close(self, *, ends_loop: bool) -> None:
+        super().close(ends_loop=ends_loop)
+        self._closed.set()
+        self._has_orders.set()
+
+    def join(self, deadline_s: float) -> None:
+        for thread in () if self.is_silent else self._threads:
+            thread.join(max(0.0, deadline_s - time.monotonic()))
+
+    def _run(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Exception as error:  # noqa: BLE001  the loop must not wait for a thread that is gone
+            self._listener.note_end(self, error)
+
+    def _send(self, message: Message) -> Message:
+        timeout_s = TIMEOUT_S_MIN
+        while True:
+            try:
+                return self._session.peers.send(self.member.address, message, timeout_s)
+            except (NotListening, NotTrusted):  # unlike silence, these are definite answers
+                raise
+            except Unreachable as error:
+                self.is_silent = True
+                timeout_s = min(timeout_s * (1 + error.is_overdue), TIMEOUT_S_MAX)
+                if self._closed.wait(RETRY_S):
+                    raise
+
+    def _send_all(self) -> None:
+        while self._queue or not self._closed.is_set():
+            self._has_orders.wait()
+            # Clear the flag before taking the orders, so that a later order sets it again.
+            self._has_orders.clear()
+            orders = []
+            size_bytes = 0
+            for order in self._take_orders():
+                orders.append(order)
+                data = order.data if isinstance(order, PutData) else msgspec.msgpack.encode(order)
+                size_bytes += len(data)
+                if size_bytes > 2 * PIECE_BYTES:
+                    self._order(orders)
+                    orders = []
+                    size_bytes = 0
+            # The first message goes even without orders, because its reply has the node's slots.
+            if orders or not (self._ordered or self._closed.is_set()):
+                self._order(orders)
+
+    def _receive_all(self) -> None:
+        attend = AttendLoop(self._job_id, self._number, CUT_OFF_S_MAX)
+        attendance = Attendance(self._session.peers, self.member, attend)
+        is_first = True
+        try:
+            while not self._closed.is_set():
+                # If there is no connection to attend with, a quick request leaves one.
+                hold_s = HOLD_S if attendance.renew() or not is_first else 0.0
+                is_first = False
+                if events := self._fetch_events(hold_s):
+                    self._listener.note_events(self, events)
+                else:  # a node that holds too many requests answers at once
+                    self._closed.wait(RETRY_S / 10)
+        except LoopIsOver:
+            attendance.await_answer()
+            raise
+        finally:
+            attendance.drop()
+
+
+def _list_needs(order: LoopOrder) -> list[str]:
+    """Return the names of the data that an order refers to."""
+    refs = []
+    splits = []
+    if isinstance(order, FeedLane):
+        splits = [item.split for item in order.items]
+    elif isinstance(order, StartAttempt):
+        assert order.functions.ref is not None
+        refs = [order.functions.ref, *(side.end for side in order.side_inputs)]
+        if isinstance(order.work, MapWork) and isinstance(order.work.split, BlockItems):
+            splits = [order.work.split]
+    refs += (split.ref for split in splits if isinstance(split, BlockItems))
+    return [names.last_part(ref.name) for ref in refs]

@@ -1,0 +1,221 @@
+"""Implements ``server.map``: checks its arguments, and chooses how its items run.
+
+Items go to borrowed workers (``map_loop.py``), unless the call needs a feature that only jobs have
+(``windows.py``).
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, islice, repeat
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce import maps
+from map_reduce.calls import CallPolicy
+from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
+from map_reduce.client.inputs.items.lengths import count_items
+from map_reduce.client.inputs.items.snapshots import ItemSnapshot
+from map_reduce.client.loops import map_loop
+from map_reduce.client.loops.batch_feeder import BatchFeeder
+from map_reduce.client.loops.call_feeder import CallFeeder
+from map_reduce.client.loops.changed_inputs import read_ahead, watch_for_loss
+from map_reduce.client.loops.context import LoopContext, without_time_limit
+from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.feeder import SINGLE_ITEMS, LoopInput
+from map_reduce.client.loops.functions import pickle_code
+from map_reduce.client.loops.run import LoopRun
+from map_reduce.client.loops.threaded_input import ThreadedInput
+from map_reduce.client.pipeline import arguments
+from map_reduce.client.reporting.failures import check_picklable
+from map_reduce.errors import ConfigError, FunctionError
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES
+from map_reduce.execution.pipeline import spreading
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.job import Job, Options, Skip
+from map_reduce.messages.calls import CallLimits
+from map_reduce.session.cluster import Session
+from map_reduce.util.user_warnings import one_run, warnings_so_far
+
+REPEATED_BYTES_MIN = 1 << 20
+"""Minimum size of a repeated array that is sent only once. Smaller ones go with each batch."""
+
+
+def map_items(
+    context: LoopContext,
+    function: Callable[..., Any],
+    iterables: Sequence[Iterable[Any]],
+    ordered: bool,
+    options: Options | None,
+    limits: Mapping[str, Any],
+    *,
+    default: Any,
+    read_in_thread: bool = False,
+) -> Iterator[Any]:
+    """Check the arguments at once, and return the results; see :meth:`ServerInterface.map`."""
+    name = arguments.name_call("map", arguments.check_function("map", function, can_be_async=True))
+    length = count_items(iterables)
+    if len(iterables) > 1:
+        iterables, arrays = _take_repeated_arrays(iterables)
+        function = spreading.spread(function, arrays)
+    options = arguments.check_pipeline_options(without_time_limit(options))
+    has_default = default is not ...
+    if has_default and options.skip is None:
+        # A failed item is skipped, and the loop puts the default in its place.
+        options = replace(options, on_bad_record=Skip(share=1.0))
+    # Chunks in the cache would keep a failure, but the next run has to call that item again.
+    is_managed = has_default and bool(options.cache)
+    policy = arguments.choose_step_policy("map", function, **limits, is_managed=is_managed)
+    # A lane gets its items while it runs, but no message reaches a running attempt on an engine.
+    has_calls_on_engine = policy is not None and context.session.uses_engine
+    needs_jobs = has_calls_on_engine or (
+        policy is None and (options.cache or maps.is_ready_made(function))
+    )
+    if needs_jobs:
+        if read_in_thread:
+            raise ConfigError(_describe_thread_refusal(name, function, has_calls_on_engine))
+        from map_reduce.client.loops import windows
+
+        step = windows.MapStep(name, function, {**limits, "default": default}, policy)
+        return windows.map_in_windows(
+            context.pipelines(), step, iterables, length, options, ordered
+        )
+    label = StepLabel(1, f"step 1, {name} at {arguments.find_user_line()}")
+    retry, dedupes = (None, False) if policy is None else (policy.retry, policy.dedupe)
+    loop = LoopFunction(function, label, retry, dedupes=dedupes)
+    loop.has_version = policy is not None and policy.version is not None
+    if options.seed is not None:
+        from map_reduce.client.pipeline.planning.seed_paths import create_first_seeder
+
+        loop.seeder = create_first_seeder(options.seed, name)
+    # No master runs this job. It carries the function and the options, so that a loop can use the
+    # code that pickles and replays jobs.
+    job = Job(loop, loop, None, name, options)
+    input_class = ThreadedInput if read_in_thread else LoopInput
+    given = input_class(
+        stable_items(*iterables, read=read_ahead if options.cache or dedupes else iter),
+        length,
+        start_singly=_must_start_singly(iterables, length),
+        can_change=not all(map(keeps_its_items, iterables)),
+    )
+    given.on_end = watch_for_loss(name, iterables)
+    # The run starts when the first result is requested, and only if there is an item.
+    start = partial(_start, context.session, job, loop, policy, given, default)
+    return map_loop.MapLoop(context, job, given, start, default).results(ordered)
+
+
+def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engine: bool) -> str:
+    if is_on_engine:
+        reason = "call limits on Dask, Ray or Spark"
+        remedy = "use a map-reduce cluster"
+    elif maps.is_ready_made(function):
+        reason = "a ready-made map"
+        remedy = "pass your own function"
+    else:
+        reason = "the cache but no call limits"
+        remedy = "add a limit such as retry=1"
+    return (
+        f"{name}: read_in_thread=True does not work with {reason}, because such a loop runs as "
+        f"jobs, which need their items before they start. Remove the argument, or {remedy}"
+    )
+
+
+def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
+    """Whether each of the first items needs a batch of its own.
+
+    A batch is one pickle, so its calls share an object that is in several of its items or results.
+    A long collection that begins with plain values, such as numbers, goes in batches at once.
+    """
+    if length is None or length <= SINGLE_ITEMS + 1 or not all(map(keeps_its_items, iterables)):
+        return True
+    first = chain.from_iterable(islice(iterable, SINGLE_ITEMS) for iterable in iterables)
+    return not PLAIN_TYPES.issuperset(map(type, first))
+
+
+def _find_packages(item: Any) -> set[str]:
+    """Return the packages of an item or of its fields, which a worker imports to unpickle it. A
+    function of frames often does not name pandas."""
+    item = item.value if type(item) is ItemSnapshot else item
+    fields = item if issubclass(type(item), tuple) else [item]
+    kinds = {type(field.value if type(field) is ItemSnapshot else field) for field in fields}
+    return {str(kind.__module__).partition(".")[0] for kind in kinds}
+
+
+def _start(
+    session: Session,
+    job: Job,
+    loop: LoopFunction,
+    policy: CallPolicy | None,
+    items: LoopInput,
+    default: Any,
+) -> map_loop.StartedRun:
+    """Pickle the function, and start a run with the feeder for batches or for lanes."""
+    session.check_usable()
+    if not job.options.cache:  # with the cache, no item may need a worker
+        session.expect_work(items.length)  # workers start while the function is pickled
+    with one_run():
+        if policy is not None and not job.options.cache:
+            arguments.warn_of_unused_version(loop.label.text, policy)
+        try:
+            code, avoided = pickle_code(session, job, loop.function, _find_packages(items.peek()))
+        except FunctionError:
+            # If the function itself is the cause, raise an error that names its step.
+            check_picklable(partial(loop.function), f"the function of {loop.label.text}")
+            raise
+        cache = None
+        if policy is not None and job.options.cache:
+            from map_reduce.client.loops.loop_cache import LoopCache
+
+            cache = LoopCache(session, job, loop, policy)
+        warned = {subject for subject, _ in warnings_so_far()}
+    start_run = partial(
+        LoopRun,
+        session,
+        job,
+        length=items.length,
+        has_default=default is not ...,
+        avoided=avoided,
+        untaken_bytes_max=map_loop.WAITING_BYTES_MAX,
+    )
+    if policy is None:
+        run = start_run()
+        return map_loop.StartedRun(run, BatchFeeder(items, run, ItemNeeds(code)), warned)
+    equal_items = None
+    if policy.dedupe:
+        from map_reduce.client.loops.dedupe import EqualItems
+
+        equal_items = EqualItems()
+    key = "" if cache is None else cache.key
+    limits = CallLimits(
+        policy.concurrency, policy.rate_per_s, key, policy.calls_max, step=loop.label.text
+    )
+    stand_in = default if policy.calls_max == 0 else ...
+    run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
+    return map_loop.StartedRun(
+        run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items, stand_in), warned
+    )
+
+
+def _take_repeated_arrays(
+    iterables: Sequence[Iterable[Any]],
+) -> tuple[list[Iterable[Any]], dict[int, Any]]:
+    """Return the iterables without the large arrays of ``itertools.repeat``, and these arrays by
+    their places. They travel once, with the function."""
+    others = list(iterables)
+    arrays = {}
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
+    for place, iterable in enumerate(iterables):
+        if type(iterable) is repeat:
+            for value in islice(iterable, 1):
+                # Put the value back, because repeat(value, n) has counted it.
+                others[place] = chain([value], iterable)
+                is_plain = type(value) is array_type and not value.dtype.hasobject
+                if is_plain and value.nbytes >= REPEATED_BYTES_MIN:
+                    # A placeholder remains for each repetition, so the input keeps its length.
+                    arrays[place] = value
+                    others[place] = ("<array>" for _ in others[place])
+    return others, arrays

@@ -1,0 +1,67 @@
+"""Counts the items that a loop skips, and finds the first one that exceeds the limit."""
+
+from __future__ import annotations
+
+from map_reduce.client.loops.feeder import Outcomes
+from map_reduce.job import Skip
+from map_reduce.messages.tally import BAD_NAMED_MAX, EQUAL_ITEM_ERROR, BadRecord
+from map_reduce.messages.work import Failure
+from map_reduce.scheduling.jobs.job_failures import too_many_bad
+from map_reduce.util.plurals import format_count
+
+ASSUMED_ITEMS_MIN, ASSUMED_TIMES = 4096, 4
+"""A fraction of a few items is meaningless. While the total is unknown, it is assumed to be at
+least this number, and at least this multiple of the items so far."""
+
+
+class SkipLimit:
+    """Applies ``on_bad_record`` to the outcomes of a loop, in the order in which it hands them out.
+
+    With ``dedupe``, a share holds separately for the items that failed and for those that are equal
+    to one of them.
+
+    Attributes:
+        length: the number of items, as soon as it is known.
+    """
+
+    def __init__(self, skip: Skip, length: int | None) -> None:
+        self.length = length
+        self._skip = skip
+        self._items = self._skipped = self._equal_skipped = 0
+        self._examples: list[BadRecord] = []
+
+    def count(self, outcomes: Outcomes, has_default: bool) -> int | None:
+        """Count outcomes. If an item is too many, return how many of their results precede it."""
+        before, self._items = self._skipped, self._items + outcomes.end - outcomes.first
+        if self._skip.share is not None and any(
+            bad.kind == EQUAL_ITEM_ERROR for bad in outcomes.bad
+        ):
+            before, self._equal_skipped = self._equal_skipped, self._equal_skipped + 1
+        else:
+            self._skipped += len(outcomes.left_out)
+        self._examples += outcomes.bad[: BAD_NAMED_MAX - len(self._examples)]
+        if not self.is_exceeded:
+            return None
+        allowed = self._count_allowed() - before
+        absent = 0 if has_default else allowed
+        return outcomes.left_out[allowed] - outcomes.first - absent if allowed >= 0 else 0
+
+    @property
+    def is_exceeded(self) -> bool:
+        return max(self._skipped, self._equal_skipped) > self._count_allowed()
+
+    def describe(self) -> Failure:
+        """Return the failure of a loop whose limit is exceeded."""
+        if self._skip.share is None:
+            many = f"{format_count(self._skipped, 'record')} cannot be processed"
+            return too_many_bad(f"{many}, and at most {self._skip.up_to} may be", self._examples)
+        skipped, total = self._skipped + self._equal_skipped, self.length or self._items
+        part = f"{skipped} of {total} records ({100 * skipped / total:.3g} %)"
+        allowed = f"at most {100 * self._skip.share:g} % may be"
+        return too_many_bad(f"{part} cannot be processed, and {allowed}", self._examples)
+
+    def _count_allowed(self) -> int:
+        if self._skip.share is None:
+            return self._items if self._skip.up_to is None else self._skip.up_to
+        total = self.length or max(ASSUMED_ITEMS_MIN, ASSUMED_TIMES * self._items)
+        return int(self._skip.share * total)

@@ -1,0 +1,102 @@
+"""Reads the input of a ``server.map`` in a thread, so that no result waits for the next item.
+
+The thread reads only on request: at most one batch, and only when all earlier items were sent. The
+loop therefore reads no further ahead than it would without a thread.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import threading
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from queue import SimpleQueue
+from typing import Any
+
+from map_reduce.client.inputs.items.snapshots import has_snapshot
+from map_reduce.client.loops.feeder import READ_BYTES_MAX, LoopInput
+from map_reduce.system import signals
+from map_reduce.util.size_meter import SizeMeter
+
+
+class ThreadedInput(LoopInput):
+    """An input whose :meth:`read` never waits, but returns the items that have arrived."""
+
+    def __init__(
+        self, items: Iterator[Any], length: int | None, *, start_singly: bool, can_change: bool
+    ) -> None:
+        super().__init__(items, length, start_singly=start_singly, can_change=can_change)
+        self._requests: SimpleQueue[int] = SimpleQueue()  # numbers of items; 0 ends the thread
+        self._batch_size = 1
+        self._lock = threading.Lock()  # for the rest
+        self._arrived: deque[Any] = deque()
+        self._is_requested = self._has_ended = self._is_closed = False
+        self._read_error: BaseException | None = None
+
+    def is_empty(self) -> bool:
+        has_arrived = threading.Event()
+        self.on_arrival = has_arrived.set
+        arguments = (self._serve,)
+        run = contextvars.copy_context().run
+        threading.Thread(target=run, args=arguments, name="map-reduce-input", daemon=True).start()
+        while not self.can_read():
+            has_arrived.wait(signals.TURN_S)
+        return not (self._arrived or self.read(1))
+
+    def peek(self) -> Any:
+        with self._lock:
+            return self._arrived[0]
+
+    def can_read(self) -> bool:
+        with self._lock:
+            self.is_awaited = self.has_more and not (self._arrived or self._has_ended)
+            if self.is_awaited and not self._is_requested:
+                self._is_requested = True
+                self._requests.put(1 if self.must_go_singly else self._batch_size)
+            return self.has_more and not self.is_awaited
+
+    def read(self, size: int) -> list[Any]:
+        self._batch_size = size
+        with self._lock:
+            items = [self._arrived.popleft() for _ in range(min(size, len(self._arrived)))]
+            if self._has_ended and not self._arrived:
+                self.has_more, self.error = False, self._read_error
+        self.count += len(items)
+        return items
+
+    def close(self) -> None:
+        """Let the thread end. If it waits for an item, it ends when that comes."""
+        self._is_closed = True
+        self._requests.put(0)
+
+    def _serve(self) -> None:
+        has_more = True
+        while has_more and (size := self._requests.get()) and not self._is_closed:
+            try:
+                has_more = self._fetch(size)
+            except BaseException as error:  # noqa: BLE001  the loop's thread raises it
+                has_more, self._read_error = False, error
+            with self._lock:
+                self._is_requested, self._has_ended = False, not has_more
+                self._announce()
+
+    def _fetch(self, size: int) -> bool:
+        """Read up to ``size`` items. Returns False at the end of the input."""
+        meter, items, due = SizeMeter(), [], 1
+        for item in islice(self._items, size):
+            items.append(item)  # the meter needs them alive
+            if len(items) == due:
+                meter.add(item)
+                due += meter.stride
+            with self._lock:
+                self._arrived.append(item)
+                self._announce()
+            if self._is_closed or meter.size_bytes > READ_BYTES_MAX or has_snapshot(item):
+                return True
+        return len(items) == size
+
+    def _announce(self) -> None:
+        if self.is_awaited:
+            self.is_awaited = False
+            self.on_arrival()

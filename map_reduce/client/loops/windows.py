@@ -1,0 +1,246 @@
+"""Runs ``server.map`` as successive jobs, each on a *window* of the items.
+
+Three cases need a job: a ready-made map; the cache in a loop without rate or concurrency limits,
+where results are stored in chunks; and such limits on an engine, where messages cannot reach a
+running attempt. A list of typical size is one window. Other inputs start with a small window,
+followed by increasingly large ones.
+
+The items are split into the chunks that the cache uses (``inputs/stable/item_splits.py``), and each
+window consists of whole chunks. Item numbers and cache keys therefore do not depend on where the
+windows end. Only one job runs at a time, so its concurrency limit holds for the whole loop.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.calls import CallPolicy
+from map_reduce.client.inputs.items.chunking import find_length, stable_items
+from map_reduce.client.inputs.kinds import ItemInput
+from map_reduce.client.inputs.stable.item_splits import stable_chunks
+from map_reduce.client.pipeline import pipeline
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.pipeline.runner import PipelineRunner
+from map_reduce.client.progress import at_even_pace
+from map_reduce.client.reporting.progress_bar import ProgressBar, print_line
+from map_reduce.client.reporting.summary import RunSummary
+from map_reduce.errors import BadRecordsError, ConfigError
+from map_reduce.job import Options, Skip
+from map_reduce.messages import InlineItems
+from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
+from map_reduce.messages.tally import Failures
+from map_reduce.util.plurals import format_count
+
+WHOLE_ITEMS_MAX = 100_000
+"""An input whose length is known to be at most this is one window, if its bytes fit."""
+
+FIRST_ITEMS, GROWTH, ITEMS_MAX = 1 << 12, 3, 1 << 22
+"""A window has ``GROWTH`` times the items before it, within these bounds."""
+
+BYTES_MAX = 128 << 20
+
+READ_S_MIN, READ_S_MAX = 0.5, 10.0
+"""A slow input is read for as long as the run has taken so far, within these bounds."""
+
+
+class MapStep(NamedTuple):
+    """The only step of the jobs. ``limits`` are its keywords, which have given the ``policy``."""
+
+    name: str
+    function: Callable[..., Any]
+    limits: Mapping[str, Any]
+    policy: CallPolicy | None
+
+
+def map_in_windows(
+    runner: PipelineRunner,
+    step: MapStep,
+    iterables: Sequence[Iterable[Any]],
+    length: int | None,
+    options: Options,
+    ordered: bool,
+) -> Iterator[Any]:
+    """Check the step at once, and return the results."""
+    name, function, limits, policy = step
+
+    def build(data: ItemInput, options: Options) -> pipeline.Pipeline[Any]:
+        mapped = pipeline.read(runner, data, options).map(function, **limits)
+        return pipeline.Pipeline(runner, replace(mapped._step, name=name), options)
+
+    def start(data: ItemInput, options: Options, had_gpus: bool) -> PipelineHandle[Any]:
+        handle = build(data, options)._start_for_loop(name, had_gpus=had_gpus)
+        # Each window is a job, and would repeat the warning about idle workers.
+        handle._monitor.idle_watch = None
+        return handle
+
+    build(ItemInput((), keyed=False, length=length), options)
+    is_one_job = bool(policy and policy.dedupe)  # no job knows the answers of an earlier one
+    if is_one_job and all(find_length(iterable) is None for iterable in iterables):
+        raise ConfigError(
+            f"{name}: on Dask, Ray and Spark, dedupe=True needs all items at once, but the input "
+            "has no length; pass list(items)"
+        )
+    rate_per_s = policy.rate_per_s if policy else 0.0
+    loop = WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
+    new_bar = partial(WindowBar, name, runner.show_progress, length)
+    # A longer list changes its last chunk in the cache, so these are as short as they can be.
+    chunk_items = runner.session.cluster.items_per_chunk if policy else 1
+    return loop.results(iterables, chunk_items, new_bar, ordered)
+
+
+class WindowBar(ProgressBar):
+    """Shows the progress of a window's job as that of all items, and one summary for all jobs."""
+
+    def __init__(self, name: str, shown: bool | None, length: int | None) -> None:
+        super().__init__(name, shown)
+        self.window = range(0)
+        self._length = length
+        self._start_s = time.monotonic()
+        self._summary = RunSummary()
+
+    def show(self, progress: Progress) -> None:
+        window, own = self.window, progress.items or ItemProgress()
+        done = window.start + min(len(window), (progress.stages or [progress])[-1].records)
+        items = ItemProgress(done, self._length or 0, Failures(self._summary.failed) + own.failures)
+        item_s = None
+        if progress.left is not None and done < window.stop:
+            # The job knows its recent pace, in which items from the cache do not count.
+            item_s = progress.left.likely_s / (window.stop - done)
+        super().show(at_even_pace(items, time.monotonic() - self._start_s, item_s))
+
+    def add_job(self, job: JobStatus, time_s: float) -> None:
+        """Count the job of a window, which has ended."""
+        self._summary = self._summary.plus(RunSummary.of(job, time_s))
+        if job.failure is not None:
+            self.summarize_all(is_done=False)
+
+    def summarize_all(self, *, is_done: bool) -> None:
+        if self.is_due(time_s := time.monotonic() - self._start_s):
+            print_line(self._summary._replace(time_s=time_s).describe("item", is_done=is_done))
+
+
+class WindowLoop:
+    """Reads the windows, and hands out the results of their jobs.
+
+    Args:
+        start: submits the job for some items. It is told whether the loop has used a GPU node.
+        length: the number of items, if it is known.
+        rate_per_s: the limit for calls; 0 if there is none.
+        is_one_job: whether all items are one window, whatever their size.
+    """
+
+    def __init__(
+        self,
+        start: Callable[[ItemInput, Options, bool], PipelineHandle[Any]],
+        options: Options,
+        length: int | None,
+        rate_per_s: float,
+        *,
+        is_one_job: bool = False,
+    ) -> None:
+        self._start = start
+        self._options = options
+        self._length = length
+        self._is_one_job = is_one_job
+        self._pause_s = 1 / rate_per_s if rate_per_s else 0.0
+        self._input_error: Exception | None = None
+        self._has_more = True
+        self._had_gpus = False
+        self._items_read = self._skipped = 0
+        self._warned: set[str] = set()  # the subjects of the run's warnings
+
+    def results(
+        self,
+        iterables: Sequence[Iterable[Any]],
+        items_per_chunk: int,
+        new_bar: Callable[[], WindowBar],
+        ordered: bool,
+    ) -> Iterator[Any]:
+        """Yield the results. An error of the input is raised after those of the items before it."""
+        began_s, ended_s = time.monotonic(), -math.inf
+        chunks = self._cut(iterables, items_per_chunk)
+        bar = new_bar()
+        with bar:
+            while window := self._read_window(chunks, time.monotonic() - began_s):
+                bar.window = range(window[0].first_index, self._items_read)
+                time.sleep(max(0.0, ended_s + self._pause_s - time.monotonic()))
+                yield from self._run(window, bar, ordered)
+                ended_s = time.monotonic()
+        if self._input_error is not None:
+            raise self._input_error
+        bar.summarize_all(is_done=True)
+
+    def _cut(
+        self, iterables: Sequence[Iterable[Any]], items_per_chunk: int
+    ) -> Iterator[InlineItems]:
+        sources = (
+            one if type(one) in (list, tuple, range) else self._until_error(one)
+            for one in iterables
+        )
+        items = stable_items(*sources)
+        data = ItemInput(items, keyed=False, length=self._length, is_stable=True)
+        return self._until_error(stable_chunks(data, items_per_chunk))
+
+    def _until_error(self, items: Iterable[Any]) -> Iterator[Any]:
+        try:
+            for item in items:  # noqa: UP028  `yield from` would close the user's file or generator
+                yield item
+        except Exception as error:  # noqa: BLE001  the user's iterable can raise anything
+            self._input_error = self._input_error or error
+
+    def _read_window(self, chunks: Iterator[InlineItems], elapsed_s: float) -> list[InlineItems]:
+        first, skip = self._items_read, self._options.skip
+        end = first + min(max(FIRST_ITEMS, GROWTH * first), ITEMS_MAX)
+        deadline_s = time.monotonic() + min(max(READ_S_MIN, elapsed_s), READ_S_MAX)
+        if self._length is not None and self._length <= WHOLE_ITEMS_MAX:
+            end, deadline_s = WHOLE_ITEMS_MAX + 1, math.inf
+        elif skip is not None and skip.share not in (None, 1):  # few items say nothing of a share
+            deadline_s = math.inf
+        window, size_bytes = [], 0
+        for chunk in chunks:
+            window.append(chunk)
+            self._items_read += chunk.count
+            size_bytes += len(chunk.data)
+            is_full = self._items_read >= end or size_bytes >= BYTES_MAX
+            if (is_full or time.monotonic() > deadline_s) and not self._is_one_job:
+                break
+        else:
+            self._has_more = False
+        return window
+
+    def _run(self, window: list[InlineItems], bar: WindowBar, ordered: bool) -> Iterator[Any]:
+        options, skip = self._options, self._options.skip
+        is_whole = not (self._has_more or bar.window.start)
+        if skip is not None and skip.share != 1 and not is_whole:
+            options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
+        data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
+        handle = self._start(data, options, self._had_gpus)
+        handle._share_warnings(self._warned)
+        handle._summarize = bar.add_job
+        try:
+            yield from handle._stream(handle._stream_parts(None, ordered, bar))
+            self._skipped += handle.skipped_total
+            # A job whose results all came from the cache has run no task.
+            if options.gpus_per_worker and handle._monitor.status().progress.map_tasks_done:
+                self._had_gpus = True
+        except BadRecordsError as error:
+            if options is not self._options:
+                error.args = (
+                    f"on_bad_record is '{skip}', and the loop skipped "
+                    f"{format_count(self._skipped, 'item')} before item {bar.window.start:,}. "
+                    f"In the next {len(bar.window):,}: {error}",
+                )
+            raise
+        finally:
+            handle.release()
+
+    def _skips_left(self, skip: Skip) -> int:
+        """A share is that of all items or, if their number is unknown, of those read so far."""
+        of_share = int((skip.share or 0) * (self._length or self._items_read))
+        return max(0, (skip.up_to or of_share) - self._skipped)

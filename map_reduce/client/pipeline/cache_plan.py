@@ -1,0 +1,353 @@
+"""Makes a pipeline's :class:`CachePlan`: the stages that it reuses, and the entries of the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.cache.stages import StageStore
+from map_reduce.cache.store import EntryOwner
+from map_reduce.client.cache.call_keys import CachedCalls, describe_steps
+from map_reduce.client.cache.code_warnings import CachedCode
+from map_reduce.client.cache.feeds import CachedFeed, with_part
+from map_reduce.client.cache.jobs import digest_formats, split_without_storing
+from map_reduce.client.cache.key_forms import PlanPart
+from map_reduce.client.cache.last_run import warn_of_changed_limits
+from map_reduce.client.cache.lineage import Lineage, SourceSplits
+from map_reduce.client.cache.lookup import CacheLookup, CacheUse, FoundFeed
+from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages
+from map_reduce.client.cache.restoring import restore_bad_records, restore_output
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.inputs.splitter import SplitInput
+from map_reduce.client.inputs.stable.contents import SplitContent
+from map_reduce.client.pipeline.planning.planner import CallColumns
+from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.job import Options
+from map_reduce.messages import (
+    BlockRef,
+    CachedInput,
+    CachedStage,
+    CachePlan,
+    ObjectTokens,
+    PartItems,
+    Stage,
+    StageInput,
+    derive_key,
+)
+from map_reduce.session.cluster import Session
+
+PLACE_DIGITS = 8
+
+NOTHING_REUSED = "nothing is reused"
+
+
+class _Found(NamedTuple):
+    """A feed that may be mapped. ``is_known``: whether its splits are known before the run."""
+
+    found: FoundFeed
+    read: StageInput
+    is_known: bool
+
+    @property
+    def cached(self) -> CachedInput:
+        feed, cached = self.found.feed, self.found.cached
+        return cached if self.is_known else replace(cached, splits=(), salt=feed.salt)
+
+
+class PipelineCache:
+    """The cache, as one run of a pipeline sees it.
+
+    Args:
+        inputs: its described sources, which have the ``names``.
+
+    Raises:
+        ConfigError: the session has no cache, or a declared dependency is missing.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        pipeline: PipelinePlan,
+        inputs: Sequence[AnyInput],
+        names: Sequence[str],
+        options: Options,
+        job_name: str,
+        call_columns: CallColumns = (),
+    ) -> None:
+        self._call_columns = call_columns
+        self._session = session
+        self._plan = pipeline
+        self._inputs = inputs
+        self._names = names
+        self._skip = options.skip
+        self._lookup = CacheLookup(session, job_name, options)
+        self._store = StageStore(session.cache)
+        self._job_name = job_name
+        self._calls = describe_steps(pipeline, self._lookup)
+        self._unread = {
+            number: data.format.rows.unread
+            for number, data in enumerate(inputs)
+            if isinstance(data, FileInput)
+        }
+        self._codes = describe_stages(pipeline, self._unread, self._lookup)
+
+    def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
+        """Yield the stages, those with managed calls with the key for their results."""
+        for number, stage in enumerate(stages, 1):
+            if stage.calls is None:
+                yield stage
+            else:
+                yield replace(stage, calls=replace(stage.calls, cache_key=self._calls[number].key))
+
+    def identify_code(self, split_input: SplitInput) -> str:
+        """Finish the fingerprints, and return a digest of the code up to the first managed calls.
+
+        A run that shares those calls does the same work, whatever its limits and later steps are.
+        The digest is "" for a run that only counts calls or looks answers up.
+        """
+        self._choose_names(_by_source(split_input))
+        parts: list[str | bytes] = []
+        for number, (stage, code) in enumerate(zip(self._plan.stages, self._codes, strict=True), 1):
+            if stage.call is not None:
+                is_free = stage.call.policy.is_dry or stage.call.policy.calls_max == 0
+                return "" if is_free else derive_key(*parts, self._calls[number].key)
+            parts += (feed.fingerprint.digest for feed in code.feeds)
+        return derive_key(*parts)
+
+    def prepare(
+        self,
+        split_input: SplitInput,
+        job_id: str,
+        put: Callable[[bytes], BlockRef],
+        put_lasting: Callable[[bytes], BlockRef],
+    ) -> CachePlan:
+        """Return the plan for a job, and store the blocks that it reuses. Raises ClusterError."""
+        sources = _by_source(split_input)
+        tokens = self._tokens(split_input)
+        restored: dict[str, CachedStage] = {}  # by edition
+        with_output: set[str] = set()
+
+        def restore(stage: CachedStage, is_needed: bool) -> bool:
+            edition = stage.edition
+            found = restored.get(edition) or restore_bad_records(
+                stage, self._store, tokens, put_lasting
+            )
+            if found is not None and is_needed and edition not in with_output:
+                found = restore_output(found, self._store, tokens, put)
+                with_output.add(edition)
+            if found is not None:
+                restored[edition] = found
+            return found is not None
+
+        lineage = self._choose_stages(sources, restore)
+        feeds = self._look_up(lineage, sources)
+        use = CacheUse(tuple(feed.found for feed in feeds))
+        owner = EntryOwner(job_id, self._job_name)
+        for feed in self._list_unanswered(use):
+            warn_of_changed_limits(self._lookup.store, owner, feed)
+        self._lookup.note_run(use, job_id, self._list_code(lineage))
+        sentences = _summarize(lineage, feeds, is_forecast=False)
+        sentences += filter(None, map(self._describe_change, self._calls.values()))
+        for calls in self._calls.values():
+            calls.warn_if_starting_over(self._session.cache, self._job_name)
+            calls.note_run(self._session.cache, self._job_name, job_id)
+            call = self._plan.stages[calls.stage - 1].call
+            for function, columns in self._call_columns:
+                if call is not None and call.function is function:
+                    calls.note_columns(self._session.cache, owner, columns)
+        stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
+        return CachePlan(
+            tuple(feed.cached for feed in feeds),
+            tokens,
+            ". ".join(sentences) or ("" if self._calls else NOTHING_REUSED),
+            tuple(stages),
+            groups_splits=True,
+        )
+
+    def forecast(self, slots: int) -> list[str]:
+        """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
+        lineage, feeds = self._look_ahead(self._split_sources(slots))
+        sentences = _summarize(lineage, feeds, is_forecast=True)
+        sentences += (
+            self._describe_change(calls)
+            or f"{calls.name}: would reuse the calls that have succeeded"
+            for calls in self._calls.values()
+            if calls.stage not in lineage.reused
+        )
+        return sentences or [NOTHING_REUSED]
+
+    def measure_reuse(self, slots: int) -> tuple[dict[str, float], float]:
+        """Return the share of each step that a run would not repeat, by the step's label, and the
+        share of the stages that have run before. Raises as :meth:`forecast`."""
+        sources = self._split_sources(slots)
+        lineage, feeds = self._look_ahead(sources)
+        shares: dict[str, float] = {}
+        for number, stored in lineage.reused.items():
+            if stored.summary.phase == "done":
+                stage = self._plan.stages[number - 1]
+                parts: list[PlanPart] = [*stage.operations, stage.output]
+                shares |= {part.label.text: 1.0 for part in parts}
+        for found in (feed.found for feed in feeds):
+            splits, feed = found.cached.splits, found.feed
+            share = sum(bool(split and split.ranges) for split in splits) / max(1, len(splits))
+            for operation in self._plan.stages[feed.stage - 1].feeds[feed.input].operations:
+                shares[operation.label.text] = max(share, shares.get(operation.label.text, 0.0))
+        of_steps = {text: share for text, share in shares.items() if text.startswith("step ")}
+        # These include the stages of which only the manifest is stored.
+        known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
+        return of_steps, len(known.reused) / max(1, len(known.stages))
+
+    def _list_unanswered(self, use: CacheUse) -> Iterator[CachedFeed]:
+        """Yield the feeds with a split that has no results, and the calls without any answer."""
+        for found in use.feeds:
+            is_missing = not all(split and split.ranges for split in found.cached.splits)
+            if is_missing and found.feed.stage + 1 not in self._calls:  # which use their answers
+                yield found.feed
+        for calls in self._calls.values():
+            if not self._lookup.store.find([calls.key]):
+                yield calls.feed
+
+    def _split_sources(self, slots: int) -> list[SourceSplits]:
+        return _by_source(split_without_storing(self._session, self._inputs, slots))
+
+    def _look_ahead(self, sources: Sequence[SourceSplits]) -> tuple[Lineage, list[_Found]]:
+        self._choose_names(sources)
+        lineage = self._choose_stages(sources, lambda stage, is_needed: True)
+        return lineage, self._look_up(lineage, sources)
+
+    def _choose_names(self, sources: Sequence[SourceSplits]) -> None:
+        """Let the steps without calls find their results under earlier names, too."""
+        cache, names = self._lookup.cache, self._lookup.names
+        if cache.version is None:
+            return
+        lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip)
+        codes = (
+            code for feed in self._look_up(lineage, sources) for code in feed.found.list_code()
+        )
+        if names.choose((*codes, *self._list_code(lineage))):
+            self._codes = describe_stages(self._plan, self._unread, self._lookup)
+
+    def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
+        """Yield the code of the calls, and of the stages that are stored as a whole."""
+        yield from (calls.code for calls in self._calls.values())
+        for stage in lineage.list_recognisable():
+            code = self._codes[stage.number - 1]
+            for fingerprint in (*(feed.fingerprint for feed in code.feeds), code.output):
+                yield CachedCode(fingerprint, [stage.key], "stage")
+
+    def _describe_change(self, calls: CachedCalls) -> str:
+        return calls.describe_change(self._session.cache, self._job_name)
+
+    def _tokens(self, split_input: SplitInput) -> ObjectTokens:
+        tokens = {
+            token for content in filter(None, split_input.contents) for token in content.tokens
+        }
+        for code in self._codes:
+            tokens.update(code.output.tokens, *(feed.fingerprint.tokens for feed in code.feeds))
+        tokens.update(*(calls.fingerprint.tokens for calls in self._calls.values()))
+        return tuple(sorted(tokens))
+
+    def _choose_stages(
+        self, sources: Sequence[SourceSplits], restore: Callable[[CachedStage, bool], bool]
+    ) -> Lineage:
+        """Let stages run until all outputs that the running ones need are there, and all bad
+        records of the others."""
+        lost: frozenset[int] = frozenset()
+        while True:
+            lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip, lost)
+            needed = lineage.list_needed()
+            gone = {n for n, stored in needed.items() if self._store.find_output(stored) is None}
+            gone = gone or {
+                n for n in lineage.reused if not restore(lineage.stages[n], n in needed)
+            }
+            if not gone:
+                return lineage
+            lost |= gone
+
+    def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_Found]:
+        """Find the entries of the feeds that may be mapped. Those of reused stages are looked up
+        too, which keeps them in the cache for the day when a file is added."""
+        found, reused = [], lineage.reused
+        recognisable = {stage.number for stage in lineage.list_recognisable()}
+        for number, (stage, codes) in enumerate(
+            zip(self._plan.stages, self._codes, strict=True), 1
+        ):
+            for index, (feed, code) in enumerate(zip(stage.feeds, codes.feeds, strict=True)):
+                read = feed.input
+                can_recur = {read.stage, *read.broadcasts} <= {0, *recognisable}
+                if code.is_cached and can_recur and lineage.may_be_needed(read):
+                    described = self._describe_feed(number, index, read, code, lineage, sources)
+                    (own,) = self._lookup.look_up([described]).feeds
+                    if number not in reused:
+                        found.append(_Found(own, read, not read.stage or read.stage in reused))
+        return found
+
+    def _describe_feed(
+        self,
+        stage: int,
+        index: int,
+        read: StageInput,
+        code: FeedCode,
+        lineage: Lineage,
+        sources: Sequence[SourceSplits],
+    ) -> CachedFeed:
+        fingerprint = code.fingerprint
+        if read.broadcasts:
+            editions = " ".join(lineage.stages[number].edition for number in read.broadcasts)
+            fingerprint = with_part(fingerprint, "the other side of the join", editions)
+        feed = CachedFeed(stage, index, fingerprint, (), (), code.combining)
+        if not read.stage:
+            splits, contents = sources[read.source]
+            return feed._replace(
+                splits=splits,
+                contents=[content and _with_numbers(content, code) for content in contents],
+                name=self._names[read.source] if len(self._names) > 1 else "",
+                reading=digest_formats([self._inputs[read.source]]),
+            )
+        earlier = lineage.stages[read.stage]
+        content = SplitContent(bytes.fromhex(derive_key(earlier.edition, *code.numbers)))
+        counts = (0,) if earlier.stored is None else earlier.stored.counts
+        return feed._replace(
+            splits=[PartItems(b"", None, count) for count in counts],
+            contents=[content] * len(counts),
+            name=f"output of stage {lineage.label(read.stage)}",
+            salt=feed.derive_keys([content.digest])[0],
+        )
+
+
+def _with_numbers(content: SplitContent, code: FeedCode) -> SplitContent:
+    return content._replace(place=derive_key(content.place, *code.numbers)[:PLACE_DIGITS])
+
+
+def _by_source(split_input: SplitInput) -> list[SourceSplits]:
+    return [
+        SourceSplits(split_input.splits[start:end], split_input.contents[start:end])
+        for start, end in pairwise((0, *split_input.ends))
+    ]
+
+
+def _summarize(lineage: Lineage, feeds: Sequence[_Found], *, is_forecast: bool) -> list[str]:
+    sentences = []
+    if reused := [n for n, stored in lineage.reused.items() if stored.summary.phase == "done"]:
+        labels = (str(lineage.label(number)) for number in reused)
+        stages = f"stage{'s' if len(reused) > 1 else ''} {', '.join(labels)}"
+        sentences.append(f"{'would reuse' if is_forecast else 'reused'} {stages}")
+    likely = _list_likely(lineage, feeds)
+    sentences += dict.fromkeys(feed.found.summary(is_forecast=is_forecast) for feed in likely)
+    return sentences
+
+
+def _list_likely(lineage: Lineage, feeds: Sequence[_Found]) -> Iterator[_Found]:
+    """Yield the feeds that have splits, and of the two ways of a join only one.
+
+    While the small side has yet to run, that is the shuffle if it has entries from an earlier run.
+    """
+    guesses = dict.fromkeys(lineage.stages, True)
+    for feed in feeds:
+        if any(split.ranges for split in filter(None, feed.found.cached.splits)):
+            guesses[feed.read.unless_broadcast] = False
+    shown = (feed for feed in feeds if feed.is_known and feed.found.feed.splits)
+    return (feed for feed in shown if lineage.may_be_needed(feed.read, guesses))

@@ -1,0 +1,62 @@
+"""Passes what was detected in the input files to the ready-made steps that read them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.inference import recognise_inputs
+from map_reduce.client.inputs.kinds import AnyInput
+from map_reduce.client.pipeline.planning.frames import with_batch_sources
+from map_reduce.client.pipeline.steps import HELPER
+from map_reduce.execution.pipeline.plan import (
+    ApplyReadyMade,
+    Feed,
+    FilterItems,
+    ItemOperation,
+    PipelinePlan,
+    PlaceRecords,
+)
+from map_reduce.session.cluster import Session
+
+
+def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
+    """Return a feed and the source that it reads. A sample of the source says nothing about items
+    that a step has changed, so only filters can stand before the ready-made step."""
+    feed = replace(feed, operations=tuple(_with_folder(one, data) for one in feed.operations))
+    steps = feed.operations
+    index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
+    if index is None or not isinstance(step := steps[index], ApplyReadyMade):
+        return feed, recognise_inputs(session, [data])[0][0]
+    [data], function = recognise_inputs(session, [data], step.ready_made)
+    steps = (*steps[:index], replace(step, ready_made=function), *steps[index + 1 :])
+    return replace(feed, operations=steps), data
+
+
+def _with_folder(step: ItemOperation, data: AnyInput) -> ItemOperation:
+    if not isinstance(step, PlaceRecords):
+        return step
+    from map_reduce.client.inputs.seeding import find_folder  # late: few pipelines have places
+
+    return replace(step, places=replace(step.places, folder=find_folder(data)))
+
+
+def _can_change_items(step: ItemOperation) -> bool:
+    return not isinstance(step, FilterItems) and not step.label.text.startswith(HELPER)
+
+
+def recognise_plan(
+    session: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
+) -> tuple[PipelinePlan, list[AnyInput]]:
+    """Return a plan and its sources, after :func:`recognise_feed` for each feed that reads one."""
+    inputs, stages = [*sources], []
+    for stage in plan.stages:
+        feeds = []
+        for feed in stage.feeds:
+            if not feed.input.stage:
+                number = feed.input.source
+                feed, inputs[number] = recognise_feed(session, feed, inputs[number])
+            feeds.append(feed)
+        stages.append(replace(stage, feeds=tuple(feeds)))
+    return with_batch_sources(replace(plan, stages=tuple(stages)), inputs)

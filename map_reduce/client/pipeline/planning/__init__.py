@@ -1,0 +1,1 @@
+"""Compiles the steps of a pipeline into a plan."""

@@ -1,0 +1,81 @@
+"""Plans a step with ``dedupe`` as shuffles around an ordinary stage of calls.
+
+    items, stored with digests ──▶ the first of each digest ──▶ sort ──▶ calls
+                 │                                                         │ answers
+                 └──────────────────▶ group by digest ◀────────────────────┘
+                                             └──▶ sort ──▶ each item takes its copy
+
+Both sorts are by position. The origins of the items are restored after each sort, so errors name
+the right line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.flows import Flow, StageBuilder, merge
+from map_reduce.execution.pipeline import equal_items, plan
+
+PlanSort = Callable[[steps.SortStep, Flow, plan.ItemKey], Flow]
+
+
+def plan_calls_once(
+    builder: StageBuilder, sort: PlanSort, step: steps.Step, call: plan.CallItems, flow: Flow
+) -> Flow:
+    """Add the stages of a step, and return its items."""
+    helper = steps.SortStep(steps.DEDUPE, step.place, (), 0, False)
+
+    def in_order(items: Flow, to_record: Callable[..., object]) -> Flow:
+        records = builder.add(sort(helper, items, 0), helper, plan.MapItems(to_record))
+        return builder.cut(records, helper, plan.StoreAtOrigins(with_origins=True))
+
+    if flow.follows_batch:  # the items of a batch have no origins until they are stored
+        flow = builder.store(flow)
+    digested = builder.cut(
+        builder.add(flow, helper, plan.DigestItems(call.columns)), helper, plan.StoreItems()
+    )
+    occurrences = builder.add(digested, helper, plan.NumberOccurrences())
+    questions = in_order(
+        builder.cut(occurrences, helper, plan.FirstOfGroups()), equal_items.make_question
+    )
+    if call.batch_size:
+        batches = builder.add(questions, helper, plan.MapBatches(plan.keep_batch, call.batch_size))
+        joined = builder.add(batches, helper, plan.MapItems(equal_items.join_questions))
+        questions = builder.store(joined)
+    once = call_once(call, digested.feeds[0].input.stage)
+    calls = builder.add(questions, step, once)
+    answers = builder.add_stage(calls, plan.StoreItems())
+    has_default = plan.has_default(call)
+    if call.batch_size:
+        answers = builder.add(answers, helper, plan.FlatMapItems(equal_items.split_answers))
+    # A partial would change the cache keys of steps without a default.
+    give = partial(equal_items.hand_out, has_default=True) if has_default else equal_items.hand_out
+    hand_out = builder.label(plan.FlatMapItems(give), helper)
+    handed = builder.cut(merge(answers, occurrences), helper, plan.CollectGroups((hand_out,)))
+    records = in_order(handed, equal_items.drop_position)
+    # With the label of the call, a replay of a bad record calls the user's function.
+    label = calls.feeds[0].operations[0].label
+    take = replace(take_answers(once), label=label)
+    feed = replace(records.feeds[0], operations=(take,))
+    return records._replace(feeds=(feed,), names=(f"copies for {step.name}",))
+
+
+def take_answers(call: plan.CallOnce) -> plan.FlatMapItems:
+    """Return the operation that makes a step's items of records with answers."""
+    take = equal_items.TakeAnswer(call.step_method)
+    if call.rule is None:
+        return plan.FlatMapItems(take, label=call.label)
+    return plan.TakeAnswers(take, call.rule, label=call.label)
+
+
+def call_once(call: plan.CallItems, stage: int = 0) -> plan.CallOnce:
+    """Return the operation that gives the answers for a step."""
+    seeder = call.seeder if isinstance(call, plan.CallPlaced) else None
+    method = "map_batches" if call.batch_size else call.method
+    return plan.CallOnce(
+        call.function, call.policy, "map", 0, call.rule, seeder, method, stage, label=call.label
+    )

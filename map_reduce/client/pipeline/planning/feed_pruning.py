@@ -1,0 +1,55 @@
+"""Prunes unused columns in the cases where stored rows must stay complete.
+
+There are two such cases. With ``on_bad_record``, bad records are reported in full. In the stable
+plan for the cache, entries must stay valid whichever columns later steps use (``compiler.py``).
+
+A task that encounters a bad record starts over and reads complete rows (``execution/map/task.py``).
+A later stage cannot do that, because it has only what was stored. A feed therefore prunes columns
+only if this does not change its output, which means that the rows end within the feed, as they do
+at ``select`` or ``aggregate``, or if no later stage can fail for a row (``safe_steps.py``).
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.planner import Planned
+from map_reduce.client.pipeline.planning.pruning import PrunedSource, ends_rows
+from map_reduce.execution.pipeline import plan
+
+
+def prune_feeds(planned: Planned, last: steps.Step, *, stores_whole: bool) -> plan.PipelinePlan:
+    """Return the plan with the unread columns of its feeds.
+
+    Args:
+        last: the result of ``prune_columns``, from which the plan was made.
+        stores_whole: whether stored rows must stay complete.
+    """
+    ending = {
+        id(step.operation.function)
+        for step in steps.in_running_order(last)
+        if isinstance(step, steps.ItemStep)
+        and isinstance(step.operation, plan.MapItems | plan.FlatMapItems)
+        and ends_rows(step)
+    }
+
+    def is_end(operation: plan.ItemOperation) -> bool:
+        if isinstance(operation, plan.MapItems | plan.FlatMapItems):
+            return id(operation.function) in ending
+        if isinstance(operation, plan.KeyForJoin):
+            return operation.how in ("semi", "anti") and not operation.is_left
+        return isinstance(operation, plan.KeyItems) and operation.purpose == "count"
+
+    def prune(feed: plan.Feed, output: plan.StageOutput) -> plan.Feed:
+        source = None if feed.input.stage else planned.sources[feed.input.source]
+        has_end = isinstance(output, plan.CountItems) or any(map(is_end, feed.operations))
+        if (has_end or not stores_whole) and isinstance(source, PrunedSource):
+            return replace(feed, unread=source.unread)
+        return feed
+
+    stages = (
+        replace(stage, feeds=tuple(prune(feed, stage.output) for feed in stage.feeds))
+        for stage in planned.plan.stages
+    )
+    return replace(planned.plan, stages=tuple(stages))

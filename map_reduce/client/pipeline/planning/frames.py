@@ -1,0 +1,112 @@
+"""Plans the steps whose functions receive data frames (``execution/pipeline/frames.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, get_args
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.pipeline import steps
+from map_reduce.errors import ConfigError, did_you_mean, shown
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.task_boundaries import shows_borders
+from map_reduce.util import hints
+from map_reduce.util.schema import Schema
+
+
+def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
+    """Return the function for batches of items. Raises ConfigError if the format is unknown, or a
+    library for it is missing."""
+    from importlib.util import find_spec  # late: few pipelines need it
+
+    formats = get_args(plan.FrameFormat)
+    if format not in formats:
+        hint = did_you_mean(str(format), formats)
+        raise ConfigError(
+            f"the format of map_batches must be one of {', '.join(formats)}, got "
+            f"{shown(format)}{hint}. Omit it to get lists of items"
+        )
+    step = plan.OnFrames(function, format)
+    if missing := [name for name in step.modules if find_spec(name) is None]:
+        raise ConfigError(f"for map_batches(format={format!r}), {hints.install(*missing)}")
+    return step
+
+
+def with_frame_types(last: steps.Step) -> steps.Step:
+    """Return a step with the same items, whose steps on frames know the types of their columns."""
+    ordered = steps.in_running_order(last)
+    if not any(type(step.function) is plan.OnFrames for step in ordered):
+        return last
+    from map_reduce.client.pipeline.planning.known_columns import find_schema
+
+    known: dict[steps.Step, Schema] = {}
+    new: dict[steps.Step, steps.Step] = {}
+    for step in ordered:
+        new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
+        if isinstance(step, steps.ItemStep) and type(own := step.function) is plan.OnFrames:
+            columns = find_schema(step.inputs[0], known).columns
+            if schema := Schema(tuple(column for column in columns if column.is_typed)):
+                typed = plan.OnTypedFrames(own.function, own.format, schema)
+                new[step] = replace(new[step], operation=replace(step.operation, function=typed))
+    return new[last]
+
+
+def _takes_frames(feed: plan.Feed) -> bool:
+    """Whether the first operation of a feed is a step on frames."""
+    return bool(feed.operations) and isinstance(feed.operations[0], plan.MapFrames)
+
+
+def with_record_batches(feed: plan.Feed, data: AnyInput) -> tuple[plan.Feed, AnyInput]:
+    """Let a feed that takes frames read its source as record batches, if that is a table.
+
+    If bad records are skipped, it still reads rows, since a whole batch would be one record.
+    """
+    if not (_takes_frames(feed) and isinstance(data, FileInput)):
+        return feed, data
+    rows = data.format.rows
+    if rows.kind == "table" and not data.skip_unreadable:
+        format = replace(data.format, rows=replace(rows, kind="batches"))
+        stored = {path: replace(file, format=format) for path, file in data.stored.items()}
+        data = replace(data, format=format, stored=stored)
+    elif rows.kind != "batches":
+        return feed, data
+    first, *later = feed.operations
+    return replace(feed, operations=(replace(first, reads_batches=True), *later)), data
+
+
+def with_batch_sources(
+    pipeline: plan.PipelinePlan, sources: Sequence[AnyInput]
+) -> tuple[plan.PipelinePlan, list[AnyInput]]:
+    """Let the sources whose feeds all take frames be read as record batches."""
+    feeds = (feed for stage in pipeline.stages for feed in stage.feeds if not feed.input.stage)
+    as_rows = {feed.input.source for feed in feeds if not _takes_frames(feed)}
+    inputs = [*sources]
+
+    def rewrite(feed: plan.Feed) -> plan.Feed:
+        if not (feed.input.stage or feed.input.source in as_rows):
+            feed, inputs[feed.input.source] = with_record_batches(feed, inputs[feed.input.source])
+        return feed
+
+    stages = (replace(stage, feeds=tuple(map(rewrite, stage.feeds))) for stage in pipeline.stages)
+    return replace(pipeline, stages=tuple(stages)), inputs
+
+
+def with_frames_as_records(pipeline: plan.PipelinePlan, shared_stages: int) -> plan.PipelinePlan:
+    """Let the tasks that read record batches count frames, so that workers can share these, unless
+    a later step would notice. It can rely on getting all results of a small table at once."""
+    stages = [*pipeline.stages]
+    for number, stage in enumerate(pipeline.stages):
+        counting = replace(stage, feeds=tuple(map(_counting_frames, stage.feeds)))
+        later = stages[number + 1 :]
+        if len(later) < shared_stages and not shows_borders([counting, *later]):
+            stages[number] = counting
+    return replace(pipeline, stages=tuple(stages))
+
+
+def _counting_frames(feed: plan.Feed) -> plan.Feed:
+    match feed.operations:
+        case (plan.MapFrames(reads_batches=True) as first, *later):
+            return replace(feed, operations=(replace(first, counts_frames=True), *later))
+    return feed

@@ -1,0 +1,42 @@
+"""Warns if a column holds text in one input of ``concat``, and numbers or dates in another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.known_columns import find_schema
+from map_reduce.execution.pipeline.rows import AssignColumns
+from map_reduce.util import key_type_warnings
+from map_reduce.util.schema import Schema
+
+_WRITTEN_TYPES = ("int", "float", "Decimal", "bool", "date", "datetime")
+
+
+def warn_of_mixed_columns(
+    ordered: list[steps.Step], is_seen: Callable[[steps.Step, str], bool]
+) -> None:
+    """Warn of the first such column that later steps can see, unless they assign it anew.
+
+    Args:
+        ordered: the steps of a pipeline, in their running order.
+    """
+    known: dict[steps.Step, Schema] = {}
+    for at, step in enumerate(ordered):
+        if not isinstance(step, steps.ConcatStep):
+            continue
+        columns = [one for part in step.inputs for one in find_schema(part, known).columns]
+        texts = {one.name for one in columns if one.type == "str" and not one.is_unseen}
+        for column in columns:
+            is_mixed = column.name in texts and column.type in _WRITTEN_TYPES
+            if is_mixed and is_seen(step, column.name) and not _assign(ordered[at:], column.name):
+                where = f"{step.name} at {step.place}"
+                key_type_warnings.tell(
+                    key_type_warnings.describe_mixed_column(column.name, column.type, where)
+                )
+                return
+
+
+def _assign(later: list[steps.Step], name: str) -> bool:
+    functions = (step.function for step in later)
+    return any(isinstance(one, AssignColumns) and name in one.names for one in functions)

@@ -1,0 +1,350 @@
+"""Turns the steps of a pipeline into a plan. The planner is pure: it consults only ``SourceFacts``.
+
+The items of each step are a *flow*: some feeds whose operations have not run yet. Most steps only
+add an operation to these feeds, which is how neighbouring steps are fused. The plan is split into
+stages
+
+- at a group, a sort or a join, which need all items;
+- where several steps read the output of one step. The items are stored, so that no function is
+  called twice, and each branch reads its own copy;
+- before and after a step with ``concurrency``, ``rate`` or ``retry``. This way, its records are
+  counted before the first call, and a failure in another step never repeats a call.
+
+A sort stores its items first, so that sampling their keys does not call any function twice.
+
+For a limit, each task stores only its first items, and the next stage drops the surplus. If a sort
+comes directly before it, only the best items of each task are sorted.
+
+Joins are planned in ``join_planner.py``, and steps with ``dedupe`` in ``dedupe.py``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.client.jobs.job_control import EarlierJob
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.flows import (
+    Flow,
+    StageBuilder,
+    find_head,
+    merge,
+    name_stage,
+)
+from map_reduce.client.pipeline.planning.join_planner import JoinPlanner
+from map_reduce.client.pipeline.planning.side_sizes import find_seen_orders
+from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline.plan import (
+    Feed,
+    ItemOperation,
+    PipelinePlan,
+    PlannedStage,
+    StageOutput,
+)
+from map_reduce.execution.step_failures import BorderLabel
+from map_reduce.messages.stages import STAGES_MAX, StageInput
+
+if TYPE_CHECKING:
+    from map_reduce.client.results.save_options import SaveOptions
+
+FUSED_MAX = 100
+"""Maximum number of fused operations. They call one another, so each deepens the stack."""
+
+BEST_ITEMS_MAX = 100_000
+"""Maximum number of first items that a task of a sort, or the script, holds in memory."""
+
+STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
+"""The steps whose first items do not depend on the rest of their input."""
+
+CallColumns = tuple[tuple[object, tuple[object, ...]], ...]
+"""The functions of steps with calls, each with the names of the columns that it gets."""
+
+
+class SaveTarget(NamedTuple):
+    """The properties of a ``save`` that decide whether its files show where tasks end."""
+
+    format: str
+    options: SaveOptions
+    is_url: bool
+    has_private_workers: bool
+
+
+class Planned(NamedTuple):
+    """A plan, and the data that its feeds refer to by number. ``earlier_jobs`` were run to
+    make some of that data. ``is_for_script``: only the script reads the result, so its parts cannot
+    become the tasks or the cache keys of another job. The other fields are as in ``StagePlan`` and
+    ``PipelineProgram``."""
+
+    plan: PipelinePlan
+    sources: tuple[steps.SourceFacts, ...]
+    streams: bool = False
+    has_loop: bool = False
+    had_gpus: bool = False
+    earlier_jobs: tuple[EarlierJob, ...] = ()
+    is_for_table: bool = False
+    is_for_script: bool = False
+    save: SaveTarget | None = None
+    is_awaited: bool = True  # as in ``PipelineStages``
+    # Whether whole rows of a source can be in the result. Few runs ask, so it is found on demand.
+    is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False
+    call_columns: CallColumns = ()
+
+
+def plan_pipeline(
+    last: steps.Step,
+    action: steps.Step,
+    output: StageOutput,
+    *operations: ItemOperation,
+    is_stable: bool = False,
+    skips: bool = False,
+    keeps_sides: bool = False,
+) -> Planned:
+    """Plan the steps up to ``last``.
+
+    Args:
+        action: names what is done with their items, which is ``operations`` and then ``output``.
+        is_stable: whether to make the stable plan (``compiler.py``).
+        skips: whether bad records are skipped.
+        keeps_sides: whether filters must not change which side of a join is broadcast. The other
+            side has the sources of bad pairs, which a limit counts.
+
+    Raises:
+        ConfigError: the plan would have too many stages.
+    """
+    new_planner = partial(_Planner, last, output, is_stable, skips, keeps_sides)
+    if isinstance(output, plan.StoreItems) and output.limit is not None:
+        # Shuffles would need all calls. If it can, ``client/pipeline/preview.py`` finds the equal
+        # items instead.
+        planned = new_planner(dedupes=False).finish(action, output, operations)
+        stages = planned.plan.stages
+        if not any(one.call and one.call.policy.dedupe for one in stages[: find_head(stages)]):
+            return planned
+    return new_planner(dedupes=True).finish(action, output, operations)
+
+
+class _Planner(StageBuilder):
+    """Plans all steps when it is created. :meth:`finish` adds the action."""
+
+    def __init__(
+        self,
+        last: steps.Step,
+        output: StageOutput,
+        is_stable: bool,
+        skips: bool,
+        keeps_sides: bool,
+        *,
+        dedupes: bool,
+    ) -> None:
+        super().__init__(is_stable)
+        self._dedupes = dedupes
+        self._skips = skips
+        self._sources: dict[steps.SourceFacts, int] = {}
+        self._steps_so_far = 0
+        ordered = steps.in_running_order(last)
+        has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
+        self._is_preview = has_limit and all(isinstance(step, STREAMING) for step in ordered)
+        consumers = Counter(earlier for step in ordered for earlier in step.inputs)
+        self._limits = _find_limits(ordered, consumers)
+        shows_order = not isinstance(output, plan.CountItems)
+        self._seen_orders = {*ordered} if keeps_sides else find_seen_orders(ordered, shows_order)
+        flows: dict[steps.Step, Flow] = {}
+        for step in ordered:
+            flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
+            is_shared = consumers[step] > 1
+            if is_shared or any(len(feed.operations) >= FUSED_MAX for feed in flow.feeds):
+                # Later steps must not run in the reduce tasks of a group, because all branches
+                # would then get their output.
+                flow = self.store(flow)._replace(is_fresh_group=False)
+            elif _has_calls(flow) and not (step is last and isinstance(output, plan.StoreItems)):
+                # Store the answers, so that a failure in a later step repeats no call.
+                flow = self.store(flow)
+            flows[step] = flow
+        self._flow = flows[last]
+
+    def finish(
+        self, action: steps.Step, output: StageOutput, operations: tuple[ItemOperation, ...]
+    ) -> Planned:
+        flow = self._flow
+        if flow.is_fresh_group and isinstance(output, plan.CountItems):
+            # Only the number of items is needed, so the reduce tasks need not store their contents.
+            flow = self._add_to_group(flow, action, plan.MapItems(plan.drop_contents))
+        is_result = isinstance(output, plan.StoreItems) and self._is_last_output(flow)
+        if not is_result:
+            for operation in operations:
+                flow = self.add(flow, action, operation)
+            self.cut(flow, action, output)
+        return Planned(PipelinePlan(tuple(self.stages)), tuple(self._sources))
+
+    def _is_last_output(self, flow: Flow) -> bool:
+        """Whether the items are just what the last stage stores."""
+        if not self.stages or flow.feeds != (Feed(StageInput(len(self.stages))),):
+            return False
+        return isinstance(self.stages[-1].output, plan.Shuffle)
+
+    def _plan_step(self, step: steps.Step, inputs: list[Flow]) -> Flow:
+        """Return the flow of a step's items, and add the stages that have to end before it."""
+        if isinstance(step, steps.ReadStep):
+            self._steps_so_far += step.replaces
+            numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
+            return Flow(tuple(Feed(StageInput(source=number)) for number in numbers))
+        # Messages name steps by number, so only the steps that the user wrote are counted.
+        if step.name != steps.HELPER:
+            self._steps_so_far += not step.is_part
+            self.numbers[step] = self._steps_so_far
+        flow = inputs[0]
+        match step:
+            case steps.ItemStep():
+                return self._plan_item_step(step, flow)
+            case steps.ConcatStep():
+                return merge(*inputs)
+            case steps.RebalanceStep():
+                return self._plan_rebalance(step, flow)
+            case steps.LimitStep():
+                # No task knows how many items the others have, so each stores up to the limit.
+                flow = self.cut(flow, step, plan.StoreItems(limit=step.count))
+                return self.add(flow, step, plan.KeepFirst(step.count))
+            case steps.GroupStep():
+                flow = self.add(flow, step, plan.KeyItems(step.key, "group"))
+                return self.cut(flow, step, plan.CollectGroups())._replace(is_fresh_group=True)
+            case steps.CountStep():
+                if step.key is not None:
+                    flow = self.add(flow, step, plan.KeyItems(step.key, "count"))
+                return self.cut(flow, step, plan.CountGroups())
+            case steps.ReduceStep():
+                return self.cut(flow, step, plan.ReduceGroups(step.reduce, step.combine))
+            case steps.DistinctStep():
+                # The form is a part of cache keys, so the stable plan keeps the released one.
+                keying = plan.KeyItems(step.key, "distinct" if self.is_stable else "unique")
+                flow = self.add(flow, step, keying)
+                return self.cut(flow, step, plan.FirstOfGroups())
+            case steps.SortStep() if step in self._limits:
+                return self._plan_sort_of_best(step, flow, self._limits[step])
+            case steps.SortStep():
+                return self._plan_sort(step, flow, step.key)
+        assert isinstance(step, steps.JoinStep)
+        return JoinPlanner(self, step, step in self._seen_orders).add_stages(*inputs)
+
+    def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
+        """Store the items. If that is ruled out, still let each of them fail alone."""
+        if self._is_preview:  # storing would read all the input
+            feeds = (Feed(feed.input, self._with_border(feed.operations)) for feed in flow.feeds)
+            return flow._replace(feeds=tuple(feeds))
+        if flow.is_fresh_group:  # its items need not pickle, and cache keys have all its steps
+            index = flow.feeds[0].input.stage - 1
+            output = self.stages[index].output
+            assert isinstance(output, plan.CollectGroups)
+            output = replace(output, operations=self._with_border(output.operations))
+            self.stages[index] = replace(self.stages[index], output=output)
+        return self.store(flow._replace(names=(*flow.names, step.name)))
+
+    def _with_border(self, operations: tuple[ItemOperation, ...]) -> tuple[ItemOperation, ...]:
+        if not (self._skips and operations):
+            return operations
+        *earlier, last = operations
+        return (*earlier, replace(last, label=BorderLabel(*last.label)))
+
+    def _plan_item_step(self, step: steps.ItemStep, flow: Flow) -> Flow:
+        operation = step.operation
+        if isinstance(operation, plan.CallItems) and operation.policy.dedupe and self._dedupes:
+            from map_reduce.client.pipeline.planning.dedupe import plan_calls_once
+
+            return plan_calls_once(self, self._plan_sort, step, operation, flow)
+        if isinstance(operation, plan.CallItems):
+            return self.add(self._store_for_calls(flow, step, operation), step, operation)
+        if isinstance(operation, plan.PlaceByPosition | plan.NumberBatches):
+            # These operations need each item's position, which is known once all are stored.
+            flow = self.add_stage(flow._replace(names=(*flow.names, step.name)), plan.StoreItems())
+        if isinstance(operation, plan.SampleItems):
+            operation = replace(operation, depth=flow.samples)
+            flow = flow._replace(samples=flow.samples + 1)
+        if flow.is_fresh_group and not isinstance(operation, plan.MapBatches):
+            return self._add_to_group(flow, step, operation)
+        return self.add(flow, step, operation)
+
+    def _store_for_calls(self, flow: Flow, step: steps.Step, call: plan.CallItems) -> Flow:
+        """Return the output of one stage, with an item for each call."""
+        if call.batch_size and not call.policy.dedupe:
+            batches = self.add(flow, step, plan.MapBatches(plan.keep_batch, call.batch_size))
+            names = (*flow.names, f"batches for {step.name}")
+            stored = self.store(batches._replace(names=names))
+            if not self.is_stable or call.batch_size == 1:
+                return stored
+            # Cut the batches again by their content, so that one new item does not shift all later
+            # batches, whose cached answers would then be useless.
+            helper = steps.Step(steps.HELPER, step.place, ())
+            recut = self.add(stored, helper, plan.RecutBatches(call.batch_size))
+            return self.add_stage(recut._replace(names=names[-1:]), plan.StoreItems())
+        stage = flow.feeds[0].input.stage
+        if stage and flow.feeds == (Feed(StageInput(stage)),):
+            return flow
+        flow = flow._replace(names=flow.names or (f"input of {step.name}",))
+        return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
+
+    def _add_to_group(self, flow: Flow, step: steps.Step, operation: ItemOperation) -> Flow:
+        """Let the reduce tasks that make the groups also run the operation."""
+        index = flow.feeds[0].input.stage - 1
+        stage = self.stages[index]
+        assert isinstance(stage.output, plan.CollectGroups)
+        operations = (*stage.output.operations, self.label(operation, step))
+        output = replace(stage.output, operations=operations)
+        self.stages[index] = replace(stage, name=name_stage(stage.name, step.name), output=output)
+        return flow._replace(is_fresh_group=len(operations) < FUSED_MAX)
+
+    def _plan_sort_of_best(self, step: steps.SortStep, flow: Flow, count: int) -> Flow:
+        """Plan a sort before a limit: each task passes on only its ``count`` best items."""
+        flow = self.add(flow, step, plan.KeyItems(step.key, "top"))
+        flow = self.cut(flow, step, plan.StoreBest(count, step.reverse), f"best of {step.name}")
+        return self.add(self._plan_sort(step, flow, 0), step, plan.MapItems(plan.drop_key))
+
+    def _plan_sort(self, step: steps.SortStep, flow: Flow, key: plan.ItemKey) -> Flow:
+        """Plan two stages: one stores and samples the keys, and one shuffles them by ranges."""
+        flow = self.add(flow, step, plan.KeyItems(key, "sort"))
+        flow = self.cut(flow, step, plan.StorePairs(), f"keys of {step.name}")
+        self.pack_last_stage(True)
+        sample = len(self.stages)
+        flow = self.add(flow, step, plan.NumberTies(step.reverse))
+        return self.cut(flow, step, plan.SortGroups(sample, step.reverse))
+
+
+def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
+    """Let a plan that ends with steps on groups end with a stage that only passes their items on.
+
+    The cache keeps neither a last stage nor the work of single reduce tasks, so without this the
+    steps would run every time.
+    """
+    stages = planned.stages
+    output = stages[-1].output
+    if not (isinstance(output, plan.CollectGroups) and output.operations):
+        return planned
+    last = PlannedStage("results", (Feed(StageInput(len(stages))),), plan.StoreItems())
+    return PipelinePlan((*stages, last)) if len(stages) < STAGES_MAX else planned
+
+
+def _find_limits(
+    ordered: list[steps.Step], consumers: Counter[steps.Step]
+) -> dict[steps.Step, int]:
+    """Return the steps of which only a few first items are needed, each with that number."""
+    limits: dict[steps.Step, int] = {}
+    for step in reversed(ordered):
+        if isinstance(step, steps.LimitStep):
+            count = step.count
+        elif step in limits and step.name == steps.HELPER and _is_map(step):
+            count = limits[step]
+        else:
+            continue
+        if 0 < count <= BEST_ITEMS_MAX and consumers[step.inputs[0]] == 1:
+            limits[step.inputs[0]] = count
+    return limits
+
+
+def _is_map(step: steps.Step) -> bool:
+    return isinstance(step, steps.ItemStep) and isinstance(step.operation, plan.MapItems)
+
+
+def _has_calls(flow: Flow) -> bool:
+    return any(isinstance(op, plan.CallItems | plan.TakeAnswers) for op in flow.feeds[0].operations)

@@ -1,0 +1,415 @@
+"""Rewrites the steps of a pipeline so that unused columns are neither read nor stored.
+
+The *need* of a step is the set of parts of its items that later steps can use, written as paths:
+``("a",)`` is a column, ``(0, "a")`` is that column in the left row of a pair, and ``()`` is the
+whole item. Needs flow from the action back to the sources. A step that this module does not
+recognise needs whole items. With ``on_bad_record``, ``feed_pruning.py`` decides which tasks omit
+the unused columns.
+
+A name can refer to a column with a different name: another spelling, the column ``user`` for
+``user.id``, or ``a`` for ``a_right``. In addition, whether a merge renames a column depends on the
+other side. Columns are therefore kept or omitted by their *stem*, which all these names share.
+
+A source is told which columns to omit rather than which to read, so a column that only some files
+have is still read. If a step names a column that its rows lack, it receives all columns, so that
+its error can list them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from difflib import get_close_matches
+from functools import cached_property, lru_cache
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.kinds import AnyInput, FileInput
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.planning.known_columns import find_schema
+from map_reduce.client.pipeline.planning.mixed_columns import warn_of_mixed_columns
+from map_reduce.client.pipeline.sources import PipelineSource
+from map_reduce.client.pipeline.steps import Step
+from map_reduce.errors import shortened
+from map_reduce.execution.pipeline import plan, rows
+from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows
+from map_reduce.execution.pipeline.narrow_rows import DropColumns
+from map_reduce.util.bytecode import KeyPath, RowUnion
+from map_reduce.util.column_names import find_name, fold_name
+from map_reduce.util.column_usage import FunctionNeeds, find_union
+from map_reduce.util.schema import UNKNOWN, Schema
+
+LISTED_CHARACTERS_MAX = 300
+
+_SELECT_FIRST = "to read fewer, put select(…) with the columns that you need before that"
+_NAME_COLUMNS = f'{_SELECT_FIRST}, or let its function use the row only as in row["name"]'
+
+Need = dict[KeyPath, tuple[str, str]]
+"""The parts of items that can be seen, each with a step that sees it, and how to avoid that."""
+
+_KEEPING_STEPS = (steps.SampleStep, steps.ConcatStep, steps.RebalanceStep, steps.LimitStep)
+_KEEPING_COLUMNS = (MergeRows, rows.AssignColumns, rows.WithoutColumns, rows.RenameColumns)
+_MAKING_ROWS = (*_KEEPING_COLUMNS, rows.SelectColumns, rows.GroupAsRow)
+_STORING_STEPS = (steps.JoinStep, steps.SortStep, steps.DistinctStep)
+
+
+class PrunedSource(PipelineSource):
+    """A table without some of its columns, for one run. All state is that of the whole table.
+
+    Args:
+        note: lines for ``explain``.
+        whole_for: if given, only some feeds leave the columns out; it says why.
+        skips: whether bad rows are read again, so that the input has to keep all columns.
+    """
+
+    def __init__(
+        self,
+        whole: PipelineSource,
+        unread: tuple[str, ...],
+        *note: str,
+        whole_for: str = "",
+        skips: bool = False,
+    ) -> None:
+        self._whole = whole
+        self.unread = unread
+        self._note = note
+        self._is_pruned_by_feeds = skips or bool(whole_for)
+        self._whole_for = whole_for
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._whole, name)
+
+    def describe(self, *arguments: Any, **named: Any) -> AnyInput:
+        return self._prune(self._whole.describe(*arguments, **named))
+
+    def describe_beginning(self, skip_unreadable: bool) -> AnyInput:
+        return self._prune(self._whole.describe_beginning(skip_unreadable))
+
+    def describe_columns(self, feed: plan.Feed) -> tuple[str, ...]:
+        if self._whole_for and not feed.unread:
+            return (
+                f"all columns, for {self._whole_for}",
+                "to read fewer, put select(…) with the columns that you need after the read",
+            )
+        return self._note
+
+    def _prune(self, data: AnyInput) -> AnyInput:
+        is_pruned = self.unread and not self._is_pruned_by_feeds and isinstance(data, FileInput)
+        return cast(FileInput, data).with_rows(unread=self.unread) if is_pruned else data
+
+
+def prune_columns(
+    last: Step, action: Step, *, shows_items: bool, whole_for: str, skips: bool = False
+) -> Step:
+    """Return a step with the same items as ``last``, as far as the action can see them.
+
+    Args:
+        shows_items: whether the action's result depends on more than the number of the items.
+        whole_for: the reason why stored rows have to stay whole, or "".
+        skips: whether bad records are skipped.
+    """
+    ordered = steps.in_running_order(last)
+    pruner = _Pruner(ordered, whole_for=whole_for, skips=skips)
+    pruner.find_needs({(): (action.name, _SELECT_FIRST)} if shows_items else {})
+    warn_of_mixed_columns(ordered, pruner.is_seen)
+    return pruner.rewrite()
+
+
+def ends_rows(step: Step) -> bool:
+    """Whether the results of a map have only those columns of its items that it sees itself."""
+    function = step.function
+    return not isinstance(function, _KEEPING_COLUMNS) and _find_union(step) is None
+
+
+def list_copied_sources(last: Step) -> list[steps.SourceFacts]:
+    """Return the sources whose whole rows can be in the items of a step."""
+    ordered = steps.in_running_order(last)
+    pruner = _Pruner(ordered, whole_for="", skips=False)
+    copied = {last}
+    for step in reversed(ordered):
+        if step in copied and pruner.can_copy(step):
+            copied.update(step.inputs[:1] if step.join_kind in ("semi", "anti") else step.inputs)
+    return steps.list_sources([*copied])
+
+
+class _Pruner:
+    def __init__(self, ordered: list[Step], *, whole_for: str, skips: bool) -> None:
+        self._skips = skips
+        self._whole_for = whole_for
+        self.needs: defaultdict[Step, Need] = defaultdict(dict)
+        self._steps = ordered
+        self._consumers = Counter(earlier for step in ordered for earlier in step.inputs)
+        self._input_needs: dict[Step, list[Need]] = {}
+        self._reads = [step for step in ordered if isinstance(step, steps.ReadStep)]
+        sent = (part for step in ordered for part in (step.item_operation, *step.keys_and_reducers))
+        self._functions = FunctionNeeds(sent)
+
+    @cached_property
+    def _columns(self) -> dict[Step, ColumnNames]:
+        """The columns of each step, as far as they come from tables; () if they are unknown."""
+        known: dict[Step, Schema] = {
+            read: UNKNOWN for read in self._reads if not all(map(_is_table, read.sources))
+        }
+        return {step: find_schema(step, known, with_types=False).names for step in self._steps}
+
+    @cached_property
+    def _unions(self) -> dict[Step, RowUnion]:
+        """The maps that pass columns on, in a union of rows."""
+        operations = (step.item_operation for step in self._steps)
+        if any(isinstance(one, plan.CallItems) and one.policy.dedupe for one in operations):
+            return {}  # with fewer columns, more items would be equal and share a call
+        unions: dict[Step, RowUnion] = {}
+        dicts: dict[Step, set[KeyPath]] = {}  # the parts of its items that are dicts, or None
+        for step in self._steps:
+            inputs = [dicts[earlier] for earlier in step.inputs]
+            if (union := _find_union(step)) is not None and union.operands <= inputs[0]:
+                unions[step] = union
+            if isinstance(step, steps.ReadStep):
+                dicts[step] = {()} if self._columns[step] else set()
+            elif isinstance(step, steps.JoinStep):
+                pairs = {(side, *path) for side in (0, 1) for path in inputs[side]}
+                dicts[step] = inputs[0] if step.how in ("semi", "anti") else pairs
+            elif _keeps_items(step):
+                dicts[step] = set.intersection(*inputs)
+            else:
+                makes_rows = step in unions or isinstance(step.function, _MAKING_ROWS)
+                dicts[step] = {()} if makes_rows else set()
+        return unions
+
+    def find_needs(self, of_action: Need) -> None:
+        self.needs[self._steps[-1]] = of_action
+        for step in reversed(self._steps):
+            passed = self._pass_need(step, self.needs[step])
+            self._input_needs[step] = [
+                need if () in need else {**self._find_own_need(step, side), **need}
+                for side, need in enumerate(passed)
+            ]
+            for earlier, need in zip(step.inputs, self._input_needs[step], strict=True):
+                self.needs[earlier].update(need)
+
+    def is_seen(self, step: Step, name: str) -> bool:
+        """Whether later steps can see a column of a step's rows."""
+        need = self.needs[step]
+        return not all(map(_is_column, need)) or name not in _choose_unseen(["", name], need)
+
+    def can_copy(self, step: Step) -> bool:
+        """Whether the items of a step can contain whole rows of its inputs."""
+        if _keeps_items(step) or not ends_rows(step):
+            return True
+        paths = self._find_paths(tuple(self._list_keys(step, 0)))
+        return any(str not in map(type, path) for path in paths)  # a number can be a side of a pair
+
+    def _pass_need(self, step: Step, need: Need) -> list[Need]:
+        """Return what later steps can see of each input of a step."""
+        if isinstance(step, steps.JoinStep):
+            if step.how in ("semi", "anti"):
+                return [need, {}]
+            return [dict(_of_side(need, side)) for side in (0, 1)]
+        function = step.function
+        if isinstance(function, rows.RenameColumns):  # its error needs a column of a new name
+            need = {**{(name,): (step.name, "") for name in function.new_names}, **need}
+        if step in self._unions or isinstance(function, _KEEPING_COLUMNS):
+            parts = self._unions[step].parts if step in self._unions else [()]
+            columns = {path if _is_column(path) else (): by for path, by in need.items()}
+            return [{(*part, *path): by for part in parts for path, by in columns.items()}]
+        return [need if _keeps_items(step) else {} for _ in step.inputs]
+
+    def _find_own_need(self, step: Step, side: int) -> Need:
+        """Return what a step itself can see of one of its inputs."""
+        function, keys = step.function, self._list_keys(step, side)
+        if step in self._unions:
+            paths = self._functions.find(function, self._unions[step])
+        else:
+            paths = {path for key in keys for path in self._find_paths(key)}
+        where = f"{step.name} at {step.place}"
+        by = where, _NAME_COLUMNS if any(map(callable, keys)) else _SELECT_FIRST
+        if () in paths:
+            return {(): by}
+        assigned = function.names[:-1] if isinstance(function, rows.AssignColumns) else ()
+        need = dict.fromkeys(paths, by)
+        for path in paths:
+            if isinstance(name := path[-1], str) and name not in assigned:
+                need |= self._need_for_error(step.inputs[side], path[:-1], name, where)
+        return need
+
+    def _list_keys(self, step: Step, side: int) -> list[Any]:
+        """Return the keys and functions that a step applies to the items of an input."""
+        if isinstance(step, steps.JoinStep):
+            return [step.keys[side]]
+        if isinstance(step, steps.CountStep | steps.SortStep | steps.DistinctStep):
+            return [step.key]
+        if isinstance(step, _KEEPING_STEPS):
+            return [None] if self._runs_earlier(step) else []
+        if step.called_columns is not None:
+            return [step.called_columns]
+        operation = step.item_operation
+        is_call = type(operation) is plan.CallItems and not operation.batch_size
+        takes_items = type(operation) in (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
+        return [step.function if is_call or takes_items else None]
+
+    def _runs_earlier(self, step: Step) -> bool:
+        """Whether a step is here only for ``explain``, and gets whole items in a job of its own."""
+        if not isinstance(step, steps.LimitStep):
+            return step.name == "persist()"
+        from map_reduce.client.pipeline.upstream_runs import runs_earlier
+
+        return runs_earlier(step, self._consumers)
+
+    def _find_paths(self, key: Any) -> Iterator[KeyPath]:
+        if isinstance(key, str | int):
+            yield (key,)
+        elif isinstance(key, tuple):
+            yield from (path for part in key for path in self._find_paths(part))
+        elif isinstance(key, rows.NewColumns):
+            yield from self._find_paths(key.sources)
+        elif isinstance(key, rows.WithoutColumns | rows.RenameColumns):
+            yield from self._find_paths(key.names)
+        elif isinstance(key, rows.KeyAndValues):
+            yield from self._find_paths((key.key, key.sources))
+        elif isinstance(key, rows.DirectedKey):
+            yield from self._find_paths(key.key)
+        elif not isinstance(key, MergeRows):
+            yield from self._functions.find(key)
+
+    def _need_for_error(self, step: Step, path: KeyPath, name: str, by: str) -> Need:
+        """Return what the error for a name needs, if the rows at this path can lack it."""
+        known = self._find_columns(step)
+        if any(find_name(part, known) for part in _list_prefixes(name)):
+            return {}
+        if known:
+            return {path: (f"{by}, whose rows have no column {name!r}", "")}
+        names = [column for read in self._reads for column in self._columns[read]]
+        return {(*path, close): (by, "") for close in get_close_matches(name, names, 1)}
+
+    def _find_columns(self, step: Step) -> ColumnNames:
+        """Return the columns of a step's rows, or of both rows of its pairs; () if unknown."""
+        if isinstance(step, steps.JoinStep) and step.how not in ("semi", "anti"):
+            left, right = (self._columns[side] for side in step.inputs)
+            return (*left, *right) if left and right else ()
+        return self._columns[step]
+
+    def rewrite(self) -> Step:
+        # Further steps would change keys of the cache, and the items that bad records show.
+        narrows = not self._whole_for
+        sources = self._prune_sources()
+        new: dict[Step, Step] = {}
+        gone: dict[Step, set[str]] = {}  # the columns that its rows no longer have
+        for step in self._steps:
+            if isinstance(step, steps.ReadStep):
+                own = tuple(sources.get(source, source) for source in step.sources)
+                new[step] = replace(step, sources=own)
+                gone[step] = {name for source in own for name in source.unread}
+                continue
+            inputs, gone[step] = [], set()
+            for side, earlier in enumerate(step.inputs):
+                dropped: tuple[str, ...] = ()
+                if narrows and _stores(step, side):
+                    need = self._input_needs[step][side]
+                    dropped = self._list_unseen(earlier, need, gone[earlier])
+                inputs.append(_without(new[earlier], dropped))
+                gone[step].update(gone[earlier], dropped)
+            new[step] = replace(step, inputs=tuple(inputs))
+            if narrows and self._consumers[step] > 1 and _is_fused(step):
+                dropped = self._list_unseen(step, self.needs[step], gone[step])
+                new[step] = _without(new[step], dropped)
+                gone[step].update(dropped)
+        return new[self._steps[-1]]
+
+    def _list_unseen(self, step: Step, need: Need, gone: set[str]) -> tuple[str, ...]:
+        """Return the columns that the rows of a step still have, and that nothing needs."""
+        if not all(map(_is_column, need)):
+            return ()
+        names = [name for name in self._columns[step] if name not in gone]
+        return _choose_unseen(names, need)
+
+    def _prune_sources(self) -> dict[steps.SourceFacts, PrunedSource]:
+        readers: dict[Any, list[steps.ReadStep]] = defaultdict(list)
+        for read in self._reads:
+            for source in filter(_is_table, read.sources):
+                readers[source].append(read)
+        return {source: self._prune_source(source, reads) for source, reads in readers.items()}
+
+    def _prune_source(self, source: PipelineSource, reads: list[steps.ReadStep]) -> PrunedSource:
+        need = {path: by for read in reads for path, by in self.needs[read].items()}
+        for path, (by, advice) in need.items():
+            if not _is_column(path):
+                return PrunedSource(source, (), *filter(None, (f"all columns, for {by}", advice)))
+        is_alone = len(reads[0].sources) == 1
+        names = self._columns[reads[0]] if is_alone else source.schema(with_types=False).names
+        unread = _choose_unseen(names, need)
+        if not unread:
+            return PrunedSource(source, (), "all columns")
+        read = [name for name in names if name not in unread]
+        listed = shortened(", ".join(read), LISTED_CHARACTERS_MAX)
+        note = f"{len(read)} of {len(names)} columns: {listed}"
+        return PrunedSource(source, unread, note, whole_for=self._whole_for, skips=self._skips)
+
+
+def _find_union(step: Step) -> RowUnion | None:
+    is_map = type(step.item_operation) is plan.MapItems
+    return find_union(step.function) if is_map else None
+
+
+def _keeps_items(step: Step) -> bool:
+    """Whether a step that is no join passes items on as they are, or with a declared column."""
+    is_keeping = isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
+    return is_keeping or step.is_filter or step.called_columns is not None
+
+
+def _is_table(source: steps.SourceFacts) -> bool:
+    return source.is_table
+
+
+def _is_column(path: KeyPath) -> bool:
+    """Whether a path into a row leaves the row's other columns unseen."""
+    return bool(path) and not isinstance(path[0], int)
+
+
+def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
+    """Yield the need of one side of pairs. A name finds a column on both sides."""
+    for path, by in need.items():
+        if not path or not isinstance(path[0], int):
+            yield path, by
+        elif path[0] % 2 == side:
+            yield path[1:], by
+
+
+def _choose_unseen(names: Iterable[Any], need: Need) -> tuple[str, ...]:
+    """Return the names that no path can mean. One always stays, so that no row is empty."""
+    stems, names = _find_stems(need), [*names]
+    unseen = tuple(name for name in names if isinstance(name, str) and _stem(name) not in stems)
+    return unseen[len(unseen) == len(names) :]
+
+
+def _find_stems(need: Need) -> set[str]:
+    wanted = (path[0] for path in need if isinstance(path[0], str))
+    return {_stem(part) for name in wanted for part in _list_prefixes(name)}
+
+
+def _list_prefixes(name: str) -> list[str]:
+    return [name, *(name[:at] for at, letter in enumerate(name) if letter == ".")]
+
+
+@lru_cache(maxsize=1 << 12)
+def _stem(name: str) -> str:
+    return re.sub(r"(?:right|[_\s])+$", "", fold_name(name))
+
+
+def _stores(step: Step, side: int) -> bool:
+    """Whether a step can store the items of an input."""
+    is_only_keys = side == 1 and step.join_kind in ("semi", "anti")
+    return isinstance(step, _STORING_STEPS) and not is_only_keys
+
+
+def _is_fused(step: Step) -> bool:
+    """Whether one more operation after this step needs no further stage."""
+    is_call = isinstance(step.item_operation, plan.CallItems)
+    return isinstance(step, steps.ItemStep | steps.JoinStep) and not is_call
+
+
+def _without(step: Step, names: tuple[str, ...]) -> Step:
+    if not names:
+        return step
+    return steps.ItemStep(steps.HELPER, step.place, (step,), plan.MapItems(DropColumns(names)))

@@ -1,0 +1,377 @@
+"""Rewrites the steps of a pipeline that has a seed or a sample, so that items carry their places.
+
+Tasks, partitions and stages depend on the cluster. A *place* depends only on the input and the
+steps, and no two items of a step have the same one:
+
+======================================= =========================================================
+step                                    the place of each item
+======================================= =========================================================
+``read``                                that of its record, or of its key for a job's results
+``map``, ``filter``, ``sample``,        that of the input item
+``sort``, ``distinct``, ``rebalance``,
+``limit``
+``flat_map``                            that of the input item, plus its index in the results
+``concat``                              unchanged, but marked if it is from the second input
+``group_by``, ``count_by``,             that of its key
+``reduce_by_key``
+``join``                                those of both input items
+``map_batches``                         its batch's, plus its index; without a seed, its position
+======================================= =========================================================
+
+The order after a shuffle also depends on the cluster. If a later step can observe that order, the
+items are first sorted by their places. Items carry their places only up to the last step that needs
+them, and the planner receives ordinary steps.
+
+A step that cannot draw random numbers needs no places, and an exact sum needs no particular order
+(``seed_analysis.py``). A stable plan (``compiler.py``) provides both anyway, because places and
+sorts are part of its cache keys.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from msgspec.structs import asdict, replace
+
+from map_reduce.client.inputs.seeding import seed_reduce
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.steps import Step
+from map_reduce.execution.pipeline import placed_items, plan
+from map_reduce.execution.pipeline.placed_items import PlacedKey
+from map_reduce.execution.placed import without_place
+from map_reduce.execution.places import InputPlaces, digest_text
+from map_reduce.execution.seeding import HarmlessSeeder, Seeder
+from map_reduce.job import Options
+
+if TYPE_CHECKING:
+    from map_reduce.client.pipeline.planning.seed_analysis import SeedNeeds
+
+STEPS_BEFORE_PLACES_MAX = 20
+"""The maximum number of steps before records get their places. The planner always fuses these."""
+
+_PLACED_OPERATIONS: dict[type, Any] = {
+    plan.MapItems: plan.MapPlaced,
+    plan.FilterItems: plan.FilterPlaced,
+    plan.FlatMapItems: plan.FlatMapPlaced,
+    plan.ApplyReadyMade: plan.ApplyToPlaced,
+    plan.CallItems: plan.CallPlaced,
+}
+
+_PLACED_BY_KEY = (steps.GroupStep, steps.CountStep, steps.ReduceStep)
+
+
+class _Items(NamedTuple):
+    """The items of a step after the rewriting.
+
+    Attributes:
+        is_ordered: whether their order is the same on any cluster.
+        concats: the most concats on a path from a source to here.
+    """
+
+    step: Step
+    is_placed: bool
+    is_ordered: bool
+    concats: int = 0
+
+
+def place_items(last: Step, options: Options, *, shows_order: bool) -> Step:
+    """Return a step with the same items as ``last``, whose random choices depend on places.
+
+    Args:
+        shows_order: whether the action's result depends on the order of the items.
+    """
+    return _Rewriter(last, options, shows_order and options.seed is not None).finish()
+
+
+class _Rewriter:
+    def __init__(self, last: Step, options: Options, shows_order: bool) -> None:
+        self._last = last
+        self._seed = options.seed
+        self._skips = options.skip is not None
+        self._shows_order = shows_order
+        self._steps = steps.in_running_order(last)
+        self._names = _name_steps(self._steps)
+        self._is_cached = bool(options.cache)
+        self._consumers = Counter(earlier for step in self._steps for earlier in step.inputs)
+        self._items: dict[Step, _Items] = {}
+        self._with_fixed_order: set[Step] = {last} if shows_order else set()
+        self._with_places: set[Step] = set()
+        self._find_needs()
+
+    def _find_needs(self) -> None:
+        """Find the steps whose order must be fixed, and those whose items need places."""
+        for step in reversed(self._steps):
+            if self._passes_order(step):
+                self._with_fixed_order.update(step.inputs)
+        unordered: set[Step] = set()
+        for step in self._steps:
+            has_unordered_input = not unordered.isdisjoint(step.inputs)
+            if _shuffles(step) or (has_unordered_input and not self._sorts_inputs(step)):
+                unordered.add(step)
+        self._with_places = unordered & self._with_fixed_order
+        for step in reversed(self._steps):
+            self._with_places.update(step.inputs[: self._count_placed_inputs(step)])
+
+    @cached_property
+    def _needs(self) -> SeedNeeds:
+        from map_reduce.client.pipeline.planning.seed_analysis import (
+            SeedNeeds,  # late: samples do without
+        )
+
+        return SeedNeeds(self._steps)
+
+    def _is_seeded(self, step: Step) -> bool:
+        """Whether the functions of a step, if it has any, get a seeder."""
+        return self._seed is not None and (self._is_cached or step not in self._needs.deterministic)
+
+    def _make_seeder(self, step: Step) -> Seeder | None:
+        is_sample = isinstance(step, steps.SampleStep)
+        if self._seed is None or not (is_sample or self._is_seeded(step)):
+            return None
+        is_harmless = step in self._needs.harmless and not isinstance(step, steps.ReduceStep)
+        return (HarmlessSeeder if is_harmless else Seeder)(self._seed, self._names[step])
+
+    def _passes_order(self, step: Step) -> bool:
+        """Whether the order of a step's inputs matters."""
+        if isinstance(step, steps.CountStep | steps.JoinStep):
+            return False
+        if isinstance(step, steps.ReduceStep) and step in self._in_any_order:
+            return False
+        if isinstance(step, steps.GroupStep | steps.ReduceStep):
+            return self._seed is not None
+        if isinstance(step, steps.DistinctStep | steps.LimitStep) or _batch_size(step):
+            return self._seed is not None or step in self._sampled
+        return step in self._with_fixed_order
+
+    @cached_property
+    def _in_any_order(self) -> set[Step]:
+        """The reductions after a shuffle that need no sort."""
+        if self._seed is None or self._is_cached:
+            return set()
+        return {
+            step
+            for step in self._steps
+            if isinstance(step, steps.ReduceStep)
+            and any(map(_shuffles, steps.in_running_order(step.inputs[0])))
+            and self._needs.ignores_order(step)
+        }
+
+    def _sorts_inputs(self, step: Step) -> bool:
+        """Whether the order is fixed before this step. Plain steps leave that to a later one, so
+        that they can run on groups that are too large to be stored."""
+        is_plain = isinstance(step, steps.ItemStep) and not isinstance(
+            step.operation, plan.CallItems | plan.MapBatches
+        )
+        return self._passes_order(step) and not is_plain
+
+    def _takes_places(self, step: Step) -> bool:
+        if _batch_size(step):
+            return False
+        if isinstance(step, steps.SampleStep) or (_calls_on_items(step) and self._is_seeded(step)):
+            return True
+        return step in self._with_places and not isinstance(step, _PLACED_BY_KEY)
+
+    def _count_placed_inputs(self, step: Step) -> int:
+        """Return how many first inputs of a step need places."""
+        if not self._takes_places(step):
+            return 0
+        is_seeded = self._is_cached or self._is_seeded(step)
+        return 1 if _only_filters(step) and not is_seeded else len(step.inputs)
+
+    @cached_property
+    def _sampled(self) -> set[Step]:
+        """The steps that lead to a sample."""
+        found: set[Step] = {step for step in self._steps if isinstance(step, steps.SampleStep)}
+        for step in reversed(self._steps):
+            found.update(step.inputs if step in found else ())
+        return found
+
+    def finish(self) -> Step:
+        for step in self._steps:
+            self._items[step] = self._rewrite(step)
+        return self._input(self._last, is_placed=False, is_ordered=self._shows_order).step
+
+    def _input(self, step: Step, *, is_placed: bool, is_ordered: bool) -> _Items:
+        """Return the items of a step as another one needs them."""
+        items = self._items[step]
+        if is_ordered and not items.is_ordered:
+            by_place = steps.SortStep(steps.HELPER, step.place, (items.step,), 0, False)
+            items = items._replace(step=by_place, is_ordered=True)
+        if items.is_placed and not is_placed:
+            items = items._replace(step=_map(items.step, without_place), is_placed=False)
+        return items
+
+    def _rewrite(self, step: Step) -> _Items:
+        if isinstance(step, steps.ReadStep):
+            return self._read(step)
+        placed, sorts = self._count_placed_inputs(step), self._sorts_inputs(step)
+        inputs = [
+            self._input(one, is_placed=side < placed, is_ordered=sorts)
+            for side, one in enumerate(step.inputs)
+        ]
+        if placed and self._can_precede_places(step, placer := inputs[0].step):
+            earlier = replace(step, inputs=placer.inputs)
+            return inputs[0]._replace(step=replace(placer, inputs=(earlier,)))
+        concats = max(items.concats for items in inputs) + isinstance(step, steps.ConcatStep)
+        is_ordered = not _shuffles(step) and all(items.is_ordered for items in inputs)
+        is_placed, seeder = bool(placed), self._make_seeder(step)
+        new = replace(step, inputs=tuple(items.step for items in inputs))
+        if _batch_size(step) and seeder is not None:
+            return _Items(self._in_fixed_batches(new, seeder), True, is_ordered, concats)
+        if is_placed:
+            new = _take_places(new, seeder, concats, placed)
+        elif isinstance(new, steps.ReduceStep) and seeder is not None:
+            reduce, combine = seed_reduce(new.reduce, new.combine, seeder)
+            new = replace(new, reduce=reduce, combine=combine)
+        if isinstance(step, _PLACED_BY_KEY):
+            is_placed = step in self._with_places
+            new = _map(new, placed_items.place_by_key) if is_placed else new
+        elif _batch_size(step) and step in self._with_places:
+            new, is_placed = _apply(new, plan.PlaceByPosition()), True
+        return _Items(new, is_placed, is_ordered, concats)
+
+    def _can_precede_places(self, step: Step, placer: Step) -> bool:
+        """Whether a step can run on the records of a source before they get their places. The
+        reader then still knows each item's record, and a filter can drop rows early."""
+        operation = placer.item_operation
+        return (
+            type(operation) is plan.PlaceRecords
+            and not operation.places.by_key
+            and type(step.item_operation) in (plan.MapItems, plan.FilterItems)
+            and not (self._is_cached or self._is_seeded(step))
+            and self._consumers[step.inputs[0]] == 1
+            and len(steps.in_running_order(placer)) <= STEPS_BEFORE_PLACES_MAX
+        )
+
+    def _read(self, step: steps.ReadStep) -> _Items:
+        if step not in self._with_places:
+            return _Items(step, False, not _shuffles(step), len(step.sources) - 1)
+        parts = [
+            _apply(
+                replace(step, sources=(source,)),
+                plan.PlaceRecords(InputPlaces(by_key=source.is_unordered)),
+            )
+            for source in step.sources
+        ]
+        needs_order = step in self._with_fixed_order
+        for number, source in enumerate(step.sources):
+            if needs_order and source.is_unordered:
+                parts[number] = steps.SortStep(steps.HELPER, step.place, (parts[number],), 0, False)
+        whole = parts[0]
+        for number, part in enumerate(parts[1:], 1):
+            marked = _map(part, placed_items.MarkPlace(number))
+            whole = steps.ConcatStep(steps.HELPER, step.place, (whole, marked))
+        return _Items(whole, True, needs_order or not _shuffles(step), len(parts) - 1)
+
+    def _in_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
+        """Return a step for ``map_batches`` whose batches do not end where tasks do."""
+        operation: Any = cast(steps.ItemStep, step).operation
+        numbered = _apply(step.inputs[0], plan.NumberBatches(_batch_size(step)))
+        groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), 0)
+        batches: Step = _map(groups, placed_items.make_batch)
+        batches = steps.SortStep(steps.HELPER, step.place, (batches,), 0, False)
+        if isinstance(operation, plan.CallItems):
+            calls = plan.CallPlaced(
+                operation.function, operation.policy, "flat_map", 0, operation.rule, seeder
+            )
+            return replace(step, inputs=(batches,), operation=calls)
+        if not self._skips:
+            whole = plan.FlatMapPlaced(operation.function, seeder)
+            return replace(step, inputs=(batches,), operation=whole)
+        tried = _apply(batches, plan.TryBatches(operation.function, seeder, is_retry=False))
+        stored = steps.RebalanceStep(steps.HELPER, step.place, (tried,))
+        retry = plan.TryBatches(operation.function, seeder, is_retry=True)
+        return replace(step, inputs=(stored,), operation=retry)
+
+
+def _take_places(step: Any, seeder: Seeder | None, concats: int, sides: int) -> Step:
+    """Return a step that does the same with items that have places, in its first ``sides``."""
+    match step:
+        case steps.SampleStep() if seeder is not None and not step.has_seed:
+            seed = int.from_bytes(digest_text(seeder.name_call("")), "big")
+            return replace(step, operation=replace(step.operation, seed=seed))
+        case steps.SampleStep() | steps.RebalanceStep() | steps.LimitStep():
+            return step
+        case steps.ItemStep():
+            kind = _PLACED_OPERATIONS[type(step.operation)]
+            seeder = seeder if _calls_on_items(step) else None
+            return replace(step, operation=kind(**asdict(step.operation), seeder=seeder))
+        case steps.ConcatStep():
+            first, second = step.inputs
+            return replace(step, inputs=(first, _map(second, placed_items.MarkPlace(concats))))
+        case steps.JoinStep():
+            keys = tuple(
+                PlacedKey(key, seeder and replace(seeder, step=f"{seeder.step} {side}"), True)
+                for side, key in enumerate(step.keys[:sides])
+            )
+            joined = replace(step, keys=keys + step.keys[sides:])
+            return joined if _only_filters(step) else _map(joined, placed_items.place_pair)
+    return replace(step, key=PlacedKey(step.key, seeder))  # type: ignore[no-any-return]
+
+
+def create_first_seeder(seed: int, name: str) -> Seeder:
+    """Return the seeder that a step of this name has if it follows ``read``."""
+    read = steps.ReadStep("", "", (), ())
+    step = Step(name, "", (read,))
+    return Seeder(seed, _name_steps([read, step])[step])
+
+
+def _name_steps(ordered: list[Step]) -> dict[Step, str]:
+    """Give each step a name of its own. As far as possible, it depends only on the steps before it,
+    so that a step draws the same numbers for every action."""
+    lineages: dict[Step, str] = {}
+    names, uses = {}, Counter[str]()
+    for step in ordered:
+        if step.name == steps.HELPER:  # it drops unseen columns, and must change no numbers
+            lineages[step], names[step] = lineages[step.inputs[0]], ""
+            continue
+        own = "" if isinstance(step, steps.ReadStep) else step.name  # that of a read has paths
+        lineage = digest_text(" ".join((own, *map(lineages.__getitem__, step.inputs)))).hex()
+        lineages[step] = lineage
+        uses[lineage] += 1
+        names[step] = f"{lineage}-{uses[lineage]}"
+    return names
+
+
+def _calls_on_items(step: Step) -> bool:
+    """Whether a step calls a function of the user for each item."""
+    if isinstance(step, steps.ItemStep):
+        is_own = isinstance(step.operation, plan.ApplyReadyMade | plan.SampleItems)
+        return not is_own and step.name != steps.HELPER
+    keys = step.keys if isinstance(step, steps.JoinStep) else (step.item_key,)
+    return any(map(callable, keys))
+
+
+def _only_filters(step: Step) -> bool:
+    """Whether a step is a join that gives items of its left side."""
+    return step.join_kind in ("semi", "anti")
+
+
+def _shuffles(step: Step) -> bool:
+    """Whether a step gives its items in an order that depends on the cluster."""
+    if isinstance(step, steps.ReadStep):
+        return any(source.is_unordered for source in step.sources)
+    return isinstance(step, (*_PLACED_BY_KEY, steps.DistinctStep, steps.JoinStep))
+
+
+def _batch_size(step: Step) -> int:
+    """Return the size of a ``map_batches``, and 0 for other steps. With ``dedupe`` it is 0 too,
+    since each item keeps its place."""
+    operation = step.item_operation
+    if isinstance(operation, plan.MapBatches):
+        return operation.size
+    return (
+        operation.batch_size
+        if isinstance(operation, plan.CallItems) and not operation.policy.dedupe
+        else 0
+    )
+
+
+def _apply(step: Step, operation: plan.ItemOperation) -> Step:
+    return steps.ItemStep(steps.HELPER, step.place, (step,), operation)
+
+
+def _map(step: Step, function: Any) -> Step:
+    return _apply(step, plan.MapItems(function))

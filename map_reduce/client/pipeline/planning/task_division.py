@@ -1,0 +1,105 @@
+"""Decides which map tasks of a pipeline idle slots can divide, and why the others stay whole.
+
+Dividing makes the boundaries of tasks depend on timing, so it is allowed only if neither the result
+nor a later run can see them (docs/decisions/0064-work-is-shared-by-time.md). Workers get only
+``shared_stages``, and apply the rules of ``task_boundaries.py`` themselves.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from map_reduce.client.pipeline.planning.frames import with_frames_as_records
+from map_reduce.client.pipeline.planning.planner import Planned, SaveTarget
+from map_reduce.client.pipeline.planning.small_start import can_begin_small
+from map_reduce.client.reporting.idle_slots import PASS_OPTION, Reason
+from map_reduce.execution.pipeline.plan import PipelinePlan
+from map_reduce.execution.pipeline.task_boundaries import has_user_combiner, shows_borders
+from map_reduce.job import Options
+from map_reduce.messages import Progress
+from map_reduce.messages.stages import STAGES_MAX
+from map_reduce.shipping.function_state import keeps_state
+from map_reduce.writers.formats import can_join_exactly, split_format
+
+SAVED_FILES = Reason(
+    "this save() would then write different files in each run",
+    f"If only the rows and their order matter, {PASS_OPTION} to read()",
+)
+STORED_PARTS = Reason(
+    "persist() and start() store the same parts in every run",
+    f"If only the items and their order matter, {PASS_OPTION} to read()",
+)
+STATE = Reason(
+    "a step changes an outer variable, or its module has a per_worker function",
+    f"If it does not matter which worker gets which items, {PASS_OPTION} to read()",
+)
+
+# The option does not lift the next two rules, so the slow step needs a job of its own.
+_SEPARATE_JOB = (
+    f"If the result can tolerate that, add persist() after the slow step, and {PASS_OPTION} to "
+    "read(). With the cache, collect() the items of that step and read() the list instead"
+)
+COMBINER = Reason("reduce() or your combiner could then round floats differently", _SEPARATE_JOB)
+BATCHES = Reason("a step would then get different batches", _SEPARATE_JOB)
+
+
+class Division(NamedTuple):
+    """How the tasks of a pipeline are divided.
+
+    Attributes:
+        plan: the plan to submit.
+        shared_stages, begins_small: as in ``PipelineProgram`` and ``StagePlan``.
+        reason: why the stages before the ``shared_stages`` are not shared.
+    """
+
+    plan: PipelinePlan
+    shared_stages: int
+    begins_small: bool
+    reason: Reason | None
+
+    def find_reason(self, progress: Progress | None = None) -> Reason | None:
+        """Return why the tasks of the running stage, or else of the first one, are not divided.
+        None if they are."""
+        reported = enumerate(progress.stages if progress else ())
+        running = next((index for index, stage in reported if stage.phase == "map"), 0)
+        stages = self.plan.stages[running:]
+        if shows_borders(stages):
+            return COMBINER if has_user_combiner(stages) else BATCHES
+        return self.reason if len(stages) > self.shared_stages else None
+
+
+def decide_division(planned: Planned, options: Options, *, uses_engine: bool = False) -> Division:
+    """Return how the tasks of a plan are divided."""
+    plan = planned.plan
+    if options.divide_by_time or planned.is_for_script or planned.has_loop:
+        shared_stages, reason = STAGES_MAX, None
+    elif planned.save is not None:
+        shared_stages, reason = _count_shared_stages(planned.save), SAVED_FILES
+    else:
+        shared_stages, reason = 0, STORED_PARTS
+    if shared_stages and not options.divide_by_time and keeps_state(plan, counts_per_worker=True):
+        shared_stages, reason = 0, STATE
+
+    # Cache entries and bad records are counted in record batches.
+    if not options.cache and options.skip is None:
+        plan = with_frames_as_records(plan, shared_stages)
+
+    # Beginning with few tasks is safe only if these can be divided when they prove long
+    # (docs/decisions/0065-small-work-begins-small.md). An engine's workers return no partitions.
+    has_free_parts = planned.is_for_script or (options.divide_by_time and not planned.has_loop)
+    can_widen = bool(shared_stages and has_free_parts) and not uses_engine
+    return Division(plan, shared_stages, can_widen and can_begin_small(plan, options), reason)
+
+
+def _count_shared_stages(save: SaveTarget) -> int:
+    """Return how many of the last stages can be divided without changing a byte of the files.
+
+    Dividing a stage changes the sizes of its parts, and so the splits of the stages after it.
+    """
+    if any(save.options.limits) or save.format == "parquet":
+        return 0
+    if save.options.single_file:  # the script compresses it in any case, split by split
+        return STAGES_MAX if can_join_exactly(save.format) else 1
+    if split_format(save.format)[1] and not save.has_private_workers:
+        return 0  # the nodes can have another version of the compressor than the script
+    return int(can_join_exactly(save.format) and not save.is_url)

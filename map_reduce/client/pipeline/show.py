@@ -1,0 +1,88 @@
+"""Shows the first items of a pipeline as a table, in a terminal or a notebook."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Sequence
+from numbers import Number
+from typing import Any
+
+from map_reduce.client.reporting.notebook import split_into_columns, table_html
+from map_reduce.client.reporting.progress_bar import get_notebook_display
+from map_reduce.errors import shortened
+from map_reduce.util.plurals import format_count
+from map_reduce.writers.aligned import (
+    PADDING_MAX,
+    TableColumn,
+    join_aligned,
+    readable_text,
+    text_width,
+)
+
+CELL_WIDTH_MIN = 24
+"""Cells are not shortened below this width, which holds any float or 64-bit integer."""
+
+
+def show_items(items: Sequence[Any], count: int) -> None:
+    """Show ``count`` items, and say if there are more."""
+    headings, rows = split_into_columns(items[: count or 1])
+    names = [*map(_format_cell, headings)]
+    rows = rows[:count]
+    texts = [[*map(_format_cell, row)] for row in rows]
+    columns = [*map(TableColumn, names)]
+    for at, column in enumerate(columns):
+        column.fit([row[at] for row in texts], all(_fits_numbers(row[at]) for row in rows))
+    display = get_notebook_display()
+    is_terminal = display is None and hasattr(sys.stdout, "isatty") and sys.stdout.isatty()
+    omitted = _fit_terminal(columns, names) if is_terminal else []
+    note = "… and more" if len(items) > count else "" if items else "no rows"
+    lines = [_join_cells(columns, row) for row in (names, *texts)] if items else []
+    text = "\n".join([*lines, *omitted, note] if note else lines + omitted)
+    if display is None:
+        print(text)
+    else:
+        html = table_html(names, texts) + (note and f"<div>{note}</div>")
+        display({"text/html": html, "text/plain": text}, raw=True)
+
+
+def _fit_terminal(columns: list[TableColumn], names: list[str]) -> list[str]:
+    """Narrow the widest columns, and then remove the last ones, until the table fits the terminal.
+
+    Returns the lines that name the removed columns.
+    """
+    # Before Python 3.11, a terminal of unknown size has 0 columns.
+    width = shutil.get_terminal_size().columns or 80
+    del columns[width:]  # saves time if there are thousands
+    while sum(column.width + 2 for column in columns) - 2 > width:
+        widest = max(columns, key=lambda column: column.width)
+        if widest.width > CELL_WIDTH_MIN or len(columns) == 1:
+            widest.width -= 1
+        else:
+            columns.pop()
+    if not (omitted := names[len(columns) :]):
+        return []
+    note = f"… {format_count(len(omitted), 'more column')}: {', '.join(omitted)}"
+    return [_fit(shortened(note, width), width)]
+
+
+def _join_cells(columns: list[TableColumn], texts: list[str]) -> str:
+    return join_aligned(columns, map(_fit, texts, (column.width for column in columns)))
+
+
+def _format_cell(cell: Any) -> str:
+    return (
+        "None" if cell is None else _fit(shortened(readable_text(cell), PADDING_MAX), PADDING_MAX)
+    )
+
+
+def _fit(text: str, width: int) -> str:
+    """Shorten a string to a width on the terminal, where some characters take two cells."""
+    while text_width(text) > width:
+        text = shortened(text, len(text) - 1)
+    return text
+
+
+def _fits_numbers(cell: Any) -> bool:
+    """Numerals in a text stay on the left, which shows that their column has no type."""
+    return cell is None or (isinstance(cell, Number) and not isinstance(cell, bool))

@@ -1,0 +1,150 @@
+"""Runs the parts of a pipeline that come before its job, and lets the job read their items.
+
+These are the steps before a ``persist``, and those before a ``limit`` that needs only the beginning
+of its input. A single job would have to split the whole input, so ``take`` fetches these items
+instead. The planner handles all other limits.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from map_reduce.client.inputs.kinds import AnyInput, ItemInput, RingInput
+from map_reduce.client.jobs.job_control import EarlierJob
+from map_reduce.client.pipeline import steps
+from map_reduce.client.pipeline.handle import PipelineHandle
+from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, STREAMING
+from map_reduce.client.pipeline.runner import release_in_a_thread
+from map_reduce.client.pipeline.sources import ITEM_BYTES
+from map_reduce.messages import get_split_bytes
+from map_reduce.util.schema import UNKNOWN, Schema
+
+
+class StepItems:
+    """The items of a step that has run. The runner reads them as it does a ``PipelineSource``."""
+
+    is_unordered = False
+    is_table = False
+    unread: tuple[str, ...] = ()
+
+    def __init__(self, step: steps.Step, items: list[Any] | PipelineHandle[Any]) -> None:
+        self.name = f"the items of {step.name}"
+        self.stored = None if isinstance(items, list) else items
+        self._items = items
+
+    def size_bytes(self) -> float:
+        if isinstance(self._items, list):
+            return ITEM_BYTES * len(self._items)
+        stored = self._items.as_source()
+        assert isinstance(stored, RingInput)
+        return sum(map(get_split_bytes, stored.splits))
+
+    def schema(self, *, with_types: bool) -> Schema:
+        return UNKNOWN
+
+    def describe(self, *_: object) -> AnyInput:
+        if isinstance(self._items, list):
+            return ItemInput(self._items, keyed=False, length=len(self._items))
+        return self._items.as_source()
+
+    describe_beginning = describe
+
+
+class Persisted:
+    """The job that has the items of a ``persist``. It is released when no pipeline can use it.
+
+    Attributes:
+        of_rows: the same ``persist`` of rows in place of lines, once a step has named a column.
+    """
+
+    def __init__(self) -> None:
+        self.of_rows: steps.PersistStep | None = None
+        self._lock = threading.Lock()
+        self._handles: list[PipelineHandle[Any]] = []  # one, or none
+        weakref.finalize(self, release_in_a_thread, self._handles).atexit = False
+
+    @property
+    def handle(self) -> PipelineHandle[Any] | None:
+        """The job, if it has succeeded and was not released."""
+        return next(iter(self._handles), None)
+
+    def run_once(
+        self, start: Callable[[], PipelineHandle[Any]], finished: list[EarlierJob]
+    ) -> PipelineHandle[Any]:
+        """Return the job. If there is none, start it, wait, and add it to ``finished``. Other
+        threads then wait too."""
+        with self._lock:
+            if not self._handles:
+                handle = start()
+                try:
+                    handle.wait()
+                    finished.append(handle._as_earlier_job())
+                except BaseException:
+                    handle.release()
+                    raise
+                self._handles.append(handle)
+            return self._handles[0]
+
+    def release(self) -> None:
+        if self.of_rows is not None:
+            self.of_rows.persisted.release()
+        with self._lock:
+            if self._handles:
+                self._handles.pop().release()
+
+
+def with_earlier_runs(
+    last: steps.Step, get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None]
+) -> steps.Step:
+    """Return a step with the same items as ``last``, which reads those of the earlier runs.
+
+    Args:
+        get_items: returns the items of a ``persist`` or a ``limit``. If it returns None, the step
+            stays in the job, as ``explain`` shows it.
+    """
+    ordered = steps.in_running_order(last)
+    consumers = Counter(earlier for step in ordered for earlier in step.inputs)
+    needed, found = {last}, {}
+    for step in reversed(ordered):
+        if step not in needed:
+            continue
+        if runs_earlier(step, consumers) and (items := get_items(step)) is not None:
+            found[step] = StepItems(step, items)
+        else:
+            needed.update(step.inputs)
+    new: dict[steps.Step, steps.Step] = {}
+    replaced = 0
+    for step in ordered:
+        if step in found:
+            new[step] = steps.ReadStep(step.name, step.place, (), (found[step],), replaced + 1)
+            replaced = 0
+        elif step not in needed:
+            replaced += not (isinstance(step, steps.ReadStep) or step.is_part)
+        elif isinstance(step, steps.PersistStep):
+            new[step] = steps.RebalanceStep(step.name, step.place, (new[step.inputs[0]],))
+        else:
+            new[step] = replace(step, inputs=tuple(new[earlier] for earlier in step.inputs))
+    return new[last]
+
+
+def runs_earlier(step: steps.Step, consumers: Counter[steps.Step]) -> bool:
+    """Whether the steps before this one are a job of their own."""
+    if not isinstance(step, steps.LimitStep):
+        return isinstance(step, steps.PersistStep)
+    if not step.count:
+        return True
+    unseen = [*step.inputs]
+    while unseen:
+        earlier = unseen.pop()
+        if isinstance(earlier, steps.ReadStep | steps.PersistStep):
+            continue
+        if consumers[earlier] > 1 or not isinstance(earlier, (*STREAMING, steps.LimitStep)):
+            return False
+        unseen += earlier.inputs
+    return step.count <= BEST_ITEMS_MAX

@@ -1,0 +1,1 @@
+"""Reports progress, warnings and errors to the user."""

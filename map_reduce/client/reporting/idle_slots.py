@@ -1,0 +1,127 @@
+"""Warns if a rule against dividing tasks leaves most slots idle.
+
+``client/pipeline/planning/task_division.py`` has the rules for pipelines, and
+:func:`find_job_reason` those for the jobs of ``startup``. :class:`IdleWatch` reads the progress
+that a waiting script polls, and has no clock of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from map_reduce.job import Job, Options
+from map_reduce.messages import NodeStatus, Progress
+from map_reduce.messages.work import HEAVY_S
+from map_reduce.session.cluster import Session
+
+SAMPLE_S = 2.5
+"""The time between two samples of the progress. Two idle samples in a row cause the warning."""
+
+LEFT_S_MIN, LEFT_SHARE_MIN = 2.0, 0.2
+"""A stage is nearly finished if it needs less than this time, or this fraction of the time so
+far."""
+
+RECORD_S_MIN, RECORD_S_MAX = 1e-5, 2 * HEAVY_S
+"""The time per record at which dividing helps. Faster work is mostly reading, which each part would
+repeat, and slower records are shared in any case."""
+
+PASS_OPTION = "pass options=Options(divide_by_time=True)"
+
+
+class Reason(NamedTuple):
+    """Why tasks are not divided, and how the user can change that."""
+
+    cause: str
+    remedy: str
+
+
+def find_job_reason(job: Job, progress: Progress) -> Reason | None:
+    """Return why the map tasks of a job of ``startup`` are not divided, or None if they are."""
+    from map_reduce.execution.functions import reducers_show_borders  # late: for a quick start
+
+    if progress.map_tasks_total == 1 and not (job.sort or job.options.cache):
+        return Reason(
+            "a job with one task returns its keys in input order",
+            "If that order does not matter, pass the records to startup() as a list",
+        )
+    if reducers_show_borders(job.reduce, job.combine):
+        return Reason(
+            "the result of your combiner can depend on where tasks end",
+            f"Use a plain reduce function without a combiner, and {PASS_OPTION} to startup()",
+        )
+    if job.options.divide_by_time:
+        return None
+    return Reason(
+        "startup() keeps its tasks the same in every run",
+        f"If your functions keep no state between records, {PASS_OPTION} to startup()",
+    )
+
+
+class IdleWatch:
+    """Decides when to warn about one job.
+
+    Args:
+        slots: the number of slots when the job was submitted.
+        find_reason: returns why the tasks that are running are not divided.
+        count_free_slots: queries the nodes, so it is only called just before a warning.
+    """
+
+    def __init__(
+        self,
+        slots: int,
+        find_reason: Callable[[Progress], Reason | None],
+        count_free_slots: Callable[[], int],
+    ) -> None:
+        self._slots = slots
+        self._find_reason = find_reason
+        self._count_free_slots = count_free_slots
+        self._sampled_s = 0.0
+        self._records = 0
+        self._was_idle = False
+
+    def check(self, progress: Progress) -> str:
+        """Record the job's progress. Returns the warning if it is due, and otherwise ""."""
+        interval_s = progress.elapsed_s - self._sampled_s
+        if interval_s < SAMPLE_S:
+            return ""
+        records = sum(stage.records for stage in progress.stages) or progress.records
+        tasks = progress.map_tasks_total - progress.map_tasks_done
+        record_s = tasks * interval_s / max(1, records - self._records)
+        is_idle = (
+            progress.phase == "map"
+            and progress.calls is None
+            and 2 * tasks < self._slots
+            and RECORD_S_MIN < record_s < RECORD_S_MAX
+        )
+        stays_idle = is_idle and self._was_idle
+        self._sampled_s, self._records, self._was_idle = progress.elapsed_s, records, is_idle
+
+        left_s = progress.left.likely_s if progress.left else 0.0
+        if not stays_idle or left_s < max(LEFT_S_MIN, LEFT_SHARE_MIN * progress.elapsed_s):
+            return ""
+        reason = self._find_reason(progress)
+        if reason is None or 2 * self._count_free_slots() <= self._slots:
+            return ""
+        return (
+            f"this run uses only {tasks} of {self._slots} workers. Its tasks are not divided, "
+            f"because {reason.cause}. {reason.remedy}"
+        )
+
+
+def watch_idle_slots(
+    session: Session,
+    options: Options,
+    slots: int,
+    find_reason: Callable[[Progress], Reason | None],
+) -> IdleWatch | None:
+    """Return the watch for a job, or None if the idle slots are intended or have no remedy."""
+    has_limit = options.workers_per_node or options.gpus_per_worker
+    if has_limit or session.inline or session.uses_engine or not session.can_pass_options:
+        return None
+
+    def count_free_slots() -> int:
+        nodes = map(session.ask_status, session.last_members)
+        return sum(node.slots - node.slots_busy for node in nodes if isinstance(node, NodeStatus))
+
+    return IdleWatch(slots, find_reason, count_free_slots)

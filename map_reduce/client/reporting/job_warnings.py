@@ -1,0 +1,94 @@
+"""Lists the warnings of a job, and words the one about what it has skipped."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from map_reduce.client.reporting.formatting import short_id
+from map_reduce.client.reporting.tracebacks import name_cells
+from map_reduce.errors import shortened
+from map_reduce.messages.tally import EQUAL_ITEM_ERROR, Tally
+
+EXAMPLE_CHARACTERS_MAX = 400
+
+
+_OPENINGS = {
+    "records": "every record that was tried failed: ",
+    "keys": "every key that was tried failed: ",
+    "items": "every record failed or produced no item, so nothing is left: ",
+}
+
+
+def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str, str]]:
+    """Return the subject and text of all warnings of a job.
+
+    Args:
+        flags: those with which a command reaches the job's cluster.
+    """
+    if not (tally.records_skipped or tally.keys_skipped):
+        return list(tally.warnings)
+    text = (
+        f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} {_describe_outcome(tally)}. "
+        f"{_describe_unread_files(tally)}"
+        f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
+        f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "
+        "For all: job.bad_records(), pipeline.start().bad_records(), "
+        "or in the shell --bad-records FILE"
+    )
+    return [(left_out_subject(job_id), text), *tally.warnings]
+
+
+def left_out_subject(job_id: str) -> str:
+    """Return a subject of its own for each job, because a run can read the results of others."""
+    return f"left out by {job_id}"
+
+
+def _count(tally: Tally) -> str:
+    counts = ((tally.records_skipped, "bad record"), (tally.keys_skipped, "key"))
+    parts = [f"{count:,} {noun}{'s' * (count > 1)}" for count, noun in counts if count]
+    verb = "was" if tally.records_skipped + tally.keys_skipped == 1 else "were"
+    copies = dict(tally.errors).get(EQUAL_ITEM_ERROR)
+    equal = f" ({copies:,} for being equal to a failed item)" if copies else ""
+    return f"{' and '.join(parts)}{equal} {verb}"
+
+
+def _describe_outcome(tally: Tally) -> str:
+    skipped = "skipped, as on_bad_record allows"
+    if tally.defaults == tally.records_skipped + tally.keys_skipped:
+        return "given the default"
+    return f"given the default ({tally.defaults:,}) or {skipped}" if tally.defaults else skipped
+
+
+def _describe_unread_files(tally: Tally) -> str:
+    rule = "An unreadable file counts as only one record"
+    if share := tally.unread_share:
+        return f"{rule}: at least {100 * share:.3g} % of the input's bytes are missing. "
+    # A store tells no size for a forbidden file that is named in full.
+    is_file = any(bad.kind == "InputUnreadableError" and not bad.record for bad in tally.skipped)
+    return f"{rule}, whatever its size. " if is_file else ""
+
+
+def _describe_lost_items(tally: Tally) -> str:
+    if not (count := tally.items_lost):
+        return ""
+    items = "1 other item was" if count == 1 else f"{count:,} other items were"
+    return (
+        f"At least {items} discarded too, because all items made from a bad record are dropped "
+        "with it. To keep them, add rebalance() after the flat_map, or read the members of "
+        "archives as records. "
+    )
+
+
+def _describe_most_frequent(tally: Tally) -> str:
+    """Name the most frequent class of errors, with its most frequent text among those kept."""
+    causes = (error for error in tally.errors if error[0] != EQUAL_ITEM_ERROR)
+    kind, count = next(causes, ("", 0))  # earlier releases stored none
+    examples = [bad for bad in tally.skipped if (bad.kind or kind) == kind]
+    times = "once" if count == 1 else f"{count:,} times"
+    opening = "The most frequent error is" + (f" {kind} ({times})," if kind else "")
+    if not examples:
+        return opening.rstrip(",") if kind else "Their errors are not known"
+    ((error, _),) = Counter(bad.error for bad in examples).most_common(1)
+    where = next(bad.where for bad in examples if bad.error == error)
+    example = shortened(f"{name_cells(where)}: {error}", EXAMPLE_CHARACTERS_MAX).rstrip(".")
+    return f"{opening} for example at {example}" if kind else f"One of them is at {example}"

@@ -1,0 +1,104 @@
+"""Gives the log records of an embedded node's workers to the script's handlers.
+
+A worker has a stand-in for the handlers of each logger (``pickling/log_settings.py``). Its records
+come with the printed lines (``workers/capture.py``), so they are emitted before the result of their
+call is handed out. That happens in the thread that reads them: if the handlers are slow, records
+wait in the worker's file and not in memory.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from collections import OrderedDict
+from contextlib import ExitStack
+from operator import itemgetter
+
+from map_reduce.client.reporting.progress_bar import above_bars
+from map_reduce.client.reporting.tracebacks import WorkerTraceback
+from map_reduce.messages import WrittenLine
+from map_reduce.pickling.log_records import PackedRecord
+from map_reduce.pickling.log_settings import find_standard_stream
+
+COMPARED_RECORDS_MAX = 100_000
+"""How many of the latest records are recognised if they are logged again."""
+
+_get_source = itemgetter("name", "levelno", "pathname", "lineno")
+
+
+class RecordEmitter:
+    """Emits records, except those that a repetition of the same work has already logged. Safe to
+    use from many threads.
+
+    Args:
+        to_streams: whether plain handlers for standard output and standard error get records too.
+    """
+
+    def __init__(self, *, to_streams: bool) -> None:
+        self._to_streams = to_streams
+        self._lock = threading.Lock()
+        self._counts: OrderedDict[int, dict[int, int]] = OrderedDict()  # by record, then by run
+
+    def emit(self, job_id: str, line: WrittenLine) -> None:
+        """Emit the record that this line carries."""
+        assert line.record is not None
+        packed = PackedRecord.from_bytes(line.record.data)
+        if not self._is_new(_identify(job_id, line, packed), line.record.run):
+            return
+        record = packed.unpack(WorkerTraceback)
+        for handler in packed.receivers.find():
+            if record.levelno >= handler.level:
+                try:
+                    self._handle(handler, record, packed)
+                except BaseException:  # noqa: BLE001  it must not end the thread of a slot
+                    logging.Handler.handleError(handler, record)
+
+    def _is_new(self, identity: int, run: int) -> bool:
+        """Whether this run has now logged the record more often than any other run."""
+        with self._lock:
+            counts = self._counts.setdefault(identity, {})
+            emitted = max(counts.values(), default=0)
+            counts[run] = counts.get(run, 0) + 1
+            if len(self._counts) > COMPARED_RECORDS_MAX:
+                self._counts.popitem(last=False)
+            return counts[run] > emitted
+
+    def _handle(
+        self, handler: logging.Handler, record: logging.LogRecord, packed: PackedRecord
+    ) -> None:
+        stream = find_standard_stream(handler)
+        is_filtered = packed.receivers.only is not None
+        text = packed.texts.get(id(handler))
+        if not stream and not is_filtered and text is None:
+            handler.handle(record)
+            return
+        if stream and not self._to_streams:
+            return
+        with ExitStack() as stack:
+            if handler.lock is not None:
+                stack.enter_context(handler.lock)
+            if stream:
+                stack.enter_context(above_bars(getattr(sys, stream)))
+            if text is not None:
+                record.message = packed.message  # as a formatter does
+                usual = handler.format
+                vars(handler)["format"] = lambda given: text if given is record else usual(given)
+                stack.callback(delattr, handler, "format")
+            if is_filtered:
+                handler.emit(record)
+            else:
+                handler.handle(record)
+
+
+def _identify(job_id: str, line: WrittenLine, packed: PackedRecord) -> int:
+    """Return a number that is equal only for the same message from the same work."""
+    assert line.record is not None
+    work: object
+    if line.record.is_from_lane and line.phase != "load":
+        # Any lane can repeat a call, but the next attempt of a lane has other calls too.
+        work = line.record.run if packed.item is None else None
+    else:  # the repetition of an item can be in another part of its task
+        work = line.task, line.first if packed.item is None else None
+    source = packed.receivers, _get_source(packed.fields)
+    return hash((job_id, line.stage, line.phase, work, packed.item, source, packed.message))

@@ -1,0 +1,252 @@
+"""Turns the files of a run into those that ``mode``, ``partition_by`` and ``single_file`` ask for.
+
+The files wait under scratch names until all are complete. Then they are joined, or made to fit the
+earlier files, and get numbers that no earlier file has. So the destination never writes over a
+file: it publishes the new ones, and then deletes those that they replace (``publishing.py``).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any, cast
+
+from map_reduce.client.results import file_merging
+from map_reduce.client.results.publishing import PART, Destination, SavePlace
+from map_reduce.client.results.save_options import SaveOptions
+from map_reduce.client.results.small_files import TaskFile, choose_joins, group_by_source
+from map_reduce.client.results.staged_files import Outlines, ReachableFile
+from map_reduce.errors import OutputError
+from map_reduce.messages import OutputPart
+from map_reduce.readers.storage.local import is_address
+from map_reduce.system.files import delete_file
+from map_reduce.writers.file_limits import FileLimits
+from map_reduce.writers.formats import can_join_exactly, file_ending, look_up_format
+
+PARTS_MAX = 100_000
+"""Readers sort files by name, so the name of a further part would come too early."""
+
+WaitingFiles = list[tuple[str, Path]]
+"""The partition folder of each file, such as ``year=2026/`` or "", and where the file is now."""
+
+
+class ArrangingDestination:
+    """A :class:`Destination` for files of this format, which it arranges in a place."""
+
+    def __init__(self, place: SavePlace, format: str, options: SaveOptions) -> None:
+        self._place = place
+        self._format = format
+        self._options = options
+        self._files: WaitingFiles = []
+        self._paths: dict[str, Path] = {}
+        self._outlines = Outlines()
+        self._has_header = False
+        self._divided: dict[Path, tuple[int, int]] = {}  # split and rows, if tasks were divided
+        self._limits = options.limits
+
+    @classmethod
+    def for_divided_tasks(
+        cls, destination: Destination, format: str, limits: FileLimits
+    ) -> ArrangingDestination:
+        """Return a destination that joins small files, within the limits that tasks have kept."""
+        if not isinstance(destination, ArrangingDestination):
+            destination = cls(cast("SavePlace", destination), format, SaveOptions())
+        destination._limits = limits
+        return destination
+
+    def note_part(self, name: str, part: OutputPart) -> None:
+        """Note the split and the rows of a file. Call it for all files, or for none."""
+        assert part.span is not None
+        self._divided[self._paths[name]] = part.span.split, part.records
+
+    def __str__(self) -> str:
+        return str(self._place)
+
+    def check(self) -> None:
+        self._place.check()
+        self._check_endings()
+
+    def __enter__(self) -> ArrangingDestination:
+        self.check()
+        self._place.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._place.__exit__(*error)
+
+    def new(self, name: str) -> Path:
+        path = self._paths[name] = self._place.scratch()
+        self._files.append((_folder_of(name), path))
+        return path
+
+    def complete(
+        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+    ) -> None:
+        self._has_header = has_header
+        if staged is not None and self._options.single_file:
+            staged.fetch(self._paths[name])
+        elif staged is not None:
+            self._outlines[self._paths[name]] = staged
+
+    def publish(self) -> list[Any]:
+        if self._options.mode != "error" and not self._options.single_file:
+            self._place.lock()  # the numbers and the columns depend on the earlier files
+            self._check_endings()
+        try:
+            files, replaced = self._arrange()
+            for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
+                path.replace(self._place.new(name))
+                self._place.complete(name, staged=self._outlines.get(path))
+        except OSError as error:
+            raise OutputError(
+                f"cannot save results in {self}: {error.strerror or error}"
+            ) from error
+        return self._place.publish(replaced)
+
+    def _arrange(self) -> tuple[WaitingFiles, Sequence[str]]:
+        """Return the files to publish, and the earlier ones to delete."""
+        if self._options.single_file:
+            return [("", self._join_all())], ()
+        if self._divided:
+            folders = {path: folder for folder, path in self._files}
+            is_exact = can_join_exactly(self._format) and not is_address(str(self._place))
+            joins = choose_joins(self._describe_files(), self._limits, joins_large=is_exact)
+            self._files = [(folders[paths[0]], one) for paths in joins for one in self._join(paths)]
+        if self._options.mode == "append" and self._place.earlier:
+            try:
+                return self._append()
+            except OutputError as error:
+                raise self._append_error(str(error)) from error
+            except (ValueError, EOFError) as error:  # of pyarrow, or of a compressed stream
+                raise self._append_error(f"one of its files is damaged ({error})") from error
+        return self._files, self._place.earlier
+
+    def _describe_files(self) -> Iterator[TaskFile]:
+        is_parquet = look_up_format(self._format).kind == "parquet"
+        for number, (folder, path) in enumerate(self._files):
+            split, rows = self._divided.get(path, (number, 0))
+            # The values 1 and "1" have the same folder, and each file notes which one it has.
+            types = file_merging.read_partition_types(path) if folder and is_parquet else ()
+            staged = self._outlines.get(path)
+            size_bytes = path.stat().st_size if staged is None else staged.file.size_bytes
+            yield TaskFile(path, (split, folder, frozenset(types)), rows, size_bytes)
+
+    def _join_all(self) -> Path:
+        joined = self._place.scratch()
+        splits = [[file.path for file in one] for one in group_by_source(self._describe_files())]
+        file_merging.join_files(
+            splits, joined, self._format, has_header=self._has_header, on_read=delete_file
+        )
+        return joined
+
+    def _join(self, paths: list[Path]) -> list[Path]:
+        """Return the files that replace these: one, unless it turns out to be too large."""
+        if len(paths) == 1:
+            return paths
+        for path in paths:
+            self._outlines.fetch(path)
+        joined = self._place.scratch()
+        file_merging.join_files([paths], joined, self._format, has_header=self._has_header)
+        if joined.stat().st_size > (self._limits.size_bytes or math.inf):
+            return paths
+        for path in paths:
+            delete_file(path)
+        return [joined]
+
+    def _append(self) -> tuple[WaitingFiles, Sequence[str]]:
+        place, format = self._place, self._format
+        files = [file for file in self._files if self._has_rows(file[1])]
+        if not files:
+            return [], ()
+        for name in place.earlier:
+            if self._has_rows(model := place.fetch(name)):
+                return self._fit(files, name, model)
+        if not file_merging.is_empty(model, format):  # it has one row, which can be a header
+            try:
+                return self._fit(files, name, model)
+            except OutputError:
+                rows = (place.fetch(name) for name in place.earlier)
+                if not all(file_merging.has_names_of(path, files[0][1], format) for path in rows):
+                    raise
+        return files, place.earlier  # runs without results have no columns that count
+
+    def _has_rows(self, path: Path) -> bool:
+        has_header = self._has_header and path not in self._outlines  # that is only the first row
+        return not file_merging.is_empty(path, self._format, has_header=has_header)
+
+    def _fit(
+        self, files: WaitingFiles, name: str, model: Path
+    ) -> tuple[WaitingFiles, Sequence[str]]:
+        """Make the files fit the earlier one that has this name."""
+        format = self._format
+        if (old := _partitions_of(name)) != (new := _partitions_of(files[0][0])):
+            raise OutputError(f"its files have partition_by={old}, not {new}")
+        if look_up_format(format).kind == "parquet":
+            return self._append_parquet(files, model)
+        if look_up_format(format).kind == "csv":
+            paths = [path for _, path in files]
+            file_merging.fit_csv(
+                paths, model, format, self._outlines.fetch, has_header=self._has_header
+            )
+        return files, ()
+
+    def _append_parquet(
+        self, files: WaitingFiles, model: Path
+    ) -> tuple[WaitingFiles, Sequence[str]]:
+        """Readers expect equal types in all files. So if the new values need a wider type, such as
+        more digits, the earlier files are written again."""
+        paths, place = [path for _, path in files], self._place
+
+        def earlier() -> Iterator[Path]:
+            return chain([model], map(place.fetch, place.earlier))
+
+        if files[0][0]:
+            file_merging.check_partition_types(paths, earlier())
+        schema, is_wider = file_merging.common_schema(paths, model, earlier, self._outlines.fetch)
+        replaced = self._place.earlier if is_wider else ()
+        files = [*((_folder_of(name), self._place.fetch(name)) for name in replaced), *files]
+        file_merging.fit_parquet([path for _, path in files], schema, self._outlines.fetch)
+        return files, replaced
+
+    def _name(self, files: WaitingFiles, replaced: Sequence[str]) -> list[str]:
+        """Number the files of each folder after the earlier ones, or else before replaced ones."""
+        taken: defaultdict[str, list[int]] = defaultdict(list)
+        for match in filter(None, map(PART.fullmatch, self._place.list_taken())):
+            taken[match["folder"]].append(int(match["number"]))
+        numbers = {}
+        for folder, count in Counter(folder for folder, _ in files).items():
+            has_room = bool(replaced) and count <= min(taken[folder], default=count)
+            first = 0 if has_room else max(taken[folder], default=-1) + 1
+            if first and not replaced and first + count > PARTS_MAX:
+                raise self._append_error(f"a folder cannot keep over {PARTS_MAX:,} files in order")
+            if any(self._options.limits) and first + count > PARTS_MAX:
+                raise OutputError(
+                    f"cannot save {count:,} files in {self}, because a folder keeps only "
+                    f"{PARTS_MAX:,} in order. Raise rows_per_file or bytes_per_file"
+                )
+            numbers[folder] = iter(range(first, first + count))
+        ending = file_ending(self._format)
+        return [f"{folder}part-{next(numbers[folder]):05}.{ending}" for folder, _ in files]
+
+    def _check_endings(self) -> None:
+        if self._options.mode == "append":
+            for name in self._place.earlier:
+                if not name.endswith(f".{file_ending(self._format)}"):
+                    raise self._append_error(f"it has {name}, but the format is {self._format}")
+
+    def _append_error(self, reason: str) -> OutputError:
+        return OutputError(
+            f"cannot append to {self}: {reason}. The folder is unchanged. Save the way the earlier "
+            "run did, or choose another folder"
+        )
+
+
+def _folder_of(name: str) -> str:
+    return name[: name.rfind("/") + 1]
+
+
+def _partitions_of(name: str) -> list[str]:
+    return [folder.partition("=")[0] for folder in name.split("/")[:-1]]

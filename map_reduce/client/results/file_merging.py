@@ -1,0 +1,228 @@
+"""Joins complete files into one, and makes new files fit those of an earlier save.
+
+All functions raise OSError. They replace a file and never change it, since it can be a hard link.
+They call ``fetch`` with its path first, since it can be only an outline (``staged_files.py``).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from map_reduce.errors import OutputError, shortened
+from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewrite_csv, unpack
+from map_reduce.readers.csv.dialect import long_fields
+from map_reduce.readers.tables.partition_columns import TYPES_KEY
+from map_reduce.system.files import open_for_writing
+from map_reduce.util.plurals import format_count
+from map_reduce.writers import parquet as parquet_files
+from map_reduce.writers.columns import columns_of_names
+from map_reduce.writers.compressors import make_compressor
+from map_reduce.writers.csv_results import FileColumns
+from map_reduce.writers.formats import look_up_format, split_format
+
+PIECE_BYTES = 1 << 20
+
+
+def join_files(
+    splits: Sequence[Sequence[Path]],
+    joined: Path,
+    format: str,
+    *,
+    has_header: bool,
+    on_read: Callable[[Path], object] = bool,
+) -> None:
+    """Write the rows of files with equal columns into one.
+
+    Text is compressed anew, as one stream. Some programs stop at the end of the first stream. And
+    the cache knows a file by its bytes, so these must not show how tasks were divided.
+
+    Args:
+        splits: the files of each split.
+        on_read: gets each file of text that is no longer needed.
+    """
+    if look_up_format(format).kind == "parquet":
+        parquet_files.join_parquet([*chain.from_iterable(splits)], joined)
+        return
+    packing = split_format(format)[1]
+
+    def read_pieces(paths: Sequence[Path]) -> Iterator[bytes]:
+        """Cut the text as if it were in one file: the output of isal depends on these cuts."""
+        piece = b""
+        for path in paths:
+            with open(path, "rb") as file:
+                source = unpack(file, packing)
+                if has_header and path != splits[0][0]:
+                    read_raw_row(source)
+                while len(piece := piece + source.read(PIECE_BYTES - len(piece))) == PIECE_BYTES:
+                    yield piece
+                    piece = b""
+            on_read(path)
+        if piece:
+            yield piece
+
+    packer = make_compressor(packing) if packing else None
+    with open_for_writing(joined) as target:
+        for data in chain.from_iterable(map(read_pieces, splits)):
+            target.write(packer.compress(data) if packer else data)
+        if packer:
+            target.write(packer.flush())
+
+
+def is_empty(path: Path, format: str, *, has_header: bool = False) -> bool:
+    """Whether a file has no rows besides its header."""
+    if look_up_format(format).kind == "parquet":
+        from pyarrow import parquet
+
+        return not parquet.read_metadata(path).num_rows
+    with open(path, "rb") as file:
+        text = unpack(file, split_format(format)[1])
+        if has_header:
+            read_raw_row(text)
+        return not text.read(1)
+
+
+def fit_csv(
+    paths: Sequence[Path],
+    model: Path,
+    format: str,
+    fetch: Callable[[Path], None],
+    *,
+    has_header: bool,
+) -> None:
+    """Give files with equal columns the model's order. Raises OutputError if it has others."""
+    packing = split_format(format)[1]
+    old, new = (_first_row(path, packing) for path in (model, paths[0]))
+    if not has_header:
+        if len(old) != len(new):
+            columns = format_count(len(old), "column")
+            raise OutputError(f"its files have {columns}, but the results have {len(new)}")
+        return
+    _check_same_names(old, new)
+    if old != new:
+        raw = f"csv-raw.{packing}".rstrip(".")  # the names are as they were written
+        written = FileColumns([columns_of_names(new)], [0, 1 << 62])  # all rows
+        for path in paths:
+            fetch(path)
+            rewrite_csv(path, raw, written, columns_of_names(old), old, has_header=True)
+
+
+def has_names_of(path: Path, other: Path, format: str) -> bool:
+    """Whether a CSV file is empty, or begins like the other one but for added or missing names."""
+    if is_empty(path, format):
+        return True
+    own, names = ({*_first_row(file, split_format(format)[1])} for file in (path, other))
+    return own <= names or own >= names
+
+
+def _first_row(path: Path, packing: str) -> list[str]:
+    with long_fields(), closing(read_rows(path, packing)) as rows:
+        return next(rows)
+
+
+def common_schema(
+    paths: Sequence[Path],
+    model: Path,
+    earlier: Callable[[], Iterable[Path]],
+    fetch: Callable[[Path], None],
+) -> tuple[Any, bool]:
+    """Return the model's columns with types that also hold the values of these Parquet files, and
+    whether these differ from the model's. Raises OutputError if there are none. Wider own types are
+    no difference, since they are not worth writing the earlier files again.
+
+    Args:
+        earlier: returns the files that have the model's types.
+    """
+    import pyarrow as pa
+
+    from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, exact_cast
+    from map_reduce.writers.column_types import can_become
+    from map_reduce.writers.type_metadata import OwnTypes
+
+    def tables(files: Iterable[Path]) -> Iterator[Any]:
+        for path in files:
+            yield from parquet_files.read_tables(path, fetch)
+
+    def choose(field: Any, other: Any) -> Any:
+        common = parquet_files.unify_fields([field, other])
+        if common is not None and common.type == field.type:
+            return common
+        is_alike = can_become(other.type, field.type) or pa.types.is_null(field.type)
+        if is_alike or common is None:
+            with suppress(*CONVERSION_ERRORS):  # the earlier files can stay if the values fit
+                for column in (table[field.name] for table in tables(paths)):
+                    if not (is_alike or column.null_count == len(column)):
+                        break
+                    exact_cast(column, field.type)
+                else:
+                    return field
+        mismatch = _type_error(field.name, field.type, other.type)
+        try:
+            common = common or parquet_files.field_for_values(
+                field.name, chain(tables(paths), tables(earlier()))
+            )
+        except OutputError as error:
+            raise mismatch from error
+        has_floats = any(pa.types.is_floating(one.type) for one in (field, other))
+        if has_floats and pa.types.is_decimal256(common.type):
+            raise mismatch  # it has more digits than other programs can read
+        return common
+
+    old, new = (parquet_files.read_schema(file).remove_metadata() for file in (model, paths[0]))
+    _check_same_names(old.names, new.names)
+    schema = pa.schema([choose(field, new.field(field.name)) for field in old])
+    return OwnTypes([old, new]).note_in(schema), schema != old
+
+
+def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> None:
+    """Raise OutputError if these Parquet files give a column of ``partition_by`` another type than
+    the earlier ones. Of those, it takes only as many as it needs."""
+    missing = {pair for path in paths for pair in read_partition_types(path)}
+    old: dict[str, str] = {}
+    for path in earlier:
+        found = read_partition_types(path)
+        missing -= found
+        if not missing:
+            return
+        old.update(found)
+    for name, kind in sorted(missing):
+        if name in old:
+            raise _type_error(name, old[name], kind)
+
+
+def read_partition_types(path: Path) -> set[tuple[str, str]]:
+    """Return the names and types of the values of a file's folders. Only ``save`` notes them."""
+    from pyarrow import parquet
+
+    noted = json.loads((parquet.read_schema(path).metadata or {}).get(TYPES_KEY, b"[]"))
+    return {(name, kind) for name, kind in noted if kind != "NoneType"}
+
+
+def _type_error(name: str, old: object, new: object) -> OutputError:
+    return OutputError(
+        f"the column {name!r} has the type {old} in its files, but {new} in the results"
+    )
+
+
+def fit_parquet(paths: Sequence[Path], schema: Any, fetch: Callable[[Path], None]) -> None:
+    """Give the files these columns. Raises OutputError if a value would change or be lost."""
+    from pyarrow import parquet
+
+    for path in paths:
+        if lost := [name for name in parquet.read_schema(path).names if name not in schema.names]:
+            raise OutputError(f"only some of its files have the column {lost[0]!r}")
+        parquet_files.cast_file(path, schema, fetch)
+
+
+def _check_same_names(old: Sequence[str], new: Sequence[str]) -> None:
+    differences = [
+        f"only {owner} have {shortened(', '.join(map(repr, names)), 200)}"
+        for owner, own, other in (("its files", old, new), ("the results", new, old))
+        if (names := [name for name in own if name not in other])
+    ]
+    if differences:
+        raise OutputError(f"the columns differ: {', and '.join(differences)}")

@@ -1,0 +1,250 @@
+"""Plans the transfers that make a replica group hold the same blocks in an arc.
+
+The owner of the arc makes the plan::
+
+    predecessor        owner      2nd      3rd          it asks each of the others for the
+    ────●─────────────────●────────●────────●─────▶     difference, fetches all that it lacks, and
+         (    its arc     ]                              sends each one the blocks still missing
+
+A block that several members lack is fetched once and sent once to each: no byte moves needlessly.
+An intermediate block moves only if too few members have it, and only until enough do.
+
+**Two members find their differences by digests.** The asker sends an arc and its digest there. The
+other member answers that its own is equal; or lists its blocks, if they are few; or cuts the arc
+into parts and returns the digest of each, and the asker continues with the parts that differ. If
+one of n blocks differs, that takes about log(n) / log(256) requests; if one side has nothing, about
+one for each hundred blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from map_reduce.dht.blocks.deletions import DeletedJobs
+from map_reduce.dht.blocks.inventory import Arc, Inventory
+from map_reduce.dht.ring.placement import intermediate_copies, replica_group
+from map_reduce.dht.transport import Ask, Procedure
+from map_reduce.errors import (
+    ClusterError,
+    ProtocolError,
+    Refused,
+)
+from map_reduce.messages import (
+    ArcBlocks,
+    ArcEqual,
+    ArcParts,
+    BlockRef,
+    CompareArc,
+    EndedJob,
+    Message,
+    No,
+    identifier_bytes,
+    names,
+)
+from map_reduce.messages.identifiers import (
+    DIGEST_BYTES,
+    Member,
+    identifier_of,
+)
+
+LISTED_MAX = 256
+"""Blocks listed in one answer: about 30 kB."""
+
+PARTS_MAX = 256
+
+ASKS_MAX = 100_000
+"""Requests of one comparison: enough for about 10 million blocks."""
+
+
+class PlannedFetch(NamedTuple):
+    """A block to get from the first of ``sources`` that has it."""
+
+    ref: BlockRef
+    sources: tuple[Member, ...]
+
+
+class PlannedSend(NamedTuple):
+    """A block to offer to a member or, if that fails, to the next of ``substitutes``."""
+
+    ref: BlockRef
+    peer: Member
+    substitutes: tuple[Member, ...] = ()
+
+
+def plan_sends(ref: BlockRef, lacking: Sequence[Member], count: int) -> list[PlannedSend]:
+    """Plan ``count`` more copies of a block, on the first members of ``lacking`` that take it."""
+    return [PlannedSend(ref, peer, tuple(lacking[count:])) for peer in lacking[: max(0, count)]]
+
+
+class ArcPlan(NamedTuple):
+    """The steps to take, in this order.
+
+    Attributes:
+        tell: members that hold blocks of jobs that were deleted here.
+        fetches: the blocks that the owner lacks.
+        sends: the blocks that others lack and the owner has or will fetch.
+        problems: why members could not be asked; empty means that the plan is complete.
+        inquiries: for members that are not offered some intermediate blocks, one of each job. Such
+            a member can be the only one that knows of the job's deletion.
+    """
+
+    tell: tuple[tuple[Member, EndedJob], ...]
+    fetches: tuple[PlannedFetch, ...]
+    sends: tuple[PlannedSend, ...]
+    problems: tuple[str, ...]
+    inquiries: tuple[tuple[Member, tuple[BlockRef, ...]], ...] = ()
+
+
+def plan_arc(
+    me: Member,
+    predecessor: Member,
+    successors: Sequence[Member],
+    inventory: Inventory,
+    deletions: DeletedJobs,
+    *,
+    replicas: int,
+) -> Procedure[ArcPlan]:
+    """The plan for the arc (predecessor, me]. Members that do not answer are left out."""
+    arc = Arc(predecessor.identifier, me.identifier)
+    differences: dict[Member, ArcDifference] = {}
+    problems = []
+    group = replica_group((me, *successors), replicas)
+    for peer in group:
+        if peer == me:
+            continue
+        try:
+            differences[peer] = yield from compare_arc(peer, arc, inventory)
+        except ClusterError as error:
+            problems.append(str(error))
+    plan = _plan(differences, deletions, tuple(problems))
+    return _limit_intermediate(plan, len(differences), intermediate_copies(len(group)))
+
+
+def _plan(
+    differences: Mapping[Member, ArcDifference], deletions: DeletedJobs, problems: tuple[str, ...]
+) -> ArcPlan:
+    wanted: dict[str, BlockRef] = {}
+    sources: dict[BlockRef, list[Member]] = {}
+    notices: dict[tuple[Member, EndedJob], None] = {}
+    for peer, (_, only_there) in differences.items():
+        for ref in only_there:
+            ended = deletions.of(ref.name)
+            if ended is not None:
+                notices[peer, ended] = None
+            elif wanted.setdefault(ref.name, ref) == ref:  # of two different puts, the first
+                sources.setdefault(ref, []).append(peer)
+    sends = []
+    for peer, (only_here, only_there) in differences.items():
+        remote_names = {ref.name for ref in only_there}
+        sends += [PlannedSend(ref, peer) for ref in only_here if deletions.of(ref.name) is None]
+        sends += [PlannedSend(ref, peer) for ref in sources if ref.name not in remote_names]
+    fetches = tuple(PlannedFetch(ref, tuple(peers)) for ref, peers in sources.items())
+    return ArcPlan(tuple(notices), fetches, tuple(sends), problems)
+
+
+def _limit_intermediate(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
+    """Leave out the transfers that would give an intermediate block more than ``wanted`` copies.
+    ``peers``: how many other members have answered."""
+    fetches = tuple(
+        fetch
+        for fetch in plan.fetches
+        if not names.is_intermediate(fetch.ref.name) or len(fetch.sources) < wanted
+    )
+    complete = {fetch.ref for fetch in plan.fetches} - {fetch.ref for fetch in fetches}
+    sends = []
+    lacking: dict[BlockRef, list[Member]] = {}
+    for send in plan.sends:
+        if not names.is_intermediate(send.ref.name):
+            sends.append(send)
+        elif send.ref not in complete:
+            lacking.setdefault(send.ref, []).append(send.peer)
+    for ref, members in lacking.items():
+        holders = 1 + peers - len(members)
+        sends += plan_sends(ref, members, wanted - holders)
+    offered = {(send.ref, send.peer) for send in sends}
+    withheld: dict[Member, dict[str, BlockRef]] = {}
+    for ref, peer, _ in plan.sends:
+        if (ref, peer) not in offered:
+            withheld.setdefault(peer, {})[names.job_of(ref.name)] = ref
+    inquiries = tuple((peer, tuple(by_job.values())) for peer, by_job in withheld.items())
+    return plan._replace(fetches=fetches, sends=tuple(sends), inquiries=inquiries)
+
+
+class ArcDifference(NamedTuple):
+    """Blocks that only one of two members holds.
+
+    A name under which both hold different bytes is in neither list. The copies come from different
+    puts, and repair cannot choose; readers know by the digest which one they want.
+    """
+
+    only_here: tuple[BlockRef, ...]
+    only_there: tuple[BlockRef, ...]
+
+
+def answer_comparison(inventory: Inventory, message: CompareArc) -> Message:
+    """A member's immediate answer to CompareArc."""
+    arc = Arc.read(message.after, message.upto)
+    if arc is None:
+        return No("an identifier must have 20 bytes")
+    if inventory.digest(arc) == message.digest:
+        return ArcEqual()
+    count = inventory.count(arc)
+    parts = arc.parts(min(PARTS_MAX, 1 + 2 * count // LISTED_MAX))
+    if count <= LISTED_MAX or len(parts) == 1:
+        return ArcBlocks(inventory.refs(arc))
+    return ArcParts(tuple(map(inventory.digest, parts)))
+
+
+def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDifference]:
+    """The differences between the peer's blocks in the arc and this inventory.
+
+    Raises:
+        Unreachable: the peer does not answer.
+        Refused: the peer refuses; for example, because it is leaving.
+        ProtocolError: the peer's answers make no sense.
+    """
+    local: list[BlockRef] = []
+    remote: list[BlockRef] = []
+    todo = [arc]
+    for _ in range(ASKS_MAX):
+        if not todo:
+            break
+        part = todo.pop()
+        digest = inventory.digest(part)
+        ends = (identifier_bytes(part.after), identifier_bytes(part.upto))
+        reply = yield Ask(peer, CompareArc(*ends, digest))
+        if isinstance(reply, ArcBlocks):
+            local += inventory.refs(part)
+            remote += [ref for ref in reply.refs if _is_block_of(part, ref)]
+        elif isinstance(reply, ArcParts):
+            todo += _differing(peer, part, reply, inventory)
+        elif not isinstance(reply, ArcEqual):
+            raise Refused(f"{peer} did not compare its blocks: {reply}")
+    if todo:
+        raise ProtocolError(f"{peer}: comparing blocks did not finish in {ASKS_MAX} requests")
+    remote_names = {ref.name for ref in remote}
+    return ArcDifference(
+        tuple(ref for ref in local if ref.name not in remote_names),
+        tuple(ref for ref in remote if inventory.named(ref.name) is None),
+    )
+
+
+def _differing(peer: Member, arc: Arc, reply: ArcParts, inventory: Inventory) -> list[Arc]:
+    parts = arc.parts(len(reply.digests)) if 1 < len(reply.digests) <= PARTS_MAX else ()
+    if len(parts) != len(reply.digests) or not parts:
+        raise ProtocolError(f"{peer} cut an arc of the ring into {len(reply.digests)} parts")
+    return [
+        part
+        for part, digest in zip(parts, reply.digests, strict=True)
+        if inventory.digest(part) != digest
+    ]
+
+
+def _is_block_of(arc: Arc, ref: BlockRef) -> bool:
+    return (
+        ref.size_bytes >= 0
+        and len(ref.digest) == DIGEST_BYTES
+        and names.is_replicated(ref.name)
+        and identifier_of(ref.name) in arc
+    )

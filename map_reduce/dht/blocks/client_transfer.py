@@ -1,0 +1,172 @@
+"""Moves many blocks between a client and the nodes in one round trip.
+
+A client can be far away, so it does not wait for each reply, as a node does (``transfer.py``). Each
+node gets one *series* of requests with the pieces of all its blocks, and all nodes get theirs at
+the same time. A block is acknowledged by the same rule: all members of its group were tried, and a
+majority has it. Large data takes this way to only one node (``upload_plan.py``).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from map_reduce.dht.blocks.transfer import is_acknowledged, too_few_copies
+from map_reduce.dht.transport import Ask, refusal
+from map_reduce.dht.transport.peers import Peers
+from map_reduce.dht.transport.threads import CALLS_AT_ONCE, map_at_once
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import (
+    BlockRef,
+    GetPiece,
+    Message,
+    Piece,
+    PieceStored,
+    Ping,
+    Pong,
+    PutPiece,
+)
+from map_reduce.messages.identifiers import PIECE_BYTES, Member, digest_of
+
+log = logging.getLogger("map_reduce.blocks.client_transfer")
+
+BULK_TIMEOUT_S = 10.0
+"""Timeout for one piece of 1 MiB."""
+
+SERIES_BYTES_MAX = 32 << 20
+"""The pieces that are in memory at a time."""
+
+
+class OutgoingBlock(NamedTuple):
+    """A block with its replica group. ``load`` returns the piece with an offset and a length.
+    The ``holders`` have confirmed it already."""
+
+    ref: BlockRef
+    load: Callable[[int, int], bytes]
+    group: Sequence[Member]
+    holders: Sequence[Member] = ()
+
+
+class Upload:
+    """One try at storing some blocks.
+
+    Args:
+        is_retry: serve one node at a time, and wait for the silent ones too. Nodes that share a
+            slow network can miss deadlines that each would meet alone.
+    """
+
+    def __init__(self, peers: Peers, blocks: Sequence[OutgoingBlock], *, is_retry: bool) -> None:
+        self._peers, self._blocks = peers, blocks
+        self._threads_max = 1 if is_retry else CALLS_AT_ONCE
+        members = dict.fromkeys(member for block in blocks for member in block.group)
+        silent = {member for member in members if peers.is_silent(member.address)}
+        self._members = sorted(members, key=silent.__contains__)
+        are_enough = all(
+            is_acknowledged(block.group, [*set(block.group) - silent]) for block in blocks
+        )
+        self._needless = silent if are_enough and not is_retry else set()
+        self._stored = {at: {one.ref for one in blocks if at in one.holders} for at in members}
+        self._problems: dict[Member, str] = {}
+        self._is_abandoned = False
+
+    def begin(self, preferred: Member) -> Member | None:
+        """Send a job's specification to one node after another, until one keeps it and so begins
+        the job. Return that node."""
+
+        def rank(member: Member) -> tuple[bool, bool]:
+            return self._peers.is_silent(member.address), member != preferred
+
+        for member in sorted(self._members, key=rank):
+            self._send([member], begins=True)
+            if self._stored[member]:
+                return member
+        return None
+
+    def finish(self) -> dict[BlockRef, Unreachable]:
+        """Send all other copies, and return the error of each block that is not acknowledged."""
+        self._send(self._members)
+        errors = {}
+        for ref, _, group, _ in self._blocks:
+            holders = [member for member in group if ref in self._stored[member]]
+            if not is_acknowledged(group, holders):
+                problems = [
+                    self._problems.get(member, f"{member} is still waiting for more of it")
+                    for member in group
+                    if member not in holders
+                ]
+                errors[ref] = too_few_copies(ref, holders, group, problems)
+        return errors
+
+    def _send(self, members: Sequence[Member], *, begins: bool = False) -> None:
+        try:
+            for series in self._load_series(begins):
+                map_at_once(partial(self._send_series, series), members, self._threads_max)
+        except BaseException:  # after Ctrl-C, the other threads send no more
+            self._is_abandoned = True
+            raise
+
+    def _load_series(self, begins: bool) -> Iterator[Mapping[Member, Sequence[PutPiece]]]:
+        series: dict[Member, list[PutPiece]] = defaultdict(list)
+        size_bytes = 0
+        for ref, load, group, _ in self._blocks:
+            for offset in _piece_offsets(ref):
+                if size_bytes >= SERIES_BYTES_MAX:
+                    yield series
+                    series.clear()
+                    size_bytes = 0
+                piece = PutPiece(ref, offset, load(offset, PIECE_BYTES), begins)
+                size_bytes += len(piece.data)
+                for member in group:
+                    series[member].append(piece)
+        yield series
+
+    def _send_series(self, series: Mapping[Member, Sequence[PutPiece]], member: Member) -> None:
+        stored = self._stored[member]
+        pieces = [piece for piece in series.get(member, ()) if piece.ref not in stored]
+        if not pieces or member in self._problems:
+            return
+        try:
+            if member in self._needless:  # it gets the bytes only if it answers at once
+                self._peers.request(member.address, Ping(), Pong)
+            replies = self._peers.send_series(member.address, pieces, self._goes_on, BULK_TIMEOUT_S)
+            for piece, reply in zip(pieces, replies, strict=False):
+                if not isinstance(reply, PieceStored):
+                    raise refusal(Ask(member, piece), reply)
+                if reply.complete:
+                    stored.add(piece.ref)
+        except ClusterError as error:
+            self._problems[member] = str(error)
+
+    def _goes_on(self, reply: Message) -> bool:
+        return isinstance(reply, PieceStored) and not self._is_abandoned
+
+
+def download(peers: Peers, sources: Mapping[BlockRef, Member]) -> dict[BlockRef, bytes]:
+    """Ask one node for each block, and return those that have come undamaged."""
+    requests: dict[Member, list[GetPiece]] = defaultdict(list)
+    for ref, member in sources.items():
+        requests[member] += (GetPiece(ref.name, at, PIECE_BYTES) for at in _piece_offsets(ref))
+    pieces: dict[str, list[bytes]] = {ref.name: [] for ref in sources}
+
+    def fetch(member: Member) -> None:
+        asked = requests[member]
+        try:
+            replies = peers.send_series(member.address, asked, lambda reply: True, BULK_TIMEOUT_S)
+        except ClusterError as error:
+            log.info("%s did not send its blocks: %s", member, error)
+            return
+        for request, reply in zip(asked, replies, strict=True):
+            if isinstance(reply, Piece):
+                pieces[request.name].append(reply.data)
+
+    map_at_once(fetch, [*requests])
+    blocks = ((ref, b"".join(pieces.pop(ref.name))) for ref in sources)
+    return {ref: data for ref, data in blocks if digest_of(data) == ref.digest}
+
+
+def _piece_offsets(ref: BlockRef) -> range:
+    """An empty block has one piece."""
+    return range(0, ref.size_bytes or 1, PIECE_BYTES)

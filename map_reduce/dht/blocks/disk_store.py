@@ -1,0 +1,351 @@
+"""Keeps a node's blocks as files in a folder.
+
+A block's file holds only its bytes, so that a worker process can read it in place. The file's
+name has the rest: digest, size and the block's own name, percent-quoted. A file is written as
+``….part`` and renamed once it is complete and checked. So a name without that ending is a
+complete block, even after a crash.
+
+**Durability.** When a store is opened, it finds its blocks again. Map outputs have no digest and
+are not synchronised: their users check them (``scheduling/runner/restart_state.py``). Any other
+block counts as stored only once the disk has it: file and folder are synchronised (``fsync``)
+before ``put_piece`` confirms it. In a temporary folder, which is deleted with its node, nothing is
+synchronised.
+
+**Damage.** A file whose bytes do not match the digest in its name is moved to the folder
+``set-aside`` and logged, and is no block any more. Opening the store finds wrong lengths;
+``delete_if_damaged`` finds the rest. People can inspect and delete the files in that folder.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.received_ranges import ReceivedRanges
+from map_reduce.dht.blocks.store import BlockStoreBase, has_digest
+from map_reduce.errors import BlockCorruptError, BlockMissingError
+from map_reduce.messages import BlockRef
+from map_reduce.messages.identifiers import (
+    DIGEST_BYTES,
+    PIECE_BYTES,
+    new_digest,
+)
+from map_reduce.system.files import (
+    DELETABLE,
+    discard_file,
+    disk_bytes,
+    remove_tree,
+    replace_file,
+    sync_path,
+)
+from map_reduce.util.fs import make_storage_error
+from map_reduce.util.scratch import copy_file
+
+log = logging.getLogger("map_reduce.blocks.disk_store")
+PART_SUFFIX = ".part"
+SET_ASIDE = "set-aside"
+KEPT = "map-reduce-uploads"
+"""The subfolder with the store of ``upload_cache.py``. It is deleted as a whole, and users can have
+folders of their own beside it, so its name is no ordinary word."""
+
+START_FREE_BYTES_MIN = 16 << 20
+"""A node that starts needs a little room for its records."""
+
+RESERVATION_S = 60.0
+"""If no piece of a block has come for this long, its space is not reserved any more."""
+
+
+class _PartialBlock(NamedTuple):
+    ref: BlockRef
+    pieces: ReceivedRanges
+
+
+class DiskBlockStore(BlockStoreBase):
+    """A BlockStore in a folder.
+
+    Args:
+        folder: created if missing. Only one store at a time may use it.
+        temporary: do not synchronise the folder, create it with its first file, and delete it on
+            close. On some disks, deleting a folder takes milliseconds.
+        keep_mb: MiB of its disk that large new blocks must leave free.
+
+    Raises:
+        ConfigError: the folder cannot be created or written.
+    """
+
+    def __init__(self, folder: Path, *, temporary: bool, keep_mb: int = 0) -> None:
+        super().__init__()
+        self._folder = folder
+        self._room = DiskSpaceMonitor([folder], keep_mb)
+        self._temporary = temporary
+        self._partial: dict[str, _PartialBlock] = {}
+        self._growing: dict[Path, int] = {}  # files that are being received, and their final sizes
+        self._folder_exists = False
+        try:
+            if folder.exists() or not temporary:
+                self._make_folder()
+                self._find_blocks()
+        except OSError as error:
+            raise make_storage_error("blocks", folder, error) from error
+
+    def _make_folder(self) -> None:
+        # A cleaner can delete a temporary folder at any time.
+        if self._temporary or not self._folder_exists:
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._folder_exists = True
+
+    def _find_blocks(self) -> None:
+        delete_leftovers(self._folder)
+        for path in [*self._folder.iterdir()]:
+            if (ref := _parse_file_name(path)) is not None:
+                size_bytes = path.stat().st_size
+                if size_bytes == ref.size_bytes:
+                    self._refs[ref.name] = ref
+                    self._names.add(ref.name)
+                elif ref.digest:
+                    self._set_aside(ref, f"it has {size_bytes} bytes, not {ref.size_bytes}")
+                else:
+                    discard_file(path)  # a map output that a power cut has left incomplete
+
+    def map_outputs(self) -> list[str]:
+        """Return the names of the blocks without a digest."""
+        with self._lock:
+            return [name for name, ref in self._refs.items() if not ref.digest]
+
+    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+        # One lock for all: pieces of 1 MiB go to the page cache in a fraction of a millisecond.
+        with self._lock:
+            if ref.name in self._refs:
+                return True
+            partial = self._partial.get(ref.name)
+            path = self._path(ref)
+            part = path.with_name(_part_name(ref))
+            if partial is None or partial.ref != ref:
+                self._make_folder()
+                if len(data) < ref.size_bytes:
+                    self._reserve(part, ref.size_bytes)
+                part.touch()  # first: if this fails, nothing is remembered
+                partial = _PartialBlock(ref, ReceivedRanges(ref.size_bytes))
+                self._partial[ref.name] = partial
+                self._names.add(ref.name)
+            partial.pieces.add(offset, len(data))
+            with open(part, "r+b") as file:
+                file.seek(offset)
+                file.write(data)
+            if not partial.pieces.complete:
+                return False
+            del self._partial[ref.name]
+            if digest_of_file(part) != ref.digest:
+                self._names.discard(ref.name)
+                discard_file(part)
+                raise BlockCorruptError(f"the bytes received for block {ref.name} are damaged")
+            self._sync(part)
+            replace_file(part, path)
+            self._sync(self._folder)
+            self._add(ref)
+            return True
+
+    def adopt_file(self, ref: BlockRef, path: Path) -> None:
+        target = self._path(ref)
+        self._make_folder()
+        try:
+            replace_file(path, target)
+        except OSError:  # another file system
+            part = target.with_name(_part_name(ref))
+            with _deleted_on_failure(part):
+                with self._lock:
+                    self._reserve(part, path.stat().st_size)
+                copy_file(path, part)
+            replace_file(part, target)
+            discard_file(path)
+        if ref.digest:  # not a map output, which can be made again
+            self._sync(target)
+            self._sync(self._folder)
+        with self._lock:
+            self._add(ref)
+
+    def adopt_bytes(self, ref: BlockRef, data: bytes) -> None:
+        part = self._path(ref).with_name(_part_name(ref))
+        self._make_folder()
+        if len(data) > PIECE_BYTES:
+            with self._lock:
+                self._reserve(part, len(data))
+        # Buffered: otherwise a short write raises no error.
+        with _deleted_on_failure(part), open(part, "wb") as file:
+            file.write(data)
+        self.adopt_file(ref, part)
+
+    def _reserve(self, part: Path, size_bytes: int) -> None:
+        """Create a file that is about to grow, and reserve its space. Call with the lock held.
+
+        Raises:
+            OSError: with the other files that grow, it would take space that is kept free.
+        """
+        missing_bytes = size_bytes
+        for path, final_bytes in [*self._growing.items()]:
+            try:
+                status = path.stat()
+            except FileNotFoundError:  # complete by now, or deleted
+                del self._growing[path]
+            else:
+                if time.time() - status.st_mtime < RESERVATION_S:
+                    missing_bytes += max(0, final_bytes - status.st_size)
+        self._room.check(missing_bytes)
+        part.touch()
+        self._growing[part] = size_bytes
+
+    def bytes_in_memory(self, name: str) -> bytes | None:
+        return None
+
+    def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
+        path = self.path_of(name)
+        try:
+            if path is None:
+                raise FileNotFoundError
+            with open(path, "rb", buffering=0, opener=DELETABLE) as file:
+                file.seek(offset)
+                return file.read(length_bytes), os.fstat(file.fileno()).st_size
+        except FileNotFoundError:
+            raise BlockMissingError(f"there is no block {name} here") from None
+
+    def path_of(self, name: str) -> Path | None:
+        with self._lock:
+            ref = self._refs.get(name)
+        return None if ref is None else self._path(ref)
+
+    def knows(self, name: str) -> bool:
+        """Whether the store has the block or a part of it."""
+        with self._lock:
+            return name in self._refs or name in self._partial
+
+    def delete_if_damaged(self, name: str) -> BlockRef | None:
+        with self._lock:
+            ref = self._refs.get(name)
+        if ref is None or not has_digest(ref):
+            return None
+        try:
+            if digest_of_file(self._path(ref)) == ref.digest:
+                return None
+            damage = "its data does not match its checksum"
+        except FileNotFoundError:
+            damage = "its file is gone"
+        except OSError as error:
+            damage = f"its file cannot be read: {error.strerror}"
+        with self._lock:
+            if self._refs.get(name) is not ref:
+                return None  # deleted meanwhile
+            del self._refs[name]
+            if name not in self._partial:
+                self._names.discard(name)
+            self._changed(name)
+            self._set_aside(ref, damage)
+        return ref
+
+    def usage(self) -> tuple[int, int]:
+        with self._lock:
+            return len(self._refs), sum(ref.size_bytes for ref in self._refs.values())
+
+    def close(self) -> None:
+        if self._temporary and self._folder_exists:
+            remove_tree(self._folder)
+
+    def _add(self, ref: BlockRef) -> None:
+        self._refs[ref.name] = ref
+        self._names.add(ref.name)
+        if ref.digest:
+            self._changed(ref.name)
+
+    def _remove(self, name: str) -> None:
+        whole, partial = self._refs.pop(name, None), self._partial.pop(name, None)
+        self._names.discard(name)
+        if whole is not None:
+            discard_file(self._path(whole))
+            if whole.digest:
+                self._changed(name)
+        if partial is not None:
+            discard_file(self._path(partial.ref).with_name(_part_name(partial.ref)))
+
+    def _set_aside(self, ref: BlockRef, damage: str) -> None:
+        path, folder = self._path(ref), self._folder / SET_ASIDE
+        try:
+            folder.mkdir(exist_ok=True)
+            replace_file(path, folder / path.name)
+        except OSError as error:
+            log.error(
+                "block %s is damaged (%s); could not move %s: %s", ref.name, damage, path, error
+            )
+        else:
+            log.error("block %s is damaged (%s); %s is now in %s", ref.name, damage, path, folder)
+
+    def _sync(self, path: Path) -> None:
+        """Return once the disk has the file's bytes or the folder's names."""
+        if not self._temporary:
+            sync_path(path)
+
+    def _path(self, ref: BlockRef) -> Path:
+        return self._folder / _file_name(ref)
+
+
+@contextmanager
+def _deleted_on_failure(part: Path) -> Iterator[None]:
+    """Leave no part of a file behind, for example on a disk that is full."""
+    try:
+        yield
+    except OSError:
+        discard_file(part)
+        raise
+
+
+def delete_leftovers(folder: Path) -> None:
+    """Delete unfinished files and kept parts, and also map outputs if the disk is too full for a
+    node to start.
+
+    Raises:
+        OSError: a file cannot be deleted.
+    """
+    if not folder.exists():
+        return
+    for path in [*folder.glob(f"*{PART_SUFFIX}"), *folder.glob(f"{KEPT}/*kept*")]:
+        discard_file(path)
+    if disk_bytes(folder)[1] < START_FREE_BYTES_MIN:
+        for path in [*folder.iterdir()]:
+            if (ref := _parse_file_name(path)) is not None and not ref.digest:
+                discard_file(path)
+
+
+def digest_of_file(path: Path) -> bytes:
+    """The digest of a file's bytes, read in pieces."""
+    digest = new_digest()
+    with open(path, "rb", buffering=0, opener=DELETABLE) as file:
+        while piece := file.read(PIECE_BYTES):
+            digest.update(piece)
+    return digest.digest()
+
+
+@functools.lru_cache(maxsize=1024)
+def _file_name(ref: BlockRef) -> str:
+    return f"{ref.digest.hex()}-{ref.size_bytes}-{quote(ref.name, safe='')}"
+
+
+def _part_name(ref: BlockRef) -> str:
+    return _file_name(ref) + PART_SUFFIX
+
+
+def _parse_file_name(path: Path) -> BlockRef | None:
+    """The block in a file, by the file's name; None for other files."""
+    digest, _, rest = path.name.partition("-")
+    size, _, name = rest.partition("-")
+    if not (name and size.isdigit() and len(digest) in (0, 2 * DIGEST_BYTES)):
+        return None
+    try:
+        return BlockRef(unquote(name), int(size), bytes.fromhex(digest))
+    except ValueError:
+        return None

@@ -1,0 +1,356 @@
+"""Executes the repair of blocks on a node.
+
+The RepairPlanner (``repair_plan.py``) decides. This module adds the store, a rate limit, a disk
+that can be full, and a way to stop. It is also written as steps, which yield effects for a peer's
+answer, for the disk, and for time. On a node, one thread executes them at intervals, and hands over
+the blocks at the end. The simulator of blocks executes them in virtual time.
+
+Handlers use the planner, too, under the lock of its inventory. The lock is held for one step of a
+procedure at a time, and never while bytes are moved or a peer is asked.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from map_reduce.dht.blocks.deletion_log import EndedJobs
+from map_reduce.dht.blocks.deletions import DELETED_JOBS_MAX
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.effects import (
+    BlockProcedure,
+    DeleteJobBlocks,
+    DiscardBlock,
+    LoadPiece,
+    StorePiece,
+    Throttle,
+    TransferEffect,
+    UseDisk,
+    VerifyBlock,
+)
+from map_reduce.dht.blocks.inventory import Inventory
+from map_reduce.dht.blocks.repair_plan import RepairPlanner, RepairReport
+from map_reduce.dht.blocks.store import BlockStore
+from map_reduce.dht.transport import Ask, Clock, translated
+from map_reduce.dht.transport.effects import Sleep
+from map_reduce.dht.transport.peers import perform
+from map_reduce.errors import BlockMissingError, Refused, Unreachable
+from map_reduce.messages import (
+    BULK,
+    BlockRef,
+    CompareArc,
+    DamagedBlock,
+    EndedJob,
+    GetArcs,
+    Message,
+    No,
+    PutPiece,
+    WhichMissing,
+)
+from map_reduce.messages.identifiers import Member
+
+T = TypeVar("T")
+
+log = logging.getLogger("map_reduce.blocks.repair")
+
+LATE_INTERVALS = 5
+"""Repair is retried after one interval at most. Problems that last this many need people."""
+
+PIECE_TIMEOUT_S = 4.0
+"""Shorter than a closing node waits for a thread."""
+
+NeighbourLookup = Callable[[], tuple[Member | None, tuple[Member, ...]]]
+"""Returns this node's current predecessor and successors."""
+
+
+class RepairPeers(Protocol):
+    """The part of ``dht/transport/peers.py`` that repair uses."""
+
+    @property
+    def member(self) -> Member: ...
+
+    def ask(self, ask: Ask, timeout_s: float | None = None) -> Message: ...
+
+
+RepairSteps = Generator[Ask | UseDisk | Sleep, Any, T]
+"""A Sleep can end early, if the repair is stopped. Asking raises ClusterError."""
+
+
+class RepairPace(msgspec.Struct, frozen=True):
+    """How often and how fast repair runs.
+
+    Args:
+        settle_s: how long the neighbours must have been the same.
+        interval_s: between two passes while nothing happens.
+        bytes_per_s_max: limit for bytes that are moved, or read for checks.
+        handover_s_max: how long leaving can take.
+    """
+
+    settle_s: float
+    interval_s: float
+    bytes_per_s_max: float
+    handover_s_max: float
+
+
+class BlockRepair:
+    """Runs a node's RepairPlanner on its store.
+
+    Args:
+        end_job: stops a job on this node and deletes its blocks; all of them if the second argument
+            is true.
+        ended_jobs: stores the jobs that were deleted here over a restart.
+        deleted_jobs_max: how many of them are remembered.
+        changed: called with the name of each block that is added or removed; must return at once.
+        room: free space of the node's disk; None: blocks are taken until it is full.
+        planner: creates the planner.
+    """
+
+    def __init__(
+        self,
+        *,
+        peers: RepairPeers,
+        view: NeighbourLookup,
+        store: BlockStore,
+        clock: Clock,
+        replicas: int,
+        pace: RepairPace,
+        end_job: Callable[[str, bool], object],
+        ended_jobs: EndedJobs | None = None,
+        deleted_jobs_max: int = DELETED_JOBS_MAX,
+        changed: Callable[[str], None] = lambda name: None,
+        room: DiskSpaceMonitor | None = None,
+        planner: Callable[..., RepairPlanner] = RepairPlanner,
+    ) -> None:
+        self._peers = peers
+        self._clock = clock
+        self._ended_jobs = ended_jobs
+        self._can_store_ends = True  # whether the last one was written to disk
+        self._store = store
+        self._room = room
+        self._pace = pace
+        self._end_job = end_job
+        self._rate_limit = RateLimit(pace.bytes_per_s_max, clock)
+        self._stop = threading.Event()
+        self._inventory = LiveInventory(store, changed)
+        self._planner = planner(
+            peers.member,
+            view,
+            self._inventory.value,
+            now_s=clock.now_s,
+            deleted_jobs_max=deleted_jobs_max,
+            replicas=replicas,
+            settle_s=pace.settle_s,
+            interval_s=pace.interval_s,
+            unchecked=[ref.name for ref in store.refs()],
+        )
+        self.deletions = self._planner.deletions
+        for job, age_s in ended_jobs.known() if ended_jobs is not None else ():
+            self._planner.ended(job, age_s)
+        self.bytes_moved = 0
+
+    def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
+        with self._inventory:
+            return self._planner.handle(message)
+
+    def refuses(self, ref: BlockRef) -> No | None:
+        """The reason why a block must not be stored, or None."""
+        with self._inventory as inventory:
+            refusal = self._planner.admit(ref)
+            is_stored = inventory.named(ref.name) == ref
+        if refusal is None and not is_stored and (full := self._disk_refusal()):
+            return No(full)
+        return refusal
+
+    def ended(self, ended: EndedJob) -> None:
+        """Delete the blocks of an ended job, and let none of them come back."""
+        with self._inventory:
+            is_new = self._planner.ended(ended)
+        self._end(ended, is_new=is_new)
+
+    def lateness(self) -> str:
+        """Return a warning if blocks have lacked copies for longer than repair needs; otherwise
+        ""."""
+        since_s, problems = self._planner.behind_since_s, self._planner.problems
+        late_s = 0.0 if since_s is None else self._clock.now_s() - since_s
+        if late_s <= LATE_INTERVALS * self._pace.interval_s or not problems:
+            return ""
+        return f"blocks have had too few copies for {late_s:.0f} s: {problems[0]}"
+
+    @property
+    def short(self) -> int:
+        """How many of this node's own blocks lacked a copy at the last pass."""
+        return self._planner.short
+
+    def step(self) -> None:
+        """Run one step. Only one thread calls this."""
+        perform(self.steps(), self._execute)
+
+    def stop(self) -> None:
+        """Make a running step end soon."""
+        self._stop.set()
+
+    def hand_over(self) -> None:
+        """Run :meth:`leaving_steps`. Call this after the last step."""
+        perform(self.leaving_steps(), self._execute)
+
+    def _execute(self, effect: Ask | UseDisk | Sleep) -> object:
+        match effect:
+            case Ask():
+                bulk = isinstance(effect.message, BULK)
+                return self._peers.ask(effect, PIECE_TIMEOUT_S if bulk else None)
+            case UseDisk(call):
+                return call()
+            case Sleep(seconds):
+                return self._stop.wait(seconds)
+
+    def steps(self) -> RepairSteps[RepairReport]:
+        report = yield from self._translated(self._planner.step())
+        if not self._stop.is_set():  # otherwise, the problems come from stopping
+            for text in report.replaced:
+                log.info(text)
+            for text in report.not_replaced:
+                log.warning(text)
+            if report.repair_pass is not None and report.repair_pass.problems:
+                log.info(
+                    "restoring copies failed and will be tried again: %s",
+                    "; ".join(report.repair_pass.problems[:5]),
+                )
+        return report
+
+    def leaving_steps(self) -> RepairSteps[tuple[str, ...]]:
+        """Give this node's blocks to the next members of their groups, within ``handover_s_max``;
+        return why any are left."""
+        self._stop.clear()
+        problems = yield from self._translated(self._planner.hand_over(self._pace.handover_s_max))
+        if problems:
+            texts = "; ".join(problems[:5])
+            log.info(
+                "%s is leaving without having handed over all blocks: %s", self._peers.member, texts
+            )
+        return problems
+
+    def _translated(self, procedure: BlockProcedure[T]) -> RepairSteps[T]:
+        return translated(procedure, self._translate, self._inventory)
+
+    def _translate(self, effect: TransferEffect) -> RepairSteps[object]:
+        match effect:
+            case Ask():
+                self._raise_if_stopping()
+                reply = yield effect
+                if isinstance(effect.message, PutPiece):
+                    self.bytes_moved += len(effect.message.data)
+                return reply
+            case Throttle(size_bytes):
+                # a leaving node is in a hurry, others keep to the rate
+                if not self._planner.leaving and (wait_s := self._rate_limit.take(size_bytes)):
+                    yield Sleep(wait_s)
+                self._raise_if_stopping()
+            case LoadPiece(ref, offset, length_bytes):
+                return (yield UseDisk(partial(self._load, ref, offset, length_bytes)))
+            case StorePiece(ref, offset, data):
+                return (yield UseDisk(partial(self._store_piece, ref, offset, data)))
+            case VerifyBlock(name):
+                return (yield UseDisk(partial(self._store.delete_if_damaged, name)))
+            case DiscardBlock(ref):
+                self._store.discard(ref.name)
+            case DeleteJobBlocks(job):
+                self._end(job, is_new=True)
+            case Sleep():
+                yield effect
+            case _:
+                raise AssertionError(f"{effect} is not asked for in repair")
+        return None
+
+    def _end(self, job: EndedJob, *, is_new: bool) -> None:
+        if is_new and self._ended_jobs is not None:
+            try:
+                self._ended_jobs.add(job)
+                self._can_store_ends = True
+            except OSError as error:
+                if self._can_store_ends:  # else each job would add a line while the disk is full
+                    log.warning(
+                        "the list of ended jobs cannot be written to disk at the moment: %s", error
+                    )
+                self._can_store_ends = False
+        self._end_job(job.job_id, job.blocks)
+
+    def _load(self, ref: BlockRef, offset: int, length_bytes: int) -> bytes:
+        try:
+            return self._store.read(ref.name, offset, length_bytes)[0]
+        except OSError as error:
+            raise BlockMissingError(f"block {ref.name} cannot be read: {error}") from error
+
+    def _disk_refusal(self) -> str:
+        return "" if self._room is None else self._room.refusal()
+
+    def _store_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+        if full := self._disk_refusal():
+            raise Refused(full)
+        try:
+            whole = self._store.put_piece(ref, offset, data)
+        except OSError as error:
+            raise Refused(f"block {ref.name} could not be stored here: {error}") from error
+        self.bytes_moved += len(data)
+        return whole
+
+    def _raise_if_stopping(self) -> None:
+        if self._stop.is_set():
+            raise Unreachable("this node is stopping")
+
+
+class RateLimit:
+    """Limits the bytes that are moved to ``bytes_per_s_max`` on average. Unused time is lost.
+
+    Only one caller at a time.
+    """
+
+    def __init__(self, bytes_per_s_max: float, clock: Clock) -> None:
+        self._bytes_per_s_max = bytes_per_s_max
+        self._clock = clock
+        self._free_at_s = clock.now_s()
+
+    def take(self, size_bytes: int) -> float:
+        """Reserve ``size_bytes`` bytes, and return the seconds until they may be moved."""
+        now_s = self._clock.now_s()
+        begin_s = max(now_s, self._free_at_s)
+        self._free_at_s = begin_s + size_bytes / self._bytes_per_s_max
+        return begin_s - now_s
+
+
+class LiveInventory:
+    """A lock that updates the inventory whenever it is taken.
+
+    The store only reports which names have changed. Their current blocks are looked up here, so the
+    order of the reports does not matter.
+
+    Args:
+        also: called with every name, too, because a store has only one watcher.
+    """
+
+    def __init__(self, store: BlockStore, also: Callable[[str], None]) -> None:
+        def changed(name: str) -> None:
+            self._changed.append(name)
+            also(name)
+
+        self._store = store
+        self._lock = threading.Lock()
+        self._changed: deque[str] = deque()
+        store.watch(changed)
+        self.value = Inventory(store.refs())
+        """Only for use with the lock held."""
+
+    def __enter__(self) -> Inventory:
+        self._lock.acquire()
+        while self._changed:
+            name = self._changed.popleft()
+            self.value.set(name, self._store.ref_of(name))
+        return self.value
+
+    def __exit__(self, *error: object) -> None:
+        self._lock.release()

@@ -1,0 +1,117 @@
+"""Finds the records that have lost members, for the report of ``map-reduce ring``.
+
+Every node is asked which records it holds and who their members are. Of each record, the holder
+with the highest epoch is right, as far as one can know without a majority. A member counts as live
+if the node at its address answers as this replica. The result can be slightly out of date.
+
+No node holds a record that was never written, but its job will need a majority of its first
+members. So the job's master names these, and all such records of a job count as one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from map_reduce.dht.records.paxos import Held
+from map_reduce.dht.ring.placement import majority
+from map_reduce.dht.transport import Ask, Procedure
+from map_reduce.errors import ClusterError, Refused
+from map_reduce.messages import Message, names
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.records import Config, ListRecords, RecordLine, RecordLines, Replica
+
+LINES_MAX = 200
+"""Records in one answer: about 60 kB."""
+
+ASKS_MAX = 1000
+"""Requests to one node: enough for 200,000 records."""
+
+
+class RecordsHealth(NamedTuple):
+    """The state of the records on all nodes that answered.
+
+    Attributes:
+        records: number of records, without deleted ones.
+        short: names of the records with a member that does not answer, or with fewer members than
+            there could be.
+        blocked: names of the records without a majority: they wait until members return.
+        problems: nodes that could not be asked, with the reasons.
+        jobs: the jobs that have any of these records.
+    """
+
+    records: int
+    short: tuple[str, ...]
+    blocked: tuple[str, ...]
+    problems: tuple[str, ...]
+    jobs: frozenset[str] = frozenset()
+
+
+def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
+    """A replica's answer to ListRecords."""
+    lines = [
+        RecordLine(entry.name, entry.state.epoch, entry.state.configs)
+        for entry in held
+        if entry.state is not None and not entry.state.deleted and entry.name > message.after
+    ]
+    lines.sort(key=lambda line: line.name)
+    return RecordLines(me, tuple(lines[:LINES_MAX]), len(lines) > LINES_MAX)
+
+
+def records_health(
+    members: Sequence[Member], members_max: int, unwritten: Iterable[tuple[str, Config]] = ()
+) -> Procedure[RecordsHealth]:
+    """Ask all ``members``. A member that does not answer counts as gone.
+
+    Args:
+        members_max: how many members a record should have.
+        unwritten: jobs, with the first members of their records that may not be written yet.
+    """
+    live: set[Replica] = set()
+    latest: dict[str, RecordLine] = {}
+    problems: list[str] = []
+    for member in members:
+        try:
+            replica, lines = yield from _lines_of(member)
+        except ClusterError as error:
+            problems.append(str(error))
+            continue
+        live.add(replica)
+        for line in lines:
+            if line.name not in latest or latest[line.name].epoch < line.epoch:
+                latest[line.name] = line
+    short, blocked = [], []
+    wanted = round_down_to_odd(min(members_max, len(live)))
+    for name, line in sorted(latest.items()):
+        live_counts = [sum(replica in live for replica in config) for config in line.configs]
+        sizes = [len(config) for config in line.configs]
+        if live_counts != sizes or sizes[-1] < wanted:
+            short.append(name)
+        if any(count < majority(size) for count, size in zip(live_counts, sizes, strict=True)):
+            blocked.append(name)
+    jobs = frozenset(map(names.job_of, latest))
+    short_unwritten = {
+        f"{job_id}/unwritten"
+        for job_id, first in unwritten
+        if len(first) < wanted or not live.issuperset(first)
+    }
+    short += sorted(short_unwritten)
+    records = len(latest) + len(short_unwritten)
+    return RecordsHealth(records, tuple(short), tuple(blocked), tuple(problems), jobs)
+
+
+def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
+    lines: list[RecordLine] = []
+    for _ in range(ASKS_MAX):
+        reply = yield Ask(member, ListRecords(lines[-1].name if lines else ""))
+        if not isinstance(reply, RecordLines):
+            break
+        lines += reply.lines
+        if not reply.more or not reply.lines:
+            return reply.replica, lines
+    raise Refused(f"{member} did not list its records: {reply}")
+
+
+def round_down_to_odd(members: int) -> int:
+    """The largest odd number that is at most ``members``."""
+    return members - 1 + members % 2

@@ -1,0 +1,266 @@
+"""Sends requests to several peers at the same time, and collects the replies.
+
+If there is an idle connection to each peer, the calling thread sends all requests, and reads the
+replies as they come. Otherwise the requests run in threads of a pool, at most ``PER_PEER_MAX`` at
+a time for one peer. So a silent peer delays only its own requests. There, a request is not sent
+if the caller no longer waits, unless it should reach all peers, and never after its time is over.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import select
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Generic, TypeVar
+
+from map_reduce.dht.transport import Posted
+from map_reduce.dht.transport.peer_queues import LaneCall, LaneExecutor
+from map_reduce.dht.transport.peers import Peers
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import Message
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.records import Replica
+
+P = TypeVar("P", Member, Replica)
+PER_PEER_MAX = 4
+
+
+class ParallelRequester:
+    """Asks many peers at once. Safe to use from many threads.
+
+    Args:
+        name: of the threads.
+        here: an address whose requests this process answers at once, so that a thread would cost
+            more than it saves.
+        place_of: returns where to ask a peer; by default, its address.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        name: str,
+        *,
+        threads_max: int,
+        here: Address | None = None,
+        place_of: Callable[[Member | Replica], Address] | None = None,
+    ) -> None:
+        self._place_of = place_of or _address_of
+        self._peers = peers
+        self._here = here
+        self._lanes = LaneExecutor(
+            name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX
+        )
+        self._lock = threading.Lock()
+        self._unread: list[Posted] = []  # whose replies nobody waits for
+
+    def ask(
+        self,
+        messages: Mapping[P, Message],
+        timeout_s: float,
+        enough: Callable[[dict[P, Message]], bool],
+        *,
+        for_all: bool = False,
+    ) -> dict[P, Message]:
+        """The replies that came before they were enough, complete, or out of time.
+
+        Later replies are dropped. ``for_all``: send all requests, even if there are enough replies
+        already.
+        """
+        collector = _Replies[P](len(messages), enough, timeout_s, for_all=for_all)
+        inline: list[LaneCall] = []
+        remote: dict[P, tuple[Address, LaneCall]] = {}
+        for peer, message in messages.items():
+            place = self._place_of(peer)
+            call: LaneCall = partial(self._ask, collector, peer, place, message, timeout_s)
+            if place == self._here or len(messages) == 1:
+                inline.append(call)
+            else:
+                remote[peer] = place, call
+        posted: dict[P, Posted] = {}
+        try:
+            if not self._post(posted, messages, remote, timeout_s):
+                self._read_in_threads(collector, posted, remote)
+            for call in inline:
+                call()
+            self._read(collector, posted, remote)
+        except BaseException:  # Ctrl-C, too, must not leave connections behind
+            _drop(posted.values())
+            raise
+        if not collector.wait(timeout_s):
+            self._peers.note_silence(timeout_s)  # the threads that ask notice it later
+        return collector.replies
+
+    def close(self) -> None:
+        """Send no more requests, and return when the running ones have ended."""
+        self._lanes.close()
+        with self._lock:
+            unread, self._unread = self._unread, []
+        _drop(unread)
+
+    def _post(
+        self,
+        posted: dict[P, Posted],
+        messages: Mapping[P, Message],
+        remote: Mapping[P, tuple[Address, LaneCall]],
+        timeout_s: float,
+    ) -> bool:
+        """Send each request over an idle connection. False if there was none for a peer."""
+        self._read_late_replies()
+        for peer, (place, _) in remote.items():
+            request = self._peers.post(place, messages[peer], timeout_s)
+            if request is None:
+                return False
+            posted[peer] = request
+        return True
+
+    def _read(
+        self,
+        collector: _Replies[P],
+        posted: dict[P, Posted],
+        remote: Mapping[P, tuple[Address, LaneCall]],
+    ) -> None:
+        """Read replies until there are enough, or time is over."""
+        if not posted:
+            return
+        poller = select.poll()
+        senders = {request.fileno(): peer for peer, request in posted.items()}
+        for number in senders:
+            poller.register(number, select.POLLIN)
+        while senders and not collector.over and collector.left_s:
+            for number, _ in poller.poll(math.ceil(1000 * collector.left_s)):
+                poller.unregister(number)
+                peer = senders.pop(number)
+                if not self._take(collector, peer, posted.pop(peer)):
+                    rest = {other: remote[other] for other in posted}
+                    rest[peer] = remote[peer]
+                    self._read_in_threads(collector, posted, rest)
+                    return
+        with self._lock:
+            self._unread += posted.values()
+        posted.clear()
+
+    def _read_late_replies(self) -> None:
+        """Read the replies that have come since nobody waits for them, to use their connections."""
+        with self._lock:
+            unread, self._unread = self._unread, []
+        if not unread:
+            return
+        poller = select.poll()
+        for request in unread:
+            poller.register(request, select.POLLIN)
+        ready = {number for number, _ in poller.poll(0)}
+        late = []
+        for request in unread:
+            if request.fileno() in ready or request.deadline <= time.monotonic():
+                with contextlib.suppress(ClusterError):
+                    self._peers.read(request)
+            else:
+                late.append(request)
+        with self._lock:
+            self._unread += late
+
+    def _take(self, collector: _Replies[P], peer: P, request: Posted) -> bool:
+        """Read a reply that has come. False if the connection has ended instead."""
+        try:
+            collector.take(peer, self._peers.read(request))
+        except Unreachable:
+            return False
+        except ClusterError:  # another cluster, or nonsense: no answer
+            collector.take(peer, None)
+        return True
+
+    def _read_in_threads(
+        self,
+        collector: _Replies[P],
+        posted: dict[P, Posted],
+        remote: Mapping[P, tuple[Address, LaneCall]],
+    ) -> None:
+        """Read the replies to posted requests in threads, and send the other requests there."""
+        for peer, (place, call) in remote.items():
+            request = posted.pop(peer, None)
+            if request is not None:
+                call = partial(self._take_or_ask, collector, peer, request, call)
+            self._lanes.run(place, call)
+
+    def _take_or_ask(
+        self, collector: _Replies[P], peer: P, request: Posted, call: LaneCall
+    ) -> bool:
+        return not self._take(collector, peer, request) and call()
+
+    def _ask(
+        self,
+        collector: _Replies[P],
+        peer: P,
+        place: Address,
+        message: Message,
+        timeout_s: float,
+    ) -> bool:
+        if not collector.open:
+            return False
+        try:
+            reply = self._peers.send(place, message, timeout_s)
+        except ClusterError:  # unreachable, another cluster, or nonsense: no answer
+            collector.take(peer, None)
+        else:
+            collector.take(peer, reply)
+        return False
+
+
+def _drop(requests: Iterable[Posted]) -> None:
+    for request in requests:
+        request.drop()
+
+
+def _address_of(peer: Member | Replica) -> Address:
+    return peer.address
+
+
+class _Replies(Generic[P]):
+    """Collects the replies to one call of :meth:`ParallelRequester.ask`."""
+
+    def __init__(
+        self,
+        asked: int,
+        enough: Callable[[dict[P, Message]], bool],
+        timeout_s: float,
+        *,
+        for_all: bool,
+    ) -> None:
+        self._until_s = time.monotonic() + timeout_s
+        self._for_all = for_all
+        self._changed = threading.Condition()
+        self._missing = asked
+        self._enough: Callable[[dict[P, Message]], bool] = enough
+        self.replies: dict[P, Message] = {}
+        self.over = asked == 0
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self._until_s - time.monotonic())
+
+    @property
+    def open(self) -> bool:
+        """Whether requests should still be sent."""
+        return (self._for_all or not self.over) and time.monotonic() < self._until_s
+
+    def take(self, peer: P, reply: Message | None) -> None:
+        with self._changed:
+            if self.over:
+                return
+            self._missing -= 1
+            if reply is not None:
+                self.replies[peer] = reply
+            if self._missing == 0 or (reply is not None and self._enough(self.replies)):
+                self.over = True
+                self._changed.notify_all()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Whether there were enough replies in time."""
+        with self._changed:
+            enough = self._changed.wait_for(lambda: self.over, timeout_s)
+            self.over = True
+            return enough

@@ -1,0 +1,294 @@
+"""Runs the rounds in which a node repairs the records that it holds.
+
+Each round checks which other members are present, moves records away from lost members, and buries
+records that were deleted a day ago. A node in the ring that does not answer does not count as gone,
+because others may still reach it. Each round is bounded in work and time, so that all records get
+their turn, and a node that shares many records with a dead one does not flood the others. It is
+written as steps (``dht/records/effects.py``), which the simulator of records also runs.
+
+One thread runs the rounds. The decisions are made in ``repair_plan.py`` and ``tombstones.py``.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import threading
+import time
+from collections.abc import Callable, Iterable
+from typing import Protocol
+
+from map_reduce.dht.records.effects import (
+    FindOwners,
+    FindReplicas,
+    ForgetRecord,
+    MoveRecord,
+    ProbeReplicas,
+    ReadRecord,
+    RecordEffect,
+    RecordSteps,
+)
+from map_reduce.dht.records.paxos import FORGET_INTERVAL_S, Held
+from map_reduce.dht.records.quorums import distinct_members, next_config
+from map_reduce.dht.records.record import Record
+from map_reduce.dht.records.repair_plan import ReconfigurationPlanner, ReplicaTracker
+from map_reduce.dht.records.tombstones import NAMES_MAX, TombstoneChecks, find_expired_names
+from map_reduce.dht.ring.placement import replica_group
+from map_reduce.dht.transport import Clock
+from map_reduce.dht.transport.effects import Sleep
+from map_reduce.dht.transport.peers import perform
+from map_reduce.errors import ClusterError
+from map_reduce.messages import names
+from map_reduce.messages.identifiers import Address, Member, identifier_of
+from map_reduce.messages.records import Config, RecordState, Replica
+from map_reduce.messages.timeouts import RECORD_PAUSE_S_MAX
+
+log = logging.getLogger("map_reduce.records.repair")
+
+STEP_S_MAX = 2.0
+
+PAUSE_S = 0.02
+"""Between two records that are moved or read: at most 50 a second."""
+
+WITHIN_S = 4.0
+LEAVE_WITHIN_S = 1.0
+
+PROBE_AGE_S_MAX = 30.0
+"""After this time, a node in the ring is asked again whether it is still the same replica."""
+
+PROBES_MAX = 64
+
+
+def forget_expired_names(own: RepairableReplica, names_max: int) -> None:
+    """Forget the buried names that need not be remembered any longer."""
+    for name in find_expired_names(own.all_entries(), int(time.time()), names_max):
+        own.forget(name)
+
+
+class RepairableReplica(Protocol):
+    """The part of the node's ``OwnReplica`` that is used here."""
+
+    me: Replica
+    leaving: bool
+
+    def all_entries(self) -> tuple[Held, ...]: ...
+
+    def bury(self, name: str, now_s: int) -> None: ...
+
+    def forget(self, name: str) -> None: ...
+
+
+class RecordRepair:
+    """Replaces the lost members of a node's records, and buries deleted records.
+
+    Args:
+        carry_out: executes the effects of the steps, in this thread.
+        ring: returns the last known members of the ring.
+        members_max: how many members a record should have.
+        gone_after_s: how long a replica must have been away.
+        place_of: returns a replica's last known address; FindReplicas updates it.
+        nodes_expected: returns how many nodes the ring should have. With fewer, no record shrinks.
+    """
+
+    def __init__(
+        self,
+        *,
+        carry_out: Callable[[RecordEffect], object],
+        own: RepairableReplica,
+        ring: Callable[[], Iterable[Member]],
+        clock: Clock,
+        members_max: int,
+        gone_after_s: float,
+        rng: random.Random,
+        buried_max: int = NAMES_MAX,
+        pause_s_max: float = RECORD_PAUSE_S_MAX,
+        place_of: Callable[[Replica], Address] = lambda replica: replica.address,
+        nodes_expected: Callable[[], float] = lambda: math.inf,
+    ) -> None:
+        self._nodes_expected = nodes_expected
+        self._place_of = place_of
+        self._execute = carry_out
+        self._own = own
+        self._ring = ring
+        self._clock = clock
+        self._members_max = members_max
+        self._rng = rng
+        self._buried_max = buried_max
+        self._tracker = ReplicaTracker(
+            clock.now_s, gone_after_s=gone_after_s, pause_s_max=pause_s_max
+        )
+        turn_s = min(5.0, gone_after_s / 6)
+        self._planner = ReconfigurationPlanner(
+            own.me, clock.now_s, rng.random, members_max=members_max, turn_s=turn_s
+        )
+        self._tombstones = TombstoneChecks(clock.now_s, rng.random)
+        self._last_probes: dict[Replica, tuple[Member, float]] = {}  # of replicas in the ring
+        self._stop = threading.Event()
+        self._next_forget_s = clock.now_s() + FORGET_INTERVAL_S
+        self.interval_s = min(2.0, gone_after_s / 6)
+
+    def step(self) -> None:
+        """Run one round. Only one thread calls this."""
+        perform(self.steps(), self._execute)
+
+    def steps(self) -> RecordSteps[None]:
+        until_s = self._clock.now_s() + STEP_S_MAX
+        entries = [entry for entry in self._own.all_entries() if entry.state is not None]
+        self._rng.shuffle(entries)
+        ring = {member.address: member for member in self._ring()}
+        yield from self._probe_members(entries, ring)
+        self._tombstones.keep(entry.name for entry in entries)
+        needed: dict[tuple[Config, ...], bool] = {}  # many records have the same members
+        for entry in entries:
+            if self._stop.is_set() or self._clock.now_s() >= until_s:
+                break
+            configs = () if entry.state is None else entry.state.configs
+            if configs not in needed:
+                needed[configs] = self._planner.needed(entry, self._tracker.gone, len(ring))
+            if needed[configs]:
+                yield from self._move(entry, ring)
+            elif self._tombstones.due(entry):
+                yield from self._bury(entry)
+        if self._clock.now_s() >= self._next_forget_s:
+            self._next_forget_s = self._clock.now_s() + FORGET_INTERVAL_S
+            forget_expired_names(self._own, self._buried_max)
+
+    def stop(self) -> None:
+        """Make a running step end soon."""
+        self._stop.set()
+
+    def _probe_members(
+        self, entries: Iterable[Held], ring: dict[Address, Member]
+    ) -> RecordSteps[None]:
+        self._tracker.begin_round()
+        me, now_s = self._own.me, self._clock.now_s()
+        co_members: dict[Replica, None] = {}  # in a fixed order
+        for configs in dict.fromkeys(
+            entry.state.configs for entry in entries if entry.state is not None
+        ):
+            members = distinct_members(configs)
+            if me in members:
+                co_members.update(dict.fromkeys(members))
+        co_members.pop(me, None)
+        self._tracker.keep([*(replica.address for replica in co_members), me.address])
+        self._tracker.saw(me, away=self._place_of(me) != me.address)
+        unsure = [replica for replica in co_members if not self._is_fresh(replica, ring, now_s)]
+        self._rng.shuffle(unsure)
+        responders = yield ProbeReplicas(unsure[:PROBES_MAX])
+        displaced = False
+        for replica in unsure[:PROBES_MAX]:
+            place, responder = self._place_of(replica), responders.get(replica)
+            if responder is not None and responder.identity == replica.identity:
+                self._tracker.saw(replica, away=place != replica.address)
+            elif responder is not None and responder.address == replica.address:
+                self._tracker.saw(responder)  # a new replica started there: the old memory is lost,
+                displaced = True  # unless it has moved
+            elif responder is not None:  # another node has its address now
+                self._tracker.missed(replica.address)
+                displaced = True
+            elif place not in ring or replica in responders:  # away, or its node keeps no records
+                self._tracker.missed(replica.address)
+                displaced = displaced or place not in ring
+            if responder is not None and place in ring:
+                self._last_probes[replica] = ring[place], now_s
+        self._last_probes = {
+            entry: probe for entry, probe in self._last_probes.items() if entry in co_members
+        }
+        if displaced:
+            yield FindReplicas(tuple(ring.values()))  # they can be at other addresses
+
+    def _is_fresh(self, replica: Replica, ring: dict[Address, Member], now_s: float) -> bool:
+        member, seen_s = self._last_probes.get(replica, (None, 0.0))
+        return (
+            member is not None
+            and ring.get(self._place_of(replica)) == member
+            and now_s - seen_s < PROBE_AGE_S_MAX
+        )
+
+    def _move(self, held: Held, ring: dict[Address, Member]) -> RecordSteps[None]:
+        try:
+            candidates = yield from self._candidates(held, ring)
+        except ClusterError as error:
+            log.info("the members for record %s could not be found: %s", held.name, error)
+            return
+        whole_ring = len(ring) if len(ring) >= self._nodes_expected() else None
+        members = self._planner.wanted(held, self._tracker.gone, candidates, whole_ring)
+        if members is None:
+            return
+        if (yield from self._reconfigure(held, members)):
+            self._planner.moved(held.name)
+        else:
+            self._planner.failed(held.name)
+
+    def _candidates(self, held: Held, ring: dict[Address, Member]) -> RecordSteps[Config]:
+        """Live replicas, from the record's place on the ring on."""
+        assert held.state is not None
+        line = yield FindOwners(identifier_of(names.job_of(held.name)))
+        count = self._members_max + len(distinct_members(held.state.configs))
+        own_address = self._place_of(self._own.me)
+        members = tuple(
+            member
+            for member in replica_group(line, count)
+            if ring.get(member.address) == member and member.address != own_address
+        )
+        replicas = yield FindReplicas(members)
+        candidates = [replicas[member] for member in members if member in replicas]
+        responders = yield ProbeReplicas(candidates)  # the others are about to leave
+        return tuple(replica for replica in candidates if responders.get(replica) == replica)
+
+    def _reconfigure(self, held: Held, members: Config) -> RecordSteps[bool]:
+        assert held.state is not None
+        record = Record(held.name, held.state.born)
+        within_s = LEAVE_WITHIN_S if self._own.leaving else WITHIN_S
+        try:
+            yield MoveRecord(record, members, within_s)
+        except ClusterError as error:
+            log.info("record %s could not be moved: %s", held.name, error)
+            yield Sleep(PAUSE_S, self._stop)
+            return False
+        yield Sleep(PAUSE_S, self._stop)
+        log.info("record %s is now stored on %s", held.name, ", ".join(map(str, members)))
+        return True
+
+    def leave(self, within_s: float) -> None:
+        """Hand this node's memberships to other nodes, as far as time and nodes allow.
+
+        Call this after the last step. From then on, no other node chooses this one as a member.
+        """
+        perform(self._leave(within_s), self._execute)
+
+    def _leave(self, within_s: float) -> RecordSteps[None]:
+        self._own.leaving = True
+        until_s = self._clock.now_s() + within_s
+        ring = {member.address: member for member in self._ring()}
+        for held in self._own.all_entries():
+            state, me = held.state, self._own.me
+            if state is None or state.deleted or me not in state.configs[-1]:
+                continue
+            if self._clock.now_s() >= until_s:
+                log.warning(
+                    "this node is leaving, but some of its records were not moved to other nodes"
+                )
+                return
+            try:
+                candidates = yield from self._candidates(held, ring)
+            except ClusterError as error:
+                log.info("the members for record %s could not be found: %s", held.name, error)
+                continue
+            members = next_config(state.configs[-1], [me], candidates, self._members_max)
+            if me not in members and not (yield from self._reconfigure(held, members)):
+                return  # the others are leaving too, or there is no majority
+
+    def _bury(self, held: Held) -> RecordSteps[None]:
+        assert held.state is not None
+        try:
+            record = Record(held.name, held.state.born)
+            state: RecordState = yield ReadRecord(record, WITHIN_S)
+        except ClusterError as error:
+            log.info("record %s could not be checked: %s", held.name, error)
+        else:
+            if state.deleted:
+                self._own.bury(held.name, int(time.time()))
+                yield ForgetRecord(record)
+        yield Sleep(PAUSE_S, self._stop)

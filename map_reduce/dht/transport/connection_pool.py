@@ -1,0 +1,485 @@
+"""Open connections to peers, and keep them for later calls.
+
+One caller uses a connection at a time, and then it is kept for the next one. At most
+``idle_connections_max`` are kept, the most recently used ones, and none longer than ``idle_s_max``,
+which is shorter than the answering side waits. A kept connection is checked before it is used
+again: one system call shows whether the peer has ended it.
+
+Each kept connection holds a thread of the peer. If every node kept one to every other, threads
+would grow with the ring. So a node keeps only ``lasting_max`` of them for the full time, and the
+rest for ``SURPLUS_IDLE_S_MAX``.
+
+A peer that accepts a connection but does not greet in time is overloaded or frozen. More
+connections would only add to its load, and each would be given up before it is of use. So one
+thread makes a *patient greeting*, which can take ``GREETING_S_MAX``, and its connection is kept.
+Meanwhile callers open no connection to that peer: they wait for the greeting, each until its own
+deadline. If the peer's process ends, the system resets the connection, and they go on at once.
+
+A connection belongs to the process that made it. After a fork, the child closes its copies without
+ending the connections, because the parent still uses them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+import os
+import socket
+import threading
+import time
+import weakref
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Protocol
+
+from Pyro4 import message
+
+from map_reduce.dht.transport import wire
+from map_reduce.dht.transport.channel import Channel, ConnectionLost, Frame
+from map_reduce.dht.transport.credentials import Credentials
+from map_reduce.dht.transport.frame_body import METHOD, OBJECT_ID, call_head, read_result
+from map_reduce.dht.transport.handshake import CONTROL, BulkPlane, greet_daemon
+from map_reduce.dht.transport.resolver import Resolver
+from map_reduce.errors import MapReduceError, ProtocolError, Unreachable
+from map_reduce.messages import Message, Request
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
+from map_reduce.system.processes import at_fork
+
+log = logging.getLogger("map_reduce.transport")
+
+_REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
+_CALL_HEAD = call_head(OBJECT_ID, METHOD)
+PEERS_REMEMBERED_MAX = 4096
+CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates are used
+
+SURPLUS_IDLE_S_MAX = 10.0
+"""Long enough that the stages of a job, or jobs in a row, do not repeat their TLS handshakes."""
+
+PATIENT_CONNECT_S_MAX = 1.0
+"""The time to connect for a patient greeting. The system of a slow peer accepts at once."""
+
+UNANSWERED_MAX, UNANSWERED_BYTES_MAX = 128, 2 << 20
+"""Requests of a series that are under way. Two pieces of a block fill the window of ssh, and more
+would only delay other requests on a slow network."""
+
+
+class Connection(Channel):
+    """A connection to a daemon. ``welcome`` is the daemon's answer to the greeting."""
+
+    def __init__(self, address: Address, sock: socket.socket) -> None:
+        super().__init__(sock)
+        self.address = address
+        self.opened_at = self.used_at = time.monotonic()
+        self._sent = self._answered = 0  # counts of requests
+        self.welcome = ""
+
+    def ask(self, data: bytes, deadline: float, hold_s: float = 0.0) -> memoryview:
+        """Send an encoded request and return the encoded reply.
+
+        Args:
+            hold_s: how much longer the peer may hold the answer, while it sends signs of life.
+
+        Raises:
+            TimeoutError, ConnectionLost: as the channel does. The connection cannot be used again.
+            ProtocolError: the answer is no reply.
+        """
+        silence_s_max = deadline - time.monotonic() + SIGN_OF_LIFE_S if hold_s else 0.0
+        self.post(data, deadline)
+        return self.read_reply(deadline, hold_s, silence_s_max)
+
+    def ask_series(
+        self, requests: Sequence[Request], goes_on: Callable[[Message], bool], timeout_s: float
+    ) -> list[Message]:
+        """See ``Transport.call_series``. Raises as :meth:`ask`.
+
+        The peer reads a request only after it has sent the previous reply. So either the requests
+        or the replies must be small, or each end would wait for the other to read.
+        """
+        unsent, replies = deque(requests), []
+        sizes: deque[int] = deque()  # of the unanswered requests
+        while unsent or sizes:
+            if unsent and len(sizes) < UNANSWERED_MAX and sum(sizes) < UNANSWERED_BYTES_MAX:
+                data = wire.encode_request(unsent.popleft())
+                sizes.append(self.post(data, time.monotonic() + timeout_s))
+            else:
+                replies.append(wire.decode_reply(self.read_reply(time.monotonic() + timeout_s)))
+                sizes.popleft()
+                if not goes_on(replies[-1]):
+                    unsent.clear()
+        return replies
+
+    def post(self, data: bytes, deadline: float) -> int:
+        """Send an encoded request, and return its size on the network; :meth:`read_reply` must
+        follow. Raises as :meth:`ask`."""
+        self._sent += 1
+        return self.send(message.MSG_INVOKE, self._sent & 0xFFFF, _CALL_HEAD, data, deadline)
+
+    def read_reply(
+        self, deadline: float, hold_s: float = 0.0, silence_s_max: float = 0.0
+    ) -> memoryview:
+        """Return the encoded reply to the oldest posted request. With ``silence_s_max``, signs of
+        life can come before it. Raises as :meth:`ask`."""
+        if silence_s_max:
+            frame = self._receive_held(deadline + hold_s, silence_s_max)
+        else:
+            frame = self.receive((message.MSG_RESULT,), deadline)
+        self._answered += 1
+        if frame.sequence != self._answered & 0xFFFF:
+            raise ProtocolError(f"reply {frame.sequence} to request {self._answered & 0xFFFF}")
+        reply = read_result(frame.body)
+        self.used_at = time.monotonic()
+        return reply
+
+    def _receive_held(self, deadline: float, silence_s_max: float) -> Frame:
+        while True:
+            silence_deadline = time.monotonic() + silence_s_max
+            frame = self.receive(_REPLY_OR_PING, min(deadline, silence_deadline))
+            if frame.kind != message.MSG_PING:
+                return frame
+
+
+class Dialer(Protocol):
+    """Makes the sockets of a pool."""
+
+    def dial(self, address: Address, deadline: float) -> AbstractContextManager[socket.socket]:
+        """Give a socket to the address, which the caller closes. The greeting takes place within
+        the context, so that a dialer can tell why it has failed.
+
+        Raises:
+            NotConnected: the time is up.
+            OSError: there is no connection; ConnectionRefusedError only if nothing listens there.
+        """
+
+    def close(self) -> None:
+        """Free what the dialer holds."""
+
+
+class _PatientGreeting:
+    """The thread that greets a slow peer."""
+
+    def __init__(self, greet: Callable[[], None], address: Address) -> None:
+        name = f"map-reduce greeting of {address}"
+        self.thread = threading.Thread(target=greet, name=name, daemon=True)
+        self.ended = threading.Event()
+        self.is_wanted = True  # whether a caller has come since the last try began
+
+
+class ConnectionPool:
+    """Connections by peer address. Safe to use from many threads."""
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        idle_connections_max: int,
+        idle_s_max: float,
+        compresses: bool,
+        dialer: Dialer | None = None,
+    ) -> None:
+        self.compresses = compresses
+        self._credentials = credentials
+        self._dialer = dialer or DirectDialer()
+        self._idle_max = idle_connections_max
+        self._idle_s_max = idle_s_max
+        self.lasting_max = idle_connections_max
+        self._reset()
+        _POOLS.add(self)
+
+    def _reset(self) -> None:
+        self._process = os.getpid()
+        self._lock = threading.Lock()
+        self._serial = itertools.count()
+        self._idle: OrderedDict[int, Connection] = OrderedDict()  # least recently used first
+        self._busy: set[Connection] = set()
+        self._planes: dict[Address, BulkPlane] = {}
+        self._greetings: dict[Address, _PatientGreeting] = {}
+        self._closed = False
+
+    def take(self, address: Address) -> Connection | None:
+        """An open idle connection to the address, or None. Return it by ``give`` or ``drop``."""
+        self._reset_after_fork()
+        while True:
+            with self._lock:
+                self._evict_idle()
+                for number in reversed(self._idle):
+                    if self._idle[number].address == address:
+                        connection = self._idle.pop(number)
+                        self._busy.add(connection)
+                        break
+                else:
+                    return None
+            too_old = time.monotonic() - connection.opened_at > CONNECTION_S_MAX
+            if not too_old and connection.is_quiet():
+                return connection
+            self.drop(connection)
+
+    def open(self, address: Address, plane: str, deadline: float) -> Connection:
+        """A new connection to the daemon called ``plane``. Return it by ``give`` or ``drop``.
+
+        Raises:
+            TimeoutError: not connected and greeted before the deadline.
+            OSError: no process listens there, or the connection ended.
+            NotTrusted, GreetingRefused: the handshake failed (``handshake.py``).
+            ProtocolError: the process that listens there does not use our protocol.
+        """
+        self._reset_after_fork()
+        if greeted := self._await_patient_greeting(address, deadline):
+            return greeted
+        with self._dialer.dial(address, deadline) as sock:
+            try:
+                return self._greet(Connection(address, sock), plane, deadline)
+            except TimeoutError:
+                self._begin_patient_greeting(address, plane)
+                raise
+
+    def _await_patient_greeting(self, address: Address, deadline: float) -> Connection | None:
+        """Its connection; None if there is none, or another caller has taken it."""
+        with self._lock:
+            greeting = self._greetings.get(address)
+            if greeting is None:
+                return None
+            greeting.is_wanted = True
+        if not greeting.ended.wait(deadline - time.monotonic()):
+            raise TimeoutError("it accepts connections, but has not sent its greeting yet")
+        return self.take(address)
+
+    def _begin_patient_greeting(self, address: Address, plane: str) -> None:
+        with self._lock:
+            if self._closed or address in self._greetings:
+                return
+            greeting = _PatientGreeting(partial(self._greet_patiently, address, plane), address)
+            try:
+                greeting.thread.start()
+            except RuntimeError as error:
+                log.warning("%s: cannot start a thread: %s", greeting.thread.name, error)
+            else:
+                self._greetings[address] = greeting
+
+    def _greet_patiently(self, address: Address, plane: str) -> None:
+        """Greet until the peer answers or is gone, or no caller wants it any more."""
+        with self._lock:
+            greeting = self._greetings[address]
+        try:
+            while greeting.is_wanted:
+                greeting.is_wanted = False
+                with self._dialer.dial(address, time.monotonic() + PATIENT_CONNECT_S_MAX) as sock:
+                    deadline = time.monotonic() + GREETING_S_MAX
+                    try:
+                        self.give(self._greet(Connection(address, sock), plane, deadline))
+                        return
+                    except TimeoutError as error:
+                        log.debug("%s has still not greeted: %s", address, error)
+        except (OSError, MapReduceError) as error:  # the callers meet it themselves
+            log.debug("%s cannot be greeted: %s", address, error)
+        finally:
+            with self._lock:
+                del self._greetings[address]
+            greeting.ended.set()
+
+    def _greet(self, connection: Connection, plane: str, deadline: float) -> Connection:
+        address = connection.address
+        try:
+            with self._lock:
+                self._busy.add(connection)
+                if self._closed:
+                    raise ConnectionLost("this node's own transport was closed", midway=False)
+            connection.welcome = greet_daemon(
+                connection, self._credentials, address, plane, deadline
+            )
+            if plane != CONTROL:
+                is_direct = connection.sock.family in (socket.AF_INET, socket.AF_INET6)
+                is_local = is_direct and address.is_loopback
+                connection.enable_compression(sends=self.compresses and not is_local)
+        except BaseException:  # this is the only place that can free the socket
+            self.drop(connection)
+            raise
+        return connection
+
+    def give(self, connection: Connection) -> None:
+        """Keep a connection that can be used again."""
+        with self._lock:
+            self._busy.discard(connection)
+            if not self._closed:
+                self._idle[next(self._serial)] = connection
+                self._evict_idle()
+                return
+        connection.close()
+
+    def drop(self, connection: Connection) -> None:
+        """Close a connection that cannot be used again."""
+        with self._lock:
+            self._busy.discard(connection)
+        connection.close()
+
+    def drop_idle(self, address: Address) -> None:
+        """Close the idle connections to a node that seems to have restarted."""
+        with self._lock:
+            stale = [number for number in self._idle if self._idle[number].address == address]
+            for number in stale:
+                self._idle.pop(number).close()
+
+    def remember(self, peer: Address, plane: BulkPlane) -> None:
+        """Note the place of a peer's bulk daemon; only the latest notes are kept."""
+        with self._lock:
+            self._planes.pop(peer, None)
+            self._planes[peer] = plane
+            if len(self._planes) > PEERS_REMEMBERED_MAX:
+                del self._planes[next(iter(self._planes))]
+
+    def forget(self, peer: Address) -> None:
+        """Undo :meth:`remember`."""
+        with self._lock:
+            self._planes.pop(peer, None)
+
+    def bulk_plane(self, peer: Address) -> BulkPlane | None:
+        """The place of a peer's bulk daemon, as its control daemon last reported it."""
+        self._reset_after_fork()
+        with self._lock:
+            return self._planes.get(peer)
+
+    def close(self) -> None:
+        """Close idle connections, cut those in use, and open no new ones."""
+        self._reset_after_fork()
+        with self._lock:
+            self._closed = True
+            while self._idle:
+                self._idle.popitem()[1].close()
+            for connection in self._busy:
+                connection.cut()
+            threads = [greeting.thread for greeting in self._greetings.values()]
+        self._dialer.close()
+        for thread in threads:
+            if thread is not threading.current_thread():
+                thread.join(GREETING_S_MAX)
+
+    def _evict_idle(self) -> None:
+        now = time.monotonic()
+        while self._idle:
+            oldest = next(iter(self._idle))
+            idle_s = now - self._idle[oldest].used_at
+            count_max = self._idle_max if idle_s < SURPLUS_IDLE_S_MAX else self.lasting_max
+            if len(self._idle) <= count_max and idle_s < self._idle_s_max:
+                return
+            self._idle.pop(oldest).close()
+
+    def _reset_after_fork(self) -> None:
+        if self._process == os.getpid():
+            return
+        inherited = [*self._idle.values(), *self._busy]
+        self._reset()
+        for connection in inherited:
+            connection.sock.close()  # not cut: the parent uses it
+
+
+_POOLS: weakref.WeakSet[ConnectionPool] = weakref.WeakSet()
+
+
+def _close_inherited() -> None:
+    """Nodes must see the connections of a script end with it, and not with its last fork."""
+    for pool in [*_POOLS]:
+        pool._reset_after_fork()
+
+
+at_fork(after_in_child=_close_inherited)
+
+CONNECT_S_MIN = 0.01
+
+
+class NotConnected(TimeoutError):
+    """No process accepted the connection before the deadline."""
+
+
+def _connect_socket(sock: socket.socket, endpoint: tuple[str, int], deadline: float) -> None:
+    """Connect, even if this process is so busy that it has missed the deadline: whether the other
+    end accepts tells a busy node from one that is gone."""
+    sock.settimeout(max(CONNECT_S_MIN, deadline - time.monotonic()))
+    try:
+        sock.connect(endpoint)
+    except TimeoutError as timeout:
+        try:
+            sock.getpeername()
+        except OSError:
+            raise timeout from None
+
+
+def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.socket:
+    """A connected socket. Raises OSError, and NotConnected if the time is up."""
+    failed: OSError | None = None
+    for host in resolver.addresses(address.host, deadline):
+        sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+        try:
+            _connect_socket(sock, (host, address.port), deadline)
+            if sock.getsockname() == sock.getpeername():
+                raise ConnectionRefusedError("no program listens there")  # it connected to itself
+        except OSError as error:
+            sock.close()
+            if isinstance(error, TimeoutError):
+                raise NotConnected(f"connecting: {error}") from error
+            failed = error
+        else:
+            return sock
+    raise failed or ConnectionRefusedError(f"the name {address.host} has no address")
+
+
+class DirectDialer:
+    """The ``Dialer`` that connects by TCP."""
+
+    def __init__(self) -> None:
+        self._resolver = Resolver()
+
+    def connect(self, address: Address, deadline: float) -> socket.socket:
+        return _connect(address, self._resolver, deadline)
+
+    def dial(self, address: Address, deadline: float) -> AbstractContextManager[socket.socket]:
+        return nullcontext(self.connect(address, deadline))
+
+    def close(self) -> None:
+        """It holds nothing."""
+
+
+class PyroPostedRequest:
+    """A request that was sent on a pooled connection; it implements ``transport.Posted``."""
+
+    def __init__(
+        self, pool: ConnectionPool, connection: Connection, peer: Address, deadline: float
+    ) -> None:
+        self.peer = peer
+        self.deadline = deadline
+        self._pool = pool
+        self._connection = connection
+
+    def send(self, data: bytes) -> bool:
+        """Send the encoded request. False if the connection has ended."""
+        try:
+            self._connection.post(data, self.deadline)
+        except OSError:
+            self.drop()
+            return False
+        except BaseException:
+            self.drop()
+            raise
+        return True
+
+    def fileno(self) -> int:
+        return self._connection.sock.fileno()
+
+    def read(self) -> Message:
+        """Wait for the reply, and return the connection to the pool."""
+        try:
+            data = self._connection.read_reply(self.deadline, silence_s_max=math.inf)
+            reply = wire.decode_reply(data)
+        except OSError as error:
+            self.drop()
+            raise Unreachable(f"{self.peer}: no reply: {error}") from error
+        except BaseException:
+            self.drop()
+            raise
+        self._pool.give(self._connection)
+        return reply
+
+    def drop(self) -> None:
+        """Give the reply up, and close the connection."""
+        self._pool.drop(self._connection)

@@ -1,0 +1,396 @@
+"""Load the credentials with which a process proves that it belongs to a cluster.
+
+**A token** is 256 random bits that only one user of a machine can read. It is never sent; both ends
+prove by a keyed hash that they have it. It works on loopback only.
+
+**Certificates** are a folder of three files, in PEM form:
+
+    authorities.pem    the trusted authority of the cluster; two, while one replaces the other
+    certificate.pem    this process's certificate, with its role and, for a node, its hosts
+    key.pem            the private key for that, which no other user may read
+
+The files are read again when they change, so they can be renewed while the node runs. Existing
+connections stay; new ones use the new files. If these cannot be used, the error is logged and the
+old ones stay in use.
+
+Before new files are used, they are tested by a handshake with this process itself, in memory. So an
+expired or foreign certificate is an error when the node starts, not at its first neighbour.
+
+The role is a URI among the certificate's names, ``urn:map-reduce:role:node``. A client's extended
+key usage also forbids it to be a TLS server.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+import stat
+import threading
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from map_reduce.dht.transport.roles import WARN_DAYS, Caller, Role, normalize_host
+from map_reduce.errors import ConfigError
+from map_reduce.messages.identifiers import Address
+
+log = logging.getLogger("map_reduce.transport")
+
+AUTHORITIES_NAME = "authorities.pem"
+CERTIFICATE_NAME = "certificate.pem"
+KEY_NAME = "key.pem"
+ROLE_URI = "urn:map-reduce:role:"
+TOKEN_BYTES = 32
+FILE_BYTES_MAX = 1 << 20
+EVERY_ADDRESS = ("0.0.0.0", "::")
+HOW_TO_GET_CERTIFICATES = (
+    "map-reduce certs init, then map-reduce certs issue NAME --host {host}; then set "
+    "MR_CERTS_FOLDER to the folder that they print"
+)
+
+_CLOCK = "(or this machine's clock is wrong)"
+
+_RENEW = "renew it with map-reduce certs issue NAME --renew"
+
+_REASONS = {
+    9: f"the certificate is not valid yet {_CLOCK}",
+    10: f"the certificate has expired {_CLOCK}; {_RENEW}",
+    18: "the certificate was not issued by any authority",
+    19: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
+    20: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
+    21: f"the certificate was issued by an authority that is not in {AUTHORITIES_NAME}",
+    26: "the certificate is not valid for this use; for example, a node cannot use a client's "
+    "certificate",
+    62: f"the certificate is for another host; {_RENEW} with --host",
+    64: f"the certificate is for another address; {_RENEW} with --host",
+}
+
+_ALERTS = {
+    "ALERT_CERTIFICATE_REQUIRED": "it requires a certificate, and none was sent",
+    "ALERT_UNKNOWN_CA": f"it does not have our authority in its {AUTHORITIES_NAME}",
+    "ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has expired",
+    "ALERT_BAD_CERTIFICATE": "it does not accept our certificate",
+    "ALERT_UNSUPPORTED_CERTIFICATE": "it does not accept our certificate for this use",
+    "ALERT_PROTOCOL_VERSION": "it does not speak TLS 1.3",
+}
+
+_WITHOUT_TLS = ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "HTTP_REQUEST")
+
+
+class Token:
+    """The secret that one user's processes share. It does not show in logs and tracebacks."""
+
+    __slots__ = ("secret",)
+
+    def __init__(self, secret: bytes) -> None:
+        if len(secret) != TOKEN_BYTES:
+            raise ConfigError(f"a token must have {TOKEN_BYTES} bytes, got {len(secret)}")
+        self.secret = secret
+
+    def __repr__(self) -> str:
+        return "Token(…)"
+
+    def check_listening(self, address: Address) -> None:
+        """Raise ConfigError if a node with only a token may not listen there."""
+        if not address.is_loopback:
+            raise ConfigError(
+                f"cannot listen on {address}: without certificates a node listens on loopback "
+                "only, because it runs the code that it receives. To create certificates: "
+                + HOW_TO_GET_CERTIFICATES.format(
+                    host="ADDRESS, the address at which other nodes reach this node"
+                    if address.host in EVERY_ADDRESS
+                    else address.host
+                )
+            )
+
+
+class LoadedCertificates(NamedTuple):
+    """The TLS contexts made from a folder of certificates, and the identity that they prove."""
+
+    own: Caller
+    expires: str
+    expires_at_s: float  # since 1970
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+    ends_at_s: float  # the same, or earlier if the authority that signed it ends earlier
+
+
+class Certificates:
+    """A process's folder of certificates, reloaded when it changes. Safe to use from many threads.
+
+    Raises:
+        ConfigError: the files cannot be used; the text says which, and why.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._lock = threading.Lock()
+        self._stamp = _stamp_files(folder)
+        self._loaded = load(folder)
+
+    def __repr__(self) -> str:
+        return f"Certificates({str(self.folder)!r})"
+
+    @property
+    def loaded(self) -> LoadedCertificates:
+        """The current certificates, or the last ones that could be used."""
+        stamp = _stamp_files(self.folder)
+        with self._lock:
+            if stamp != self._stamp:
+                self._stamp = stamp
+                try:
+                    self._loaded = load(self.folder)
+                except ConfigError as error:
+                    log.error(
+                        "the new certificates cannot be used, so the old ones stay in use: %s",
+                        error,
+                    )
+                else:
+                    log.info("new certificates are in use, valid until %s", self._loaded.expires)
+            return self._loaded
+
+    def check_listening(self, address: Address) -> None:
+        """Raise ConfigError if the certificate does not allow a node to listen there."""
+        own = self.loaded.own
+        if own.role is not Role.NODE:
+            raise ConfigError(
+                f"{self.folder / CERTIFICATE_NAME} is for {own}; to run a node, create its "
+                f"certificate with map-reduce certs issue NAME --host {address.host}"
+            )
+        if address.host in EVERY_ADDRESS:
+            raise ConfigError(
+                f"cannot listen on {address}: other nodes know a node by the address that it "
+                "listens on, so use the address or host name at which they reach it"
+            )
+        if not own.may_be_at(address.host):
+            raise ConfigError(
+                f"cannot listen on {address}: {self.folder / CERTIFICATE_NAME} is for "
+                f"{', '.join(sorted(own.hosts or ()))}; create one with map-reduce certs issue "
+                f"{own.name} --host {address.host}"
+            )
+
+
+Credentials = Token | Certificates
+
+
+def _stamp_files(folder: Path) -> tuple[tuple[int, int, int] | None, ...]:
+    """A value that changes if one of the files does."""
+    stamps: list[tuple[int, int, int] | None] = []
+    for name in (AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME):
+        try:
+            status = os.stat(folder / name)
+        except OSError:  # being replaced, or missing: load() reports it
+            stamps.append(None)
+        else:
+            # Archives restore the time of the last change of the contents, in whole seconds.
+            stamps.append((status.st_ctime_ns, status.st_size, status.st_ino))
+    return tuple(stamps)
+
+
+def load(folder: Path) -> LoadedCertificates:
+    """Read and test the files in the folder. Raises ConfigError."""
+    authorities, certificate, key = (
+        folder / name for name in (AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME)
+    )
+    for path in (authorities, certificate, key):
+        check_file(path, private=path is key)
+    server = _make_context(ssl.PROTOCOL_TLS_SERVER, authorities, certificate, key)
+    client = _make_context(ssl.PROTOCOL_TLS_CLIENT, authorities, certificate, key)
+    client.hostname_checks_common_name = False
+    server.num_tickets = (
+        0  # each connection has a full handshake, and no ticket arrives unexpectedly
+    )
+    own = _verify_own_certificate(server, certificate, key)
+    caller = identify_caller(own)
+    if caller is None:
+        raise ConfigError(
+            f"{certificate} names no role in a cluster; create one with map-reduce certs issue"
+        )
+    expires = str(own.get("notAfter", ""))
+    expires_at_s = float(ssl.cert_time_to_seconds(expires))
+    if expires_at_s - time.time() < 86400 * WARN_DAYS:
+        log.warning("%s expires on %s; run map-reduce certs renew", certificate, expires)
+    ends_at_s = min(expires_at_s, _find_issuer_expiry(own, server))
+    return LoadedCertificates(caller, expires, expires_at_s, server, client, ends_at_s)
+
+
+def _find_issuer_expiry(certificate: dict[str, Any], context: ssl.SSLContext) -> float:
+    """The latest end of the authorities that may have signed it, in seconds since 1970."""
+    authorities: list[dict[str, Any]] = context.get_ca_certs()
+    return max(
+        float(ssl.cert_time_to_seconds(str(authority["notAfter"])))
+        for authority in authorities
+        if authority["subject"] == certificate["issuer"]
+    )
+
+
+def identify_caller(certificate: dict[str, Any] | None) -> Caller | None:
+    """The holder of a certificate from ``getpeercert``; None if it names no role."""
+    names = (certificate or {}).get("subjectAltName", ())
+    roles = [value[len(ROLE_URI) :] for kind, value in names if value.startswith(ROLE_URI)]
+    if len(roles) != 1 or roles[0] not in [role.value for role in Role]:
+        return None
+    hosts = frozenset(
+        normalize_host(str(value).strip()) for kind, value in names if kind in ("DNS", "IP Address")
+    )
+    name = common_name(certificate or {}) or "without a name"
+    return Caller(Role(roles[0]), name, hosts)
+
+
+def common_name(certificate: dict[str, Any]) -> str:
+    """The holder's name in a certificate from ``getpeercert``, or ""."""
+    subject = dict(pair for part in certificate.get("subject", ()) for pair in part)
+    return str(subject.get("commonName", ""))
+
+
+def check_file(path: Path, *, private: bool) -> None:
+    """Raise ConfigError if a file cannot be read, or is private and others can read it.
+
+    A private file must belong to this user and be closed to all others. It can also belong to root
+    and be readable by this user's group, as containers and services mount them.
+    """
+    try:
+        with open(path, "rb") as file:
+            status = os.fstat(file.fileno())
+    except FileNotFoundError:
+        raise ConfigError(
+            f"there is no {path}; a certificate folder contains {AUTHORITIES_NAME}, "
+            f"{CERTIFICATE_NAME} and {KEY_NAME}, as created by map-reduce certs issue"
+        ) from None
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
+    if status.st_size > FILE_BYTES_MAX or not stat.S_ISREG(status.st_mode):
+        raise ConfigError(f"{path} is not a certificate or key file")
+    if not private:
+        return
+    if status.st_uid not in (os.getuid(), 0):
+        raise ConfigError(
+            f"{path} belongs to another user, who could replace it; use a copy that belongs to you"
+        )
+    if status.st_mode & (0o027 if status.st_uid == 0 and os.getuid() != 0 else 0o077):
+        raise ConfigError(
+            f"{path} is open to other users (mode {stat.S_IMODE(status.st_mode):o}); run chmod "
+            f"600 {path}, and if others may have read it, issue a new one"
+        )
+
+
+def _make_context(protocol: int, authorities: Path, certificate: Path, key: Path) -> ssl.SSLContext:
+    """A TLS 1.3 context: both ends need a certificate of exactly these authorities."""
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    try:
+        context.load_verify_locations(cafile=authorities)
+    except (ssl.SSLError, OSError) as error:
+        raise ConfigError(f"{authorities} holds no certificate in PEM form ({error})") from error
+    try:
+        context.load_cert_chain(certificate, key, password=_no_password)
+    except ssl.SSLError as error:
+        if error.reason == "KEY_VALUES_MISMATCH":
+            raise ConfigError(
+                f"{key} is not the key of {certificate}; they belong to different nodes"
+            ) from error
+        raise ConfigError(
+            f"{certificate} and {key} are not a certificate and a key in PEM form, without "
+            f"a password; if the two are swapped, swap them back ({error.reason or error})"
+        ) from error
+    except OSError as error:
+        raise ConfigError(f"{certificate} or {key} cannot be read: {error}") from error
+    return context
+
+
+def _no_password() -> str:
+    """OpenSSL calls this if a key is encrypted; otherwise it would ask on the terminal."""
+    return ""
+
+
+def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path) -> dict[str, Any]:
+    """This process's certificate, checked against its own authorities.
+
+    Raises:
+        ConfigError: they reject it.
+    """
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE  # only the other direction is tested
+    client.load_cert_chain(certificate, key, password=_no_password)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    answering = server.wrap_bio(to_server, to_client, server_side=True)
+    calling = client.wrap_bio(to_client, to_server)
+    for end in (calling, answering, calling, answering):
+        try:
+            end.do_handshake()
+        except ssl.SSLWantReadError:
+            continue
+        except ssl.SSLCertVerificationError as error:
+            raise ConfigError(
+                f"{certificate} cannot be used: {explain_rejection(error)}"
+            ) from error
+        except ssl.SSLError as error:
+            raise ConfigError(f"{certificate} cannot be used: {error.reason}") from error
+    try:
+        return answering.getpeercert() or {}
+    except (ssl.SSLError, ValueError) as error:
+        raise ConfigError(f"{certificate} has names that cannot be read ({error})") from error
+
+
+def explain_rejection(error: ssl.SSLCertVerificationError) -> str:
+    """A message for people: why a certificate was not accepted here."""
+    return _REASONS.get(error.verify_code, f"the certificate is not valid: {error.verify_message}")
+
+
+def explain_handshake_error(error: OSError) -> str:
+    """A message for people: why a handshake failed, or what the other end sent instead."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return explain_rejection(error)
+    reason = getattr(error, "reason", None) or ""
+    for alert, meaning in _ALERTS.items():
+        if reason.endswith(alert):
+            return meaning
+    is_closed = isinstance(error, ssl.SSLZeroReturnError)  # how Python 3.11.2 reports an EOF
+    if is_closed or reason in _WITHOUT_TLS:
+        return "it does not speak TLS: it runs without certificates, or is another program"
+    return reason or str(error)
+
+
+def describe(folder: Path) -> str:
+    """Return a line for each authority, and for each certificate in the folder and below it.
+
+    Raises:
+        ConfigError: the folder contains no certificates.
+    """
+    lines = _describe_authorities(folder / AUTHORITIES_NAME)
+    holders = sorted(path.parent for path in folder.glob(f"**/{CERTIFICATE_NAME}"))
+    return "\n".join(lines + [_describe_holder(holder) for holder in holders])
+
+
+def _describe_authorities(path: Path) -> list[str]:
+    check_file(path, private=False)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(cafile=path)
+        certificates: list[dict[str, Any]] = context.get_ca_certs()
+    except (ssl.SSLError, ValueError) as error:
+        raise ConfigError(f"{path} holds no certificate in PEM form ({error})") from error
+    lines = []
+    for certificate in certificates:
+        name = common_name(certificate) or "an authority"
+        lines.append(f"{name}: {_format_expiry(str(certificate.get('notAfter', '')))}")
+    return lines
+
+
+def _describe_holder(folder: Path) -> str:
+    try:
+        loaded = load(folder)
+    except ConfigError as error:
+        return f"{folder}: {error}"
+    hosts = ", ".join(sorted(loaded.own.hosts or ()))
+    at = f" at {hosts}" if hosts else ""
+    return f"{folder}: {loaded.own}{at}, {_format_expiry(loaded.expires)}"
+
+
+def _format_expiry(text: str) -> str:
+    days = (ssl.cert_time_to_seconds(text) - time.time()) / 86400
+    return f"until {text} ({days:.0f} days)"

@@ -1,0 +1,427 @@
+"""The transport between processes, over Pyro4.
+
+    calling side                                        answering side
+    PyroTransport.call                                  two NodeDaemons, each with a loop thread
+      ConnectionPool ── greeting, frames ──▶ control      ConnectionServer: a thread a connection
+                     ── greeting, frames ──▶ bulk           answer(handler, request)
+
+``pyro_server.py`` describes the answering side. The rules of the calling side are:
+
+- A call has one deadline for all its steps: connect, greet, find the bulk daemon, send, receive,
+  and a second try. In a series of requests, each request and each reply has its own.
+- A call is tried again if a kept connection turns out to have ended before any byte of the reply
+  came. Then the peer has restarted, or has dropped the connection as idle or for another one. The
+  second try uses a new connection and is the last. The first request may have been carried out; all
+  messages can be repeated without harm. A series is repeated from its start.
+- A held reply can be later than the deadline, as long as the peer shows signs of life. If such a
+  connection ends after the deadline, there is no second try.
+- Requests of ``messages.BULK`` go to the peer's bulk daemon. The control daemon's greeting names
+  its port, which is remembered until it refuses a connection or does not know the token.
+- Before any request, both ends of a connection prove that they belong to the cluster
+  (``handshake.py``): by certificates, or on loopback by a token. So an address from a peer is never
+  trusted: the process there must prove that it is a node, and with certificates, that it may use
+  that address.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import errno
+import logging
+import os
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from map_reduce.dht.transport import Handler, ToHold, wire
+from map_reduce.dht.transport.channel import ConnectionLost
+from map_reduce.dht.transport.connection_pool import (
+    Connection,
+    ConnectionPool,
+    Dialer,
+    NotConnected,
+    PyroPostedRequest,
+)
+from map_reduce.dht.transport.credentials import Credentials, Token
+from map_reduce.dht.transport.handshake import (
+    CONTROL,
+    BulkPlane,
+    GreetingRefused,
+    OtherProtocol,
+)
+from map_reduce.dht.transport.protocol_version import PROTOCOL
+from map_reduce.dht.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
+from map_reduce.dht.transport.resolver import Resolver, is_own_address
+from map_reduce.dht.transport.threads import CALLS_AT_ONCE, map_at_once, try_start_thread
+from map_reduce.errors import (
+    ConfigError,
+    MapReduceError,
+    NotListening,
+    NotTrusted,
+    PortTakenError,
+    ProtocolError,
+    Unreachable,
+)
+from map_reduce.messages import BULK, Message, Request
+from map_reduce.messages.identifiers import Address
+from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
+from map_reduce.system import IS_MACOS
+
+T = TypeVar("T")
+
+log = logging.getLogger("map_reduce.transport")
+BACKLOG = 1024
+
+POSTED_BYTES_MAX = 32 << 10
+"""Requests up to this length fit into the buffers of a quiet connection, so sending never waits."""
+
+LOOKUP_S_MAX = 5.0  # for the own host's name
+
+CONNECT_AHEAD_S_MAX = 3.0
+
+LASTING_CONNECTIONS_MAX = 12
+"""Idle connections that a node keeps for the full time: enough for both planes of its neighbours. A
+client keeps all, since it holds only a few threads of each node."""
+
+
+class PyroTransport:
+    """The ``Transport`` over Pyro4. That protocol documents the methods in full.
+
+    Args:
+        credentials: prove this process's identity. With a token, it listens on and calls loopback
+            only.
+        request_handlers_max: connections, and so simultaneous requests, on the control plane.
+        bulk_handlers_max: the same on the bulk plane. Each can hold a message of up to
+            ``wire.MESSAGE_BYTES_MAX`` bytes, and its reply.
+        idle_connections_max: connections to peers that are kept for later calls.
+        idle_s_max: seconds for which they are kept; less than ``limits.idle_s_max``.
+        limits: times, and limits per address, of the answering side; by default those of
+            ``ConnectionLimits.at`` the address that is listened on.
+        packing: whether bulk frames between a client and another machine are compressed.
+        dialer: makes the connections to peers, and is closed with the transport; by default TCP.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        *,
+        request_handlers_max: int = 256,
+        bulk_handlers_max: int = 64,
+        idle_connections_max: int = 64,
+        idle_s_max: float = 30.0,
+        limits: ConnectionLimits | None = None,
+        packing: bool = True,
+        bulk_port: int = 0,
+        dialer: Dialer | None = None,
+    ) -> None:
+        self._limits = limits
+        self._bulk_port = bulk_port
+        self._handlers_max = (request_handlers_max, bulk_handlers_max)
+        self._credentials = credentials
+        self._pool = ConnectionPool(credentials, idle_connections_max, idle_s_max, packing, dialer)
+        self._lock = threading.Lock()
+        self._address: Address | None = None
+        self._daemons: list[NodeDaemon] = []
+        self._released: dict[socket.socket, Any] = {}  # the addresses that they still have to bind
+        self._loops: list[threading.Thread] = []
+        self._connecting: dict[Address, threading.Thread] = {}
+        self._closed = False
+        self._process = os.getpid()
+
+    def listen(self, address: Address) -> Address:
+        """Bind both daemons. If the host is a name, use the first of its addresses."""
+        self._credentials.check_listening(address)
+        host = _choose_bind_address(address)
+        with self._lock:
+            if self._address is not None or self._closed:
+                raise ConfigError(f"this transport is closed or already listens at {self._address}")
+            control = _bind_socket(host, address.port, address)
+            try:
+                bulk = _bind_socket(host, self._bulk_port, Address(host, self._bulk_port))
+            except BaseException:
+                control.close()
+                raise
+            self._address = Address(address.host, control.getsockname()[1])
+            plane = BulkPlane(bulk.getsockname()[1], secrets.token_hex(16))
+            name = f"map-reduce {self._address}"
+            limits = self._limits or ConnectionLimits.at(address)
+            for_control, for_bulk = (
+                dataclasses.replace(limits, connections_max=count) for count in self._handlers_max
+            )
+            self._daemons = [
+                NodeDaemon(
+                    control,
+                    for_control,
+                    f"{name} control",
+                    self._credentials,
+                    plane=CONTROL,
+                    welcome=str(plane),
+                ),
+                NodeDaemon(
+                    bulk,
+                    for_bulk,
+                    f"{name} bulk",
+                    self._credentials,
+                    plane=plane.instance,
+                    welcome=PROTOCOL,
+                    compresses=self._pool.compresses,
+                ),
+            ]
+            if IS_MACOS:  # nobody knows a port that the system chose, and others could get it
+                ports = {control: address.port, bulk: self._bulk_port}
+                self._released = {sock: _release_port(sock) for sock in ports if ports[sock]}
+            return self._address
+
+    def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
+        """Start the accept loops of both daemons.
+
+        Raises:
+            ConfigError: nothing listens, or it serves already.
+        """
+        with self._lock:
+            if not self._daemons or self._loops or self._closed:
+                raise ConfigError("call serve() once, after listen() and before close()")
+            self._pool.lasting_max = min(self._pool.lasting_max, LASTING_CONNECTIONS_MAX)
+            self._pool.compresses = False  # a node sends what workers and scripts have compressed
+            for daemon in self._daemons:
+                sock = daemon.transportServer.sock
+                _accept_connections(sock, self._released.get(sock), self._address)
+                daemon.answer_with(handler, to_hold)
+                name = f"{daemon.transportServer.name} loop"
+                loop = threading.Thread(target=daemon.requestLoop, name=name, daemon=True)
+                loop.start()
+                self._loops.append(loop)
+
+    def close(self) -> None:
+        """Stop answering, and close all connections. Threads that do not end in time are logged."""
+        with self._lock:
+            if self._closed:
+                return
+            self._closed = True
+        self._pool.close()
+        if self._process != os.getpid():
+            return  # in a fork, the answering side is the parent's
+        for thread in self._connecting.values():
+            thread.join(CONNECT_AHEAD_S_MAX)
+        for daemon in self._daemons:
+            daemon.transportServer.shutdown()
+        for daemon, loop in zip(self._daemons, self._loops, strict=False):  # empty without serve()
+            loop.join(daemon.transportServer.limits.close_s_max)
+            if loop.is_alive():
+                log.error("%s: did not stop when the transport was closed", loop.name)
+        for daemon in self._daemons:
+            daemon.close()
+
+    def connect_ahead(self, peers: Sequence[Address]) -> None:
+        """Begin to connect to the first peers, which takes six round trips: to the bulk daemon, and
+        twice to the control daemon, for two requests at a time."""
+        for peer in peers[:CALLS_AT_ONCE]:
+            name = f"map-reduce connection to {peer}"
+            thread = threading.Thread(target=self._connect, args=[peer], name=name, daemon=True)
+            if try_start_thread(thread):
+                self._connecting[peer] = thread
+
+    def _connect(self, peer: Address) -> None:
+        deadline = time.monotonic() + CONNECT_AHEAD_S_MAX
+        calls: list[Callable[[], None]] = [
+            lambda: self._ask_bulk(peer, lambda opened: None, deadline),
+            lambda: self._pool.give(self._open(peer, CONTROL, deadline)),
+        ]
+        try:
+            map_at_once(lambda call: call(), calls)
+        except (OSError, MapReduceError) as error:  # the first request meets it again
+            log.debug("%s cannot be connected to: %s", peer, error)
+
+    def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
+        """Send the request and return the reply."""
+        deadline = time.monotonic() + timeout_s
+        data = wire.encode_request(request)
+        hold_s = get_hold_s(request.body)
+        reply = self._call(
+            peer, request, timeout_s, deadline, lambda opened: opened.ask(data, deadline, hold_s)
+        )
+        try:
+            return wire.decode_reply(reply)
+        except ProtocolError as error:
+            name = type(request.body).__name__
+            raise ProtocolError(f"{peer}, asked for {name}: {error}") from error
+
+    def call_series(
+        self,
+        peer: Address,
+        requests: Sequence[Request],
+        goes_on: Callable[[Message], bool],
+        timeout_s: float,
+    ) -> list[Message]:
+        """Send the requests over one connection, and return the replies."""
+        return self._call(
+            peer,
+            requests[0],
+            timeout_s,
+            time.monotonic() + timeout_s,
+            lambda opened: opened.ask_series(requests, goes_on, timeout_s),
+        )
+
+    def _call(
+        self,
+        peer: Address,
+        request: Request,
+        timeout_s: float,
+        deadline: float,
+        exchange: Callable[[Connection], T],
+    ) -> T:
+        """Run ``exchange`` on a connection for such a request, and explain its errors."""
+        name = type(request.body).__name__
+        if self._closed:
+            raise Unreachable(f"{peer}: this node's own transport is closed")
+        if isinstance(self._credentials, Token) and not peer.is_loopback:
+            raise Unreachable(
+                f"{peer} was not called: without certificates, only nodes on this machine can be "
+                "called; set MR_CERTS_FOLDER to the folder of your certificates"
+            )
+        try:
+            if isinstance(request.body, BULK):
+                if peer in self._connecting:
+                    self._connecting[peer].join(timeout_s / 2)
+                return self._ask_bulk(peer, exchange, deadline)
+            return self._ask(peer, CONTROL, exchange, deadline)
+        except TimeoutError as error:
+            within = f"within {timeout_s:.2g} s"
+            if get_hold_s(request.body):
+                within = f"and no sign of life for {timeout_s + SIGN_OF_LIFE_S:g} s"
+            silence = Unreachable(f"{peer}: no reply to {name} {within} ({error})")
+            silence.connected = silence.is_overdue = not isinstance(error, NotConnected)
+            raise silence from error
+        except ConnectionRefusedError as error:
+            raise NotListening(f"{peer}: no program listens there (connection refused)") from error
+        except OtherProtocol as error:
+            refusal = Unreachable(f"{peer}: {error}")
+            refusal.other_protocol = error.protocol
+            raise refusal from error
+        except OSError as error:
+            ended = Unreachable(f"{peer}: no reply to {name}: {error}")
+            ended.connected = isinstance(error, ConnectionLost)
+            raise ended from error
+        except ProtocolError as error:
+            raise ProtocolError(f"{peer}: the reply to {name} is invalid: {error}") from error
+
+    def post(self, peer: Address, request: Request, timeout_s: float) -> PyroPostedRequest | None:
+        """Send the request on a pooled connection without waiting; None if that fails."""
+        data = wire.encode_request(request)
+        if self._closed or len(data) > POSTED_BYTES_MAX:
+            return None
+        pooled = self._pool.take(peer)
+        if pooled is None:
+            return None
+        posted = PyroPostedRequest(self._pool, pooled, peer, time.monotonic() + timeout_s)
+        return posted if posted.send(data) else None
+
+    def _ask(
+        self, address: Address, plane: str, exchange: Callable[[Connection], T], deadline: float
+    ) -> T:
+        """Ask over a kept connection; if there is none or it has ended, over a new one."""
+        pooled = self._pool.take(address)
+        if pooled is not None:
+            try:
+                return self._ask_over(pooled, exchange)
+            except ConnectionLost as error:
+                if error.midway or self._closed or time.monotonic() >= deadline:
+                    raise
+                self._pool.drop_idle(address)
+        return self._ask_over(self._open(address, plane, deadline), exchange)
+
+    def _ask_over(self, connection: Connection, exchange: Callable[[Connection], T]) -> T:
+        try:
+            reply = exchange(connection)
+        except BaseException:  # even after KeyboardInterrupt, an unread reply is left in it
+            self._pool.drop(connection)
+            raise
+        self._pool.give(connection)
+        return reply
+
+    def _ask_bulk(self, peer: Address, exchange: Callable[[Connection], T], deadline: float) -> T:
+        plane = self._pool.bulk_plane(peer)
+        if plane is not None:
+            try:
+                return self._ask(plane.at(peer), plane.instance, exchange, deadline)
+            except (ConnectionRefusedError, GreetingRefused, NotTrusted, ProtocolError) as error:
+                log.debug("%s: its port for bulk data is no longer %d: %s", peer, plane.port, error)
+            except TimeoutError:
+                self._pool.forget(peer)  # another process may have the port and not answer
+                raise
+        self._pool.give(self._open(peer, CONTROL, deadline))
+        plane = self._pool.bulk_plane(peer)
+        assert plane is not None
+        return self._ask(plane.at(peer), plane.instance, exchange, deadline)
+
+    def _open(self, address: Address, plane: str, deadline: float) -> Connection:
+        """Open a connection; a control daemon also says where its bulk daemon is."""
+        connection = self._pool.open(address, plane, deadline)
+        if plane == CONTROL:
+            try:
+                self._pool.remember(address, BulkPlane.parse(connection.welcome))
+            except ProtocolError:
+                self._pool.drop(connection)
+                raise
+        return connection
+
+
+def _choose_bind_address(address: Address) -> str:
+    """The address to bind: of a name, the first that this machine has. Raises ConfigError if it has
+    none."""
+    try:
+        addresses = Resolver().addresses(address.host, time.monotonic() + LOOKUP_S_MAX)
+    except OSError as error:
+        raise ConfigError(f"cannot listen on {address}: {error}") from error
+    return next(filter(is_own_address, addresses), addresses[0])
+
+
+def _bind_socket(host: str, port: int, requested: Address) -> socket.socket:
+    """A socket that has its port, but refuses connections until `_accept_connections`.
+
+    Nodes that start together ask each other for a ring. If connections waited until a node can
+    answer, all would wait for one another.
+    """
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        if port == 0:  # with the option, two programs could get the same free port
+            sock.bind((host, port))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for a restart at this port
+        if port != 0:
+            sock.bind((host, port))
+    except OSError as error:
+        sock.close()
+        raise _make_listen_error(requested, error) from error
+    return sock
+
+
+def _release_port(sock: socket.socket) -> Any:
+    """Unbind a socket, and return the address that it had. macOS does not refuse a connection to a
+    bound socket that does not listen, but lets it wait."""
+    address = sock.getsockname()
+    with socket.socket(sock.family) as unbound:
+        unbound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        unbound.settimeout(sock.gettimeout())
+        os.dup2(unbound.fileno(), sock.fileno(), inheritable=False)
+    return address
+
+
+def _accept_connections(sock: socket.socket, released: Any, requested: Address | None) -> None:
+    try:
+        if released is not None:
+            sock.bind(released)
+        sock.listen(BACKLOG)
+    except OSError as error:  # another program was faster
+        raise _make_listen_error(requested, error) from error
+
+
+def _make_listen_error(requested: Address | None, error: OSError) -> ConfigError:
+    if error.errno == errno.EADDRINUSE:
+        return PortTakenError(
+            f"{requested} is in use by another program; stop it, or choose another port "
+            "(port 0 takes a free one)"
+        )
+    return ConfigError(f"cannot listen on {requested}: {error.strerror}")

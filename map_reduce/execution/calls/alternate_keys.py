@@ -1,0 +1,113 @@
+"""Lists the other forms in which an item can have received a stored answer.
+
+A saved ``Decimal("12.99")`` is read as ``12.990000000`` from a file without a note of its own type
+(``writers/type_metadata.py``), such as one of 0.5.0. An answer that was paid for under either form
+must be found under the other.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from decimal import MAX_PREC, Context, Decimal
+from itertools import chain, islice, product
+from typing import Any
+
+FILE_PLACES = (9, 18, 28)
+"""The places that 0.5.0 has given to Decimals in its files."""
+
+FORMS_MAX = 128
+"""The maximum number of forms to try for an item with no cached result."""
+
+DEPTH_MAX = 8
+"""Decimals that are nested more deeply stay as they are."""
+
+_EXACT = Context(prec=MAX_PREC)
+_DIGITS_MAX = 76
+_AS_INTS = -1
+
+ColumnPath = tuple[Any, ...]
+"""The keys that lead to a value. All items of a list are in the same column."""
+
+
+def list_other_forms(item: Any) -> Iterator[Any]:
+    """Yield equal items whose Decimals have other places, beginning with the most likely."""
+    if not _can_have_decimals(item):
+        return
+    columns: defaultdict[ColumnPath, list[Decimal]] = defaultdict(list)
+    _replace_decimals(item, lambda column, value: columns[column].append(value))
+    if not columns:
+        return
+    choices = {column: _list_places(values) for column, values in columns.items()}
+    all_changed = product(*(places or [None] for places in choices.values()))
+    some_changed = product(*([None, *places] for places in choices.values()))
+    tried = chain(islice(all_changed, FORMS_MAX // 2), islice(some_changed, FORMS_MAX // 2))
+    for form in dict.fromkeys(tried):
+        if any(places is not None for places in form):
+            yield _with_places(item, dict(zip(choices, form, strict=True)))
+
+
+def _can_have_decimals(item: Any) -> bool:
+    """Search an item without copying it. Most items have no Decimals."""
+    parts, seen = [item], set()
+    for part in parts:  # the list grows
+        kind = type(part)
+        if kind is Decimal:
+            return True
+        if (kind is dict or kind is list or kind is tuple) and id(part) not in seen:
+            seen.add(id(part))
+            parts += part.values() if kind is dict else part
+    return False
+
+
+def _list_places(values: list[Decimal]) -> list[int | None]:
+    """Return the other places that a column with these values can have had."""
+    own = max(map(_count_places, values))
+    if own in FILE_PLACES:
+        needed = max(_count_places(value.normalize(_EXACT)) for value in values)
+        return [*range(needed, own)]
+    roomy: list[int | None] = [places for places in FILE_PLACES if places > own]
+    is_uint64 = not own and 1 << 63 <= max(values) < 1 << 64
+    return [*roomy[:1], _AS_INTS] if is_uint64 else roomy[:1]
+
+
+def _count_places(value: Decimal) -> int:
+    return max(0, -int(value.as_tuple().exponent))
+
+
+def _with_places(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
+    def change(column: ColumnPath, value: Decimal) -> Decimal | int:
+        if (places := by_column[column]) is None:
+            return value
+        if places == _AS_INTS:
+            return int(value)
+        return value.quantize(Decimal(f"1E-{places}"), context=_EXACT)
+
+    return _replace_decimals(item, change)
+
+
+def _replace_decimals(item: Any, change: Callable[[ColumnPath, Decimal], Any]) -> Any:
+    """Return a copy of dicts, lists and tuples, with changed Decimals if a table can hold them."""
+    copies: dict[int, Any] = {}  # an item can share parts, or contain itself
+
+    def copy(value: Any, column: ColumnPath) -> Any:
+        kind = type(value)
+        if kind is Decimal:
+            fits = value.is_finite() and abs(value.adjusted()) <= _DIGITS_MAX
+            return change(column, value) if fits else value
+        if kind not in (dict, list, tuple) or len(column) >= DEPTH_MAX:
+            return value
+        if id(value) not in copies:
+            copies[id(value)] = value
+            copies[id(value)] = copy_parts(value, column)
+        return copies[id(value)]
+
+    def copy_parts(parts: Any, column: ColumnPath) -> Any:
+        if type(parts) is dict:
+            return {key: copy(part, (*column, key)) for key, part in parts.items()}
+        if type(parts) is list:
+            column = (*column, None)
+            return [copy(part, column) for part in parts]
+        return tuple(copy(part, (*column, at)) for at, part in enumerate(parts))
+
+    return copy(item, ())

@@ -1,0 +1,96 @@
+"""Makes calls with limits in the script, where the thread that runs the attempt has to make them.
+
+The event loop still decides when a call begins and whether it is repeated. But it hands each call
+to the attempt's thread, which is waiting for the outcome anyway. No event loop runs in that thread
+during a plain call, so the function can do all that it can do in a ``for`` loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import Any
+
+from map_reduce.execution.calls.invocation import ResultOrError
+from map_reduce.execution.error_causes import interrupts_script
+from map_reduce.execution.shuffle.serialization import read_iterator
+from map_reduce.system.clocks import unpatched_monotonic
+from map_reduce.util.blocking import BlockingCaller
+from map_reduce.util.job_local import JobLocal
+
+_caller = JobLocal(BlockingCaller, BlockingCaller.close)
+"""All ``async def`` functions of a job share an event loop, as they do in a worker."""
+
+
+class _RealTimeLoop(asyncio.SelectorEventLoop):
+    """Its waits end even if a test has frozen ``time.monotonic``."""
+
+    def time(self) -> float:
+        return unpatched_monotonic()
+
+
+@contextmanager
+def temporary_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
+    """Run an event loop in another thread, and leave nothing of it behind."""
+    with closing(_RealTimeLoop()) as loop:
+        thread = threading.Thread(target=_run, args=(loop,), name="map-reduce-calls", daemon=True)
+        thread.start()
+        try:
+            yield loop
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    loop.run_forever()
+    if cancelled := asyncio.all_tasks(loop):
+        for task in cancelled:
+            task.cancel()
+        loop.run_until_complete(asyncio.wait(cancelled))
+
+
+class ScriptInvoker:
+    """Takes the place of an ``Invoker``. Its calls have no time limit.
+
+    Args:
+        hand_over: lets the attempt's thread run a function.
+    """
+
+    def __init__(self, hand_over: Callable[[Callable[[], None]], object]) -> None:
+        self._hand_over = hand_over
+        self._caller = _caller.get()
+
+    async def call(
+        self, function: Callable[..., Any], arguments: tuple[Any, ...], timeout_s: float
+    ) -> ResultOrError:
+        outcome: Future[ResultOrError] = Future()
+        call = partial(self._caller.call, function, *arguments)
+        self._hand_over(partial(_make_call, call, contextvars.copy_context(), outcome))
+        return await asyncio.wrap_future(outcome)
+
+    def take_called_s(self) -> float:
+        """The script has only one lane, so the time of its calls decides nothing."""
+        return 0.0
+
+
+def _make_call(
+    call: Callable[[], Any], of_call: contextvars.Context, outcome: Future[ResultOrError]
+) -> None:
+    """Call with the script's context variables, and with the counters and origin of this call."""
+    if not outcome.set_running_or_notify_cancel():
+        return
+    context = contextvars.copy_context()
+    for variable, value in of_call.items():
+        context.run(variable.set, value)
+    try:
+        outcome.set_result((context.run(lambda: read_iterator(call())), None))
+    except BaseException as error:
+        outcome.set_result((None, error))
+        if interrupts_script(error):
+            raise

@@ -1,0 +1,123 @@
+"""Turns the outcome of an item's calls into the answer of its lane."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.errors import BadPairError, MapReduceError, TaskTimeoutError
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import Batch
+from map_reduce.execution.calls.invocation import CallTimeoutError
+from map_reduce.execution.calls.outages import looks_like_outage
+from map_reduce.execution.calls.outcomes import RecordCall, is_final
+from map_reduce.execution.failures import UserCodeFailure, to_failed_outcome
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.pipeline.outputs import ItemWriter
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.reduce.output_writer import INLINE_BYTES_MAX
+from map_reduce.execution.step_failures import StepFailure
+from map_reduce.messages.call_streams import ItemOutcome, LaneItem
+from map_reduce.messages.calls import FailureStreak
+from map_reduce.messages.identifiers import UNCHECKED
+from map_reduce.messages.splits import BlockRef
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import (
+    AttemptId,
+    Counts,
+    Failed,
+    KeptOutput,
+    MapOutput,
+    OutputPart,
+    StartAttempt,
+)
+
+_ONE_RESULT, _NO_RESULT = Counts(records_in=1, records_out=1), Counts(records_in=1)
+
+
+class FedItem(NamedTuple):
+    """An item of a lane, and the file with its pickle if that is large."""
+
+    item: LaneItem
+    path: Path | None
+
+    @property
+    def number(self) -> int:
+        return self.item.split.first_index
+
+    def read(self) -> Batch:
+        """Return a new copy of the item. Raises InputUnreadableError."""
+        return next(read_batches(self.item.split, self.path))
+
+
+class ItemAnswerer:
+    """Words the answers of one lane. The arguments are those of ``run_lane``."""
+
+    def __init__(
+        self,
+        loop: LoopFunction,
+        order: StartAttempt,
+        output: Path,
+        tracker: ProgressTracker,
+        node: str,
+    ) -> None:
+        self._loop = loop
+        self._order = order
+        self._output = output
+        self._tracker = tracker
+        self._node = node
+        self._writer = ItemWriter(output, digests=False)
+
+    def conclude(self, fed: FedItem, call: RecordCall) -> ItemOutcome:
+        """Return an item's result, its failure, or that it is skipped. Raises OSError."""
+        if call.error is not None:
+            failure = self._point_at(fed).step_failure(
+                StepFailure(self._loop.label, fed.read().values[0], call.error)
+            )
+            failure.is_final = is_final(call.error)
+            if failure.is_final and isinstance(call.error, CallTimeoutError):
+                failure.kind = TaskTimeoutError
+            return self._fail(fed, failure)
+        try:
+            return self._store(fed, call.result)
+        except UserCodeFailure as unpicklable:
+            cause = unpicklable.headline, unpicklable.original
+            failure = self._point_at(fed).failure(BadPairError, *cause)
+            failure.is_final = True
+            return self._fail(fed, failure)
+
+    def describe_unreadable(self, fed: FedItem, error: MapReduceError) -> Failed:
+        return to_failed_outcome(error, self._name_attempt(fed), self._node)
+
+    def _store(self, fed: FedItem, result: object) -> bytes | MapOutput:
+        data = self._writer.encode_part([None], [result])
+        if len(data) <= INLINE_BYTES_MAX:
+            return data
+        self._output.write_bytes(data)
+        self._tracker.on_entry(str(fed.number), self._output)
+        part = OutputPart(1, b"", BlockRef("", len(data), UNCHECKED))
+        return MapOutput("", (), _ONE_RESULT, kept=KeptOutput(part))
+
+    def _point_at(self, fed: FedItem) -> SplitCursor:
+        cursor = SplitCursor(fed.item.split, iter(()), ProgressTracker(), None, self._loop.label)
+        cursor.batch = fed.read()
+        return cursor
+
+    def _fail(self, fed: FedItem, failure: UserCodeFailure) -> MapOutput | Failed:
+        if self._order.skipping is None or not failure.is_final:
+            return failure.failed(self._name_attempt(fed), self._node)
+        error = failure.original
+        kind = (failure.kind if error is None else type(error)).__name__
+        bad = replace(failure.bad_record(), kind=kind)
+        tally = Tally((), 1, skipped=(bad,), errors=((kind, 1),), left_out=(fed.number,))
+        streak = None
+        if error is not None:
+            is_outage = looks_like_outage(error, self._loop.retry)
+            streak = FailureStreak(failures=1, outages=int(is_outage), error=bad.error)
+        return MapOutput("", (), _NO_RESULT, tally, streak=streak)
+
+    def _name_attempt(self, fed: FedItem) -> AttemptId:
+        return AttemptId(self._order.attempt.job_id, "map", fed.number, fed.item.failures)

@@ -1,0 +1,330 @@
+"""Runs a lane: makes the calls for items that keep coming, and answers each when it has ended.
+
+    watcher ──▶ main thread: unpickle ──▶ event loop: admit, wait for the rate, call, retry
+                                               │
+    node ◀── answers and journals ── outbox ◀──┘
+
+A lane closes if an item fails, if another job needs its slot, or if its allowance has run out. It
+then gives back the items that it has not admitted, and ends after the others. A lane without items
+ends after a moment, or at once if its node needs the slot for another job. A lane in the
+script ends after its first answer, because its thread has to hand the result out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from queue import Empty
+from typing import NoReturn
+
+from msgspec.structs import replace
+
+from map_reduce.counters import Origin, counting, providing_origins
+from map_reduce.errors import ConfigError, FunctionError, MapReduceError, UserCodeError
+from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
+from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
+from map_reduce.execution.calls.invocation import Invoker, get_event_loop
+from map_reduce.execution.calls.journal import JournalRow
+from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.execution.calls.printing import divert_streams
+from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
+from map_reduce.execution.error_text import format_error, format_value
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.loops.call_results import FedItem, ItemAnswerer
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
+from map_reduce.execution.loops.outbox import LaneOutbox
+from map_reduce.execution.progress import ProgressTracker
+from map_reduce.execution.task_view import TaskView
+from map_reduce.messages.base import msgpack_decoder
+from map_reduce.messages.call_streams import FeedLane, LaneAnswers
+from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.messages.splits import InlineItems
+from map_reduce.messages.work import Counts, Failed, LaneWork, MapOutput, StartAttempt
+from map_reduce.util.job_local import JobLocal, is_in_script
+from map_reduce.util.running_task import running
+from map_reduce.util.secret_values import reveal
+from map_reduce.util.user_warnings import context_for_warnings, logged_warnings
+
+IDLE_S_MAX = 1.0
+"""A lane without items frees its slot after this time. Its process stays with the loop."""
+
+_ReadItem = tuple[FedItem, RecordCall | MapReduceError]
+"""An item with its call, or with the reason why it cannot be read."""
+
+_pacer = JobLocal(Pacer)
+
+
+def run_lane(
+    order: StartAttempt,
+    local: LocalInput,
+    output: Path,
+    tracker: ProgressTracker,
+    functions: LoadedFunctions,
+    node: str,
+    answer: Callable[[LaneAnswers], None],
+) -> MapOutput:
+    """Serve items until the lane ends. The other arguments are those of ``run_attempt``.
+
+    Raises:
+        FunctionError: the calls cannot go on.
+        OSError: a result or a journal cannot be written.
+    """
+    loop = functions.map
+    assert isinstance(loop, LoopFunction)
+    assert isinstance(order.work, LaneWork)
+    concurrency = order.work.calls.limits.concurrency
+    divert_streams()
+    with ExitStack() as stack:
+        counters = stack.enter_context(counting())
+        stack.enter_context(logged_warnings(raises=False))
+        stack.enter_context(running(TaskView(order, local, tracker)))
+        if loop.seeder is not None and concurrency > 1:
+            from map_reduce.execution import seeding  # late: few loops have a seed
+
+            stack.enter_context(seeding.watching_concurrent_calls(loop.seeder, loop.function))
+        journal_path = output.with_name("journal") if order.work.calls.limits.cache_key else None
+        outbox = LaneOutbox(order.attempt, tracker, journal_path, counters, answer)
+        answerer = ItemAnswerer(loop, order, output, tracker, node)
+        caller = _LaneCaller(loop, order, tracker, answerer, outbox)
+        stack.enter_context(providing_origins(_refuse_origin if concurrency else caller.origin))
+        tracker.call_status = caller.status
+        answer(LaneAnswers(order.attempt))
+        events = stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
+        ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, caller.run(), events)
+        ended.add_done_callback(lambda _: tracker.inbox.put(None))
+        linker = CallLinker(loop, tracker, has_answers=order.work.has_answers)
+        ended.add_done_callback(lambda _: linker.close())
+        stack.callback(ended.result)
+        stack.callback(events.call_soon_threadsafe, caller.abort)
+        for feed, files in _await_feeds(tracker):
+            caller.feeds_begun += 1
+            calls = [*_read_feed(feed, files, loop, tracker, concurrency)]
+            linker.link(feed, [call for _, call in calls if isinstance(call, LinkedCall)])
+            events.call_soon_threadsafe(caller.take, feed, calls)
+            del feed, calls
+    status = caller.status()
+    return MapOutput("", (), Counts(calls_started=status.started, calls_retried=status.retried))
+
+
+@functools.cache
+def _get_invoker(*, is_serial: bool) -> Invoker:
+    """Return the threads that all lanes of this process share."""
+    return Invoker(is_serial=is_serial)
+
+
+def _refuse_origin() -> NoReturn:
+    raise UserCodeError(
+        "origin() was called in a thread that user code started, and several records are in "
+        "flight: call it in the function itself, and pass it to the thread"
+    )
+
+
+def _await_feeds(tracker: ProgressTracker) -> Iterator[tuple[FeedLane, tuple[Path, ...]]]:
+    while True:
+        try:
+            event = tracker.inbox.get(timeout=CHECK_S)  # on Windows, no signal ends a wait
+        except Empty:
+            continue
+        if event is None:
+            return
+        if callable(event):  # a call in the script
+            event()
+        else:
+            yield event
+
+
+def _read_feed(
+    feed: FeedLane,
+    files: tuple[Path, ...],
+    loop: LoopFunction,
+    tracker: ProgressTracker,
+    concurrency: int,
+) -> Iterator[_ReadItem]:
+    paths = iter(files)
+    for item in feed.items:
+        fed = FedItem(item, None if isinstance(item.split, InlineItems) else next(paths))
+        number = fed.number
+        try:
+            call = LinkedCall(number, Origin("", number), read_item(fed, loop), item.digest)
+        except MapReduceError as error:
+            yield fed, error
+            continue
+        if loop.seeder is not None and concurrency <= 1:
+            call.set_seeds = partial(
+                loop.seeder.prepare, loop.function, loop.find_place(number, call.item)
+            )
+        if tracker.note is not None:  # such a lane gets one item at a time
+            where = f"item {number}, in {loop.label.text}"
+            tracker.note("map", number, where, format_value(call.item))
+        if item.rescued:
+            row = msgpack_decoder(JournalRow).decode(item.rescued)
+            with suppress(ConfigError):  # it has a secret that this node lacks
+                call.restore(replace(row, pickled=reveal(row.pickled)))
+        yield fed, call
+
+
+class _LaneCaller(CallRunner):
+    """Admits the items of a lane in their order, and gives their outcomes to its outbox.
+
+    Attributes:
+        feeds_begun: the main thread counts each feed here before it reads the items.
+    """
+
+    def __init__(
+        self,
+        loop: LoopFunction,
+        order: StartAttempt,
+        tracker: ProgressTracker,
+        answerer: ItemAnswerer,
+        outbox: LaneOutbox,
+    ) -> None:
+        assert isinstance(order.work, LaneWork)
+        calls, managed = order.work.calls, ManagedFunction(loop.function, loop.retry)
+        invoker = (
+            ScriptInvoker(tracker.inbox.put)
+            if is_in_script()
+            else _get_invoker(is_serial=not calls.limits.concurrency)
+        )
+        timeout_s = order.rules.timeout_s
+        super().__init__(managed, calls.allowance, timeout_s, tracker, invoker, _pacer.get())
+        self.feeds_begun = self._feeds_taken = 0
+        self._is_single = is_in_script()
+        self._answerer = answerer
+        self._outbox = outbox
+        self._outside_calls = contextvars.copy_context()
+        self._queue: deque[RecordCall] = deque()
+        self._items: dict[RecordCall, FedItem] = {}  # without an answer
+        self._latest: Origin | None = None
+        self._worked_s = time.monotonic()
+        self._is_aborted = False
+        self._error: BaseException | None = None
+
+    def origin(self) -> Origin | None:
+        """Return the origin of the record that was admitted last."""
+        return self._latest
+
+    def status(self) -> CallStatus:
+        """A call is in flight until its answer is sent, and so is a lookup. Thus ``calls_max``
+        cuts off no result."""
+        status = super().status()
+        is_busy = self._outbox.has_answers or self.feeds_begun != self._feeds_taken
+        return replace(status, in_flight=status.in_flight or int(is_busy))
+
+    def take(self, feed: FeedLane, items: Sequence[_ReadItem]) -> None:
+        """Obey a feed whose items were read."""
+        self._feeds_taken += 1
+        self._worked_s = time.monotonic()
+        if feed.tokens is not None:
+            self._outbox.tokens = feed.tokens
+        if feed.recalls:
+            self._give_back()
+        if feed.ends:
+            self.end()
+        for fed, call in items:
+            if isinstance(call, MapReduceError):
+                self._outbox.add(fed.number, self._answerer.describe_unreadable(fed, call))
+            else:
+                self._items[call] = fed
+                self._outbox.expect(call)
+                if call.is_cached and not self._is_aborted:  # it needs no share of the limits
+                    self._deliver(call)
+                else:
+                    self._queue.append(call)
+        self.wake()
+
+    def abort(self) -> None:
+        """Let :meth:`run` return without waiting for the calls in flight."""
+        self._is_aborted = True
+        self.end()
+
+    async def run(self) -> None:
+        """Work until the lane ends. Raises as ``run_lane``."""
+        try:
+            while self._outside_calls.run(self._tell_news):
+                self._admit()
+                self.beats += 1
+                await self._await_change(min(CHECK_S, self._outbox.wait_s))
+        finally:
+            self.abort()
+            self._cancel_calls()
+            self._outside_calls.run(self._outbox.send)
+        if self._error is not None:
+            raise self._error
+
+    def _tell_news(self) -> bool:
+        """Send what is due, and return whether the lane goes on."""
+        allowance, arrived_s = self._allowance = self._tracker.allowance or self._allowance
+        now_s, outbox = time.monotonic(), self._outbox
+        self._is_ending |= self._is_single and self._tracker.is_stopped
+        can_call = now_s - arrived_s <= allowance.lease_s and not self._is_ending
+        outbox.is_closing |= self._tracker.is_preempted or self._is_ending
+        if outbox.is_closing or not can_call:
+            self._give_back()
+        if not self._queue:  # the script sends further items only for answers
+            outbox.send()
+        outbox.send_if_due()
+        if self._is_aborted or not (can_call or self._in_flight):
+            return False
+        is_idle = now_s - self._worked_s > IDLE_S_MAX and self.feeds_begun == self._feeds_taken
+        return bool(self._items) or not (outbox.is_closing or is_idle)
+
+    def _admit(self) -> None:
+        for _ in range(RECORDS_PER_ROUND):
+            if self._outbox.is_closing or not (self._queue and self._has_share):
+                return
+            call = self._queue.popleft()
+            if call.is_restored:
+                self._deliver(call)
+                self.wake()
+            else:
+                self._latest = call.origin
+                self._begin(call)
+        self.wake()
+
+    def _give_back(self) -> None:
+        while self._queue:
+            call = self._queue.pop()
+            call.printed = []
+            self._outbox.note_end(call, has_result=False)
+            self._outbox.give_back(self._items.pop(call).number)
+
+    def _count_admissible(self) -> int:
+        return len(self._queue)
+
+    def _deliver(self, call: RecordCall) -> None:
+        try:
+            self._outside_calls.run(self._answer, call)
+        except BaseException as error:  # noqa: BLE001  the main thread raises it
+            self._error = self._error or error
+            self.abort()
+
+    def _answer(self, call: RecordCall) -> None:
+        fed, outbox = self._items.pop(call), self._outbox
+        outbox.called_s += self._invoker.take_called_s()
+        outbox.journal(call)
+        outcome = self._answerer.conclude(fed, call)
+        is_skipped = isinstance(outcome, MapOutput) and bool(outcome.tally.left_out)
+        outbox.note_end(call, has_result=not (is_skipped or isinstance(outcome, Failed)))
+        call.item = call.result = call.error = None
+        if self._tracker.note is not None:
+            self._tracker.note("", -1, "", "")
+        outbox.add(call.number, outcome, call.answer_id if call.is_cached else None)
+        outbox.is_closing |= self._is_single
+        outbox.send_if_due()
+        self._worked_s = time.monotonic()
+
+    def _fail(self, error: BaseException) -> None:
+        if self._error is None:
+            self._error = FunctionError(f"Retry(on=…) raised {format_error(error)}")
+            self._error.__cause__ = error
+        self.abort()

@@ -1,0 +1,1 @@
+"""Skips bad records in a worker process."""

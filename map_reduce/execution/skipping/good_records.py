@@ -1,0 +1,325 @@
+"""Runs the head of a map function (``skipping/record_steps.py``), and leaves out the records that
+fail.
+
+The items of a record wait until the record is finished. If a step raises, they are dropped, the
+record's counts are taken back, and a new stream goes on with the next record. An error that needs
+confirmation is confirmed by mapping that one record again.
+
+Items that take too much memory go on without waiting (``buffer_limit.py``). If their record fails
+after that, the task has to start again with more :class:`Caution`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from functools import cached_property, partial
+from itertools import islice
+from traceback import clear_frames
+from typing import Any, NamedTuple
+
+from map_reduce.execution.batches import UnreadableInput
+from map_reduce.execution.error_causes import Fault
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.map.map_errors import map_failure
+from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.pipeline.lazy_rows import keep_lazy
+from map_reduce.execution.progress import ProgressTracker, TraceRecord
+from map_reduce.execution.shuffle.values_in_use import can_change
+from map_reduce.execution.skipping.buffer_limit import HoldingLimit
+from map_reduce.execution.skipping.map_wrappers import trace_head
+from map_reduce.execution.skipping.policy import BadRecordFilter, Caution, add_bad_item
+from map_reduce.execution.skipping.record_steps import DividedMap, ItemSkipper, count_other_items
+from map_reduce.execution.skipping.rereading import Rereader
+from map_reduce.execution.step_failures import StepFailure
+from map_reduce.messages.tally import BadRecord
+from map_reduce.readers.text.lines import Undecodable
+from map_reduce.util.native import kinds_of
+
+_UNREADABLE = frozenset((Undecodable, UnreadableInput))
+
+ItemLists = Generator[list[Any], None, None]
+
+SkipReport = Callable[[], None]
+"""Tells the attempt's filter about a bad record."""
+
+
+class SkipContext(NamedTuple):
+    """What is needed to skip records in one pass over a split.
+
+    Attributes:
+        begin_unbatched: returns the task's steps without batches.
+        is_narrow: whether rows lack columns, so that a bad one has to be read again.
+        limit: how many pairs the task needs at most; None: all.
+        note: notes each record and batch for a crash report; None if not wanted, or the head does.
+    """
+
+    bad_records: BadRecordFilter
+    tracker: ProgressTracker
+    begin_unbatched: Callable[[], DividedMap]
+    new_rereader: Callable[[], Rereader]
+    is_narrow: bool
+    limit: int | None
+    note: TraceRecord | None
+
+
+class _Run:
+    """The state of one stream of the head.
+
+    Attributes:
+        wanted: the stream ends after the record that completes this many items.
+        start: where the items of the current record begin; negative if some have gone on.
+        counters: as they were before the current record.
+        bad_items: the failures of single items of the current record, which is then the last one.
+        needs_repeat: whether the current record has failed, and has to be mapped again.
+    """
+
+    def __init__(self, wanted: int, is_repeat: bool = False) -> None:
+        self.wanted = wanted
+        self.is_repeat = is_repeat
+        self.needs_repeat = False
+        self.bad_items: list[UserCodeFailure] = []
+        self.items: list[Any] = []
+        self.start = 0
+        self.current: Any = None
+        self.counters: dict[str, int] = {}
+        self.is_exhausted = False
+
+    def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
+        """Yield the inputs, and note where the items and the counts of each begin."""
+        items, wanted, bad_items = self.items, self.wanted, self.bad_items
+        for given in inputs:
+            if counters:
+                self.counters = counters.copy()
+            self.current = given
+            yield given
+            if bad_items or self.start < 0 or (start := len(items)) >= wanted:
+                return
+            self.start = start
+        self.is_exhausted = True
+
+
+class GoodRecords:
+    """Gives the items of the records for which the head does not fail.
+
+    Args:
+        report: makes a report, at once or later.
+
+    Attributes:
+        is_exhausted: whether the last call of :meth:`take` has found no further record.
+    """
+
+    def __init__(
+        self, steps: DividedMap, context: SkipContext, report: Callable[[SkipReport], None]
+    ) -> None:
+        self.is_exhausted = False
+        self._steps = steps
+        self._context = context
+        self._bad_records = context.bad_records
+        self._report = report
+        self._length = 1
+        self._run = _Run(0)  # the one that takes the inputs
+
+    @cached_property
+    def _rereader(self) -> Rereader:
+        return self._context.new_rereader()
+
+    def inputs(
+        self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]
+    ) -> Iterator[Any]:
+        """Return the head's inputs for the cursor's batch, without records known to be bad."""
+        values = cursor.batch.values
+        inputs = zip(keys, records, strict=False) if self._steps.is_keyed else records
+        has_unreadable = isinstance(values, list) and not _UNREADABLE.isdisjoint(kinds_of(values))
+        if has_unreadable or self._bad_records.has_known:
+            return filter(partial(self._admit, cursor), inputs)
+        return inputs
+
+    def _admit(self, cursor: SplitCursor, given: Any) -> bool:
+        bad_records, record = self._bad_records, given[1] if self._steps.is_keyed else given
+        known = bad_records.known("map", cursor.position) if bad_records.has_known else None
+        if known is not None:
+            bad = known.bad
+        elif type(record) is Undecodable:
+            bad = BadRecord(cursor.name(), format_value(record.data), record.reason)
+        elif type(record) is UnreadableInput:
+            bad = BadRecord(cursor.name(), "", record.reason)
+        else:
+            return True
+        self._report(partial(bad_records.skip, "map", bad, cursor.task_input(), known))
+        if defaults := self._list_defaults(given):
+            self._run.items += defaults
+            self._run.start = len(self._run.items)
+        return False
+
+    def _list_defaults(self, given: Any) -> list[Any]:
+        return [] if self._steps.defaults is None else [*self._steps.defaults([given])]
+
+    def take(self, cursor: SplitCursor, inputs: Iterator[Any], enough: int | None) -> ItemLists:
+        """Yield the items of some records. A bad one is the last; so is one that gives ``enough``.
+
+        Raises:
+            UserCodeFailure: skipping a record would not help, or is not allowed.
+        """
+        bad_records, self.is_exhausted = self._bad_records, False
+        is_alone = self._context.limit is not None or bad_records.caution is Caution.ALL
+        run = _Run(1 if is_alone else min(self._length, enough or self._length))
+        self._run = run
+        start_s, rehearses = time.perf_counter(), bad_records.caution > Caution.NONE
+        failure = yield from self._map(cursor, inputs, run, rehearses)
+        self.is_exhausted = run.is_exhausted
+        if run.items:
+            bad_records.doubts.note_result("map")
+            if not is_alone and (enough is None or self._length < enough):
+                self._length = choose_length(run.items, start_s)
+            yield run.items
+        if failure is None:
+            self._note_items(cursor, run, is_repeated=False)
+        elif self._needs_repeat(cursor, run, failure):
+            yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
+        else:
+            self._note(cursor, failure, is_repeated=False)
+            yield self._list_defaults(run.current)
+
+    def _map(
+        self, cursor: SplitCursor, inputs: Iterator[Any], run: _Run, rehearses: bool
+    ) -> Generator[list[Any], None, UserCodeFailure | None]:
+        """Fill ``run.items``, and yield the items that cannot wait. Returns a record's failure.
+
+        Args:
+            rehearses: whether a record with too many items is first mapped just to see if it fails.
+        """
+        bad_records, tracker, items = self._bad_records, self._context.tracker, run.items
+        note = self._context.note
+        head = self._steps.head if note is None else partial(trace_head, self._steps, cursor, note)
+        if (skipper := self._steps.skipper) is not None:
+            skipper.skip = partial(self._skip_item, skipper, cursor, run)
+            skipper.counters = bad_records.counters
+            skipper.limit = self._context.limit
+        stream = head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
+        length, limit = run.wanted + ITEMS_AT_FIRST, HoldingLimit(self._context.limit)
+        while True:
+            start_s, count = time.perf_counter(), len(items)
+            outer = tracker.origin, tracker.locate
+            tracker.origin, tracker.locate = cursor.origin, cursor.locate
+            try:
+                items += islice(stream, length)
+                if len(items) < count + length:
+                    if not (skipper and run.bad_items) or run.start < 0:
+                        return None
+                    is_kept = skipper.keeps(items[run.start :])
+                    return None if is_kept else self._fail(cursor, run, run.bad_items[0])
+                length = choose_length(items[count:], start_s)
+                is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
+                if not (is_full and bad_records.can_repeat):
+                    continue
+                if rehearses:
+                    _rehearse(stream, run)
+            except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
+                del stream
+                return self._fail(cursor, run, error)
+            finally:
+                tracker.origin, tracker.locate = outer
+            if rehearses:
+                bad_records.restore_counters(run.counters)
+                run.bad_items.clear()
+            else:
+                run.start = -1
+            yield items[:]
+            items.clear()
+            if rehearses:
+                yield from self._repeat(cursor, run.current, rehearses=False, has_failed=False)
+                return None
+
+    def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure:
+        """Discard the items and the counts of the current record, and return its failure."""
+        failure = map_failure(cursor, error)
+        if isinstance(error, StepFailure):
+            failure.items_lost = count_other_items(error, self._steps.counts)
+            clear_frames(error.__traceback__)  # the earlier steps end, and add up their items
+        if failure.is_out_of_memory or failure.affects_whole_job:
+            raise failure
+        if run.start < 0:
+            raise ItemsEscaped(failure)
+        del run.items[run.start :]
+        self._bad_records.restore_counters(run.counters)
+        return failure
+
+    def _skip_item(
+        self,
+        skipper: ItemSkipper,
+        cursor: SplitCursor,
+        run: _Run,
+        failed: BaseException,
+        items_lost: int,
+    ) -> bool:
+        """See :class:`ItemSkipper`. A record that is repeated ends at once, to save calls."""
+        failure = map_failure(cursor, failed)
+        failure.items_lost = items_lost
+        if self._needs_repeat(cursor, run, failure):
+            return False
+        return add_bad_item(skipper, run.bad_items, failure)
+
+    def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
+        """Whether to map the current record again, to confirm its failure or to show it whole."""
+        if not (run.is_repeat or run.needs_repeat):
+            record = "map", identify_record(cursor)
+            is_doubtful = self._bad_records.needs_second_try(record, failure)
+            run.needs_repeat = is_doubtful or self._context.is_narrow
+        return run.needs_repeat
+
+    def _repeat(
+        self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
+    ) -> ItemLists:
+        """Map the current record again, as it was read."""
+        inputs, run = iter([given]), _Run(1, is_repeat=True)
+        if self._context.is_narrow or can_change([given]):
+            cursor, batches = self._rereader.read(cursor.number, cursor.number + 1)
+            inputs = self.inputs(cursor, *next(batches))
+        self._context.tracker.is_alive = True
+        counted = [(count, count.items_out) for count in self._steps.counts]
+        failure = yield from self._map(cursor, inputs, run, rehearses)
+        if failure is None:
+            self._bad_records.doubts.note_result("map")
+            yield run.items
+            self._note_items(cursor, run, is_repeated=has_failed)
+        else:
+            for count, items_out in counted:  # the first try has counted these items
+                count.items_out = items_out
+            self._note(cursor, failure, is_repeated=has_failed)
+            yield self._list_defaults(given)
+
+    def _note_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
+        for failure in run.bad_items:
+            failure.is_separated = True
+            # The cache leaves out a record whose error can pass, but its good items have gone on.
+            self._bad_records.is_storable &= failure.fault is Fault.RECORD
+            self._note(cursor, failure, is_repeated)
+
+    def _note(self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool) -> None:
+        bad_records, given = self._bad_records, cursor.task_input()
+        record = identify_record(cursor)
+        is_confirmed = is_repeated and bad_records.doubts.confirms(
+            "map", record, failure, cursor.number
+        )
+        bad_records.expect(failure)
+        details = record, failure, given, is_confirmed, cursor.number
+        self._report(partial(bad_records.failed, "map", *details))
+
+
+def _rehearse(stream: Iterator[Any], run: _Run) -> None:
+    """Finish the current record, and keep none of its items."""
+    del run.items[run.start :]
+    run.start = -1  # so the stream ends with this record
+    try:
+        deque(stream, maxlen=0)
+    finally:
+        run.start = len(run.items)
+
+
+def identify_record(cursor: SplitCursor) -> int | str:
+    """Positions shift on a node that cannot read an earlier file of the split, but names do not."""
+    return cursor.name() if cursor.batch.path else cursor.position

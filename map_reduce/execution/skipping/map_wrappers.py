@@ -1,0 +1,174 @@
+"""Wraps a map function for attempts that skip bad records, or trace a crash."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from map_reduce.errors import BadKeyError, BadPairError
+from map_reduce.execution.error_text import format_value
+from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.map.counting import CountingMap, with_ones
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.map.map_errors import NO_PAIR, PAIR_TYPES, RejectedPair, map_failure
+from map_reduce.execution.progress import TraceRecord
+from map_reduce.execution.shuffle.groups import Groups
+from map_reduce.execution.shuffle.keys import canonical_form
+from map_reduce.execution.shuffle.ranges import compare_with_itself
+from map_reduce.execution.shuffle.serialization import SCALARS, explain_unpicklable, pickling_error
+from map_reduce.execution.skipping.record_steps import DividedMap, DivisibleMap
+
+CHECKED_AT_A_TIME = 1 << 8
+
+MapCallable = Callable[[Any, Any], Any]
+
+
+def begin_steps(function: MapCallable, has_batches: bool) -> DividedMap:
+    """Start a map function for a task that skips bad records. See :class:`DivisibleMap`."""
+    if isinstance(function, DivisibleMap):
+        return function.begin_steps(has_batches)
+    if isinstance(function, CountingMap) and isinstance(function.map, DivisibleMap):
+        steps = function.map.begin_steps(has_batches)
+        rest = steps.rest or iter
+        return steps._replace(
+            rest=lambda items: with_ones(rest(items)), end=lambda: with_ones(steps.end())
+        )
+    call, end, _ = begin_task(function)
+
+    def call_each(inputs: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
+        try:
+            for key, record in inputs:
+                yield call(key, record)
+        except StopIteration as error:
+            raise RejectedPair(NO_PAIR, error) from None
+
+    def head(inputs: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
+        # Pairs wait for the end of their record, and a generator can fill one list again and again.
+        for pair in chain.from_iterable(call_each(inputs)):
+            yield tuple(pair) if isinstance(pair, list) and len(pair) == 2 else pair
+
+    return DividedMap(head, True, end)
+
+
+def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
+    """Return a pair as a tuple. Raises an error if it is none, or its key is unusable."""
+    if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
+        raise BadPairError
+    key, value = pair
+    hash(key)
+    canonical_form(key)
+    if sorts:
+        compare_with_itself(key)
+    return key, value
+
+
+class TracingMap:
+    """Notes each record before it is mapped, so that a crash of the process can be traced to it."""
+
+    def __init__(self, function: MapCallable, cursor: SplitCursor, note: TraceRecord) -> None:
+        self._function = function
+        self._cursor = cursor
+        self._note = note
+
+    def __call__(self, key: Any, record: Any) -> Any:
+        _note_record(self._note, self._cursor, record)
+        return self._function(key, record)
+
+
+def _note_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
+    position, name = cursor.position, cursor.name()
+    if type(record) not in (str, bytes):  # its repr is user code, which can crash too
+        note("map", position, name, "")
+    note("map", position, name, format_value(record))
+
+
+def trace_head(
+    steps: DividedMap, cursor: SplitCursor, note: TraceRecord, inputs: Iterable[Any]
+) -> Iterator[Any]:
+    """Yield the items of the head, and note each record for a crash report while it is mapped."""
+    for given in inputs:
+        _note_record(note, cursor, given[1] if steps.is_keyed else given)
+        try:
+            yield from steps.head([given])
+        finally:
+            note("", -1, "", "")
+
+
+class CheckedHead:
+    """The head of steps without batches, which raises for a record that has an unusable pair.
+
+    Each key is looked up in the groups, and in a job that sorts compared with itself. So a key
+    whose own methods raise is found at its record.
+
+    Args:
+        groups: the pairs of the earlier records.
+        pickling: whether to check that the pairs pickle.
+        note: notes each record for a crash report, if not None.
+    """
+
+    def __init__(
+        self,
+        steps: DividedMap,
+        cursor: SplitCursor,
+        groups: Groups,
+        note: TraceRecord | None,
+        *,
+        sorts: bool,
+        pickling: bool,
+    ) -> None:
+        self._steps = steps
+        self._cursor = cursor
+        self._groups = groups
+        self._note = note
+        self._sorts = sorts
+        self._pickling = pickling
+        if steps.skipper is not None:
+            steps.skipper.check = self._check  # so an item after a border fails alone
+
+    def __call__(self, inputs: Iterable[Any]) -> Iterator[Any]:
+        steps, note = self._steps, self._note
+        for given in inputs:
+            if note is not None:
+                _note_record(note, self._cursor, given[1] if steps.is_keyed else given)
+            try:
+                results = steps.head([given])
+                while some := [*islice(results, CHECKED_AT_A_TIME)]:
+                    self._check(some)
+                    yield from some
+            finally:
+                if note is not None:
+                    note("", -1, "", "")
+
+    def _check(self, results: list[Any]) -> None:
+        pairs = [(None, item) for item in results] if self._steps.packs else results
+        pair = NO_PAIR
+        try:
+            for pair in pairs:
+                check_pair(pair, self._sorts)
+            self._try_keys([key for key, _ in pairs])
+        except Exception as error:
+            raise map_failure(self._cursor, error, pair) from error
+        if self._pickling:
+            self._try_pickling(pairs)
+
+    def _try_pickling(self, pairs: list[tuple[Any, Any]]) -> None:
+        """Raise UserCodeFailure if a key or value cannot be pickled."""
+        for key, value in pairs:
+            if type(key) not in SCALARS and (reason := pickling_error(key)):
+                raise self._cursor.failure(BadKeyError, explain_unpicklable(key, "key", reason))
+            if type(value) not in SCALARS and (reason := pickling_error(value)):
+                headline = explain_unpicklable(value, "value", reason)
+                raise self._cursor.failure(BadPairError, headline)
+
+    def _try_keys(self, keys: list[Any]) -> None:
+        """Raise what adding these keys to the groups would raise, but do not add them."""
+        groups = self._groups
+        sizes = len(groups), len(groups.irregular)
+        try:
+            for key in keys:
+                groups[key]
+        finally:
+            for table, size in zip((groups, groups.irregular), sizes, strict=True):
+                while len(table) > size:
+                    table.popitem()

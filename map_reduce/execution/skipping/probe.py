@@ -1,0 +1,89 @@
+"""Maps only the doubtful records of a task, to see whether they fail on this node too.
+
+A probe makes no output, and uses neither the cache nor the job's writer. It ends at the first
+record that does not confirm its error, because the whole task then has to run again
+(``scheduling/jobs/bad_record_evidence.py``).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Any
+
+from map_reduce.execution.batch_reader import read_batches
+from map_reduce.execution.batches import UnreadableInput
+from map_reduce.execution.error_causes import Fault
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.map.map_errors import map_failure
+from map_reduce.execution.map.mapper import BATCH_RECORDS_MAX
+from map_reduce.execution.progress import ProgressTracker, return_none
+from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
+from map_reduce.execution.skipping.good_records import identify_record
+from map_reduce.execution.skipping.map_wrappers import begin_steps
+from map_reduce.execution.skipping.record_steps import DividedMap
+from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.messages.splits import Split
+from map_reduce.messages.work import Probed
+from map_reduce.readers.text.lines import Undecodable
+
+
+def probe_records(
+    numbers: Collection[int],
+    split: Split,
+    block: Path | None,
+    functions: LoadedFunctions,
+    tracker: ProgressTracker,
+    gauge: SpillGauge,
+) -> Probed:
+    """Map each of the records with these numbers alone, and return those that fail again.
+
+    Args:
+        block: the file with the bytes of the split, if it is a block.
+
+    Raises:
+        InputError: the split cannot be read.
+    """
+    tracker.window = RecordWindow(min(numbers), max(numbers) + 1)
+    batches = read_batches(split, block, keep_bad=True)
+    cursor = SplitCursor(split, batches, tracker, None, functions.step)
+    steps = begin_steps(functions.map, has_batches=False)
+    sizer = BatchSizer(gauge, BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
+    faults: dict[int, Fault] = {}
+    locate, tracker.origin, tracker.locate = tracker.locate, cursor.origin, cursor.locate
+    try:
+        for key, record in _select(cursor, sizer, frozenset(numbers)):
+            fault = _find_doubtful_fault(steps, cursor, key, record)
+            if fault is None:
+                break
+            faults[hash(("map", identify_record(cursor)))] = fault
+    finally:
+        tracker.origin, tracker.locate = return_none, locate
+    return Probed(tuple(faults), any(fault.is_local for fault in faults.values()))
+
+
+def _select(
+    cursor: SplitCursor, sizer: BatchSizer, numbers: frozenset[int]
+) -> Iterator[tuple[Any, Any]]:
+    for keys, records in cursor.read(sizer):
+        for key, record in zip(keys, records, strict=False):
+            if cursor.number in numbers:
+                yield key, record
+
+
+def _find_doubtful_fault(
+    steps: DividedMap, cursor: SplitCursor, key: Any, record: Any
+) -> Fault | None:
+    """Map the current record. Returns None unless it fails with a doubtful error."""
+    if type(record) in (Undecodable, UnreadableInput):
+        return None
+    try:
+        deque(steps.head([(key, record) if steps.is_keyed else record]), maxlen=0)
+    except BaseException as error:
+        failure = map_failure(cursor, error)
+        if failure.is_out_of_memory or failure.affects_whole_job:
+            raise failure from error
+        return None if failure.fault in (Fault.RECORD, Fault.NODE) else failure.fault
+    return None

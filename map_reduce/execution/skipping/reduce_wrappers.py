@@ -1,0 +1,254 @@
+"""Wraps a reduce function for attempts that have to treat each key by itself.
+
+Another attempt finds a key again by its hash, not by its number: the order in which keys are
+reduced depends on what had to go to disk.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import chain, islice
+from typing import Any
+
+from map_reduce.errors import ReduceError, with_article
+from map_reduce.execution.error_text import describe_key, sanitize_text
+from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.placed import without_place
+from map_reduce.execution.progress import ProgressTracker, TraceRecord
+from map_reduce.execution.reduce.output_writer import ResultWriter
+from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
+from map_reduce.execution.shuffle.serialization import SCALARS, pickling_error, read_iterator
+from map_reduce.execution.shuffle.values_in_use import can_change
+from map_reduce.execution.skipping.policy import BadRecordFilter, Caution, add_bad_item
+from map_reduce.execution.skipping.record_file import TaskInput
+from map_reduce.execution.skipping.record_steps import ItemSkipper
+from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.messages.tally import Suspect
+
+ReduceCallable = Callable[[Any, list[Any]], Any]
+
+SKIPPED: Any = object()
+"""The result of a key that is skipped."""
+
+
+FLATTENED_AT_A_TIME = 1 << 12
+
+
+class FlatteningReduce:
+    """Hands each of the results of a key to the writer, as they come. Returns nothing."""
+
+    def __init__(self, function: ReduceCallable, results: ResultWriter) -> None:
+        self._function = function
+        self._results = results
+
+    def __call__(self, key: Any, values: list[Any]) -> None:
+        results, items = self._results, self._function(key, values)
+        if items is SKIPPED:
+            return
+        rest = iter(items)
+        while chunk := list(islice(rest, FLATTENED_AT_A_TIME)):
+            results.values += chunk
+            results.keys += [key] * len(chunk)
+            if len(results.keys) >= FLATTENED_AT_A_TIME:
+                results.flush()
+
+
+class TracingReduce:
+    """Notes each key before it is reduced, so that a crash of the process can be traced to it."""
+
+    def __init__(
+        self, function: ReduceCallable, tracker: ProgressTracker, note: TraceRecord
+    ) -> None:
+        self._function = function
+        self._tracker = tracker
+        self._note = note
+
+    def __call__(self, key: Any, values: list[Any]) -> Any:
+        position = key_position(key)
+        if type(key) not in PLAIN:  # its repr is user code, which can crash too
+            self._note("reduce", position, f"key number {self._tracker.records - 1}", "")
+        self._note("reduce", position, describe_key(key), "")
+        return self._function(key, values)
+
+
+class SkippingReduce:
+    """Returns :data:`SKIPPED` for a bad key instead of raising an error, and takes back what it has
+    counted.
+
+    Args:
+        note: ends the note of a :class:`TracingReduce`, if there is one.
+        step: the step of a pipeline that reduces.
+        flattens: whether the function returns any number of results. If there are many, they are
+            handed on unfinished, and a later error makes the attempt start over.
+        skipper: that of the borders among the function's steps.
+    """
+
+    def __init__(
+        self,
+        function: ReduceCallable,
+        bad_records: BadRecordFilter,
+        note: TraceRecord | None,
+        step: StepLabel | None = None,
+        flattens: bool = False,
+        skipper: ItemSkipper | None = None,
+    ) -> None:
+        self._skipper = skipper
+        self._bad_items: list[UserCodeFailure] = []  # of the last try
+        self._repeated_key = 0  # the number of the last key that needed a second try
+        self._streams = flattens and bad_records.caution is not Caution.ALL
+        self._keys = 0
+        self._step = step
+        self._function = function
+        self._bad_records = bad_records
+        self._note = note
+
+    def __call__(self, key: Any, values: list[Any]) -> Any:
+        bad_records = self._bad_records
+        self._keys += 1
+        known = bad_records.known("reduce", key_position(key)) if bad_records.has_known else None
+        if known is not None and _is_same_key(known, key):
+            bad_records.skip("reduce", known.bad, _task_input(key, values), known)
+            return SKIPPED
+        original = values[:] if type(values) is list else None
+        result, failure = self._try(key, values, original)
+        if failure is None:
+            bad_records.doubts.note_result("reduce")
+            self._report_items(key, values)
+            return result
+        position, is_confirmed = key_position(key), False
+        if self._needs_repeat(key, original, failure):
+            assert original is not None
+            result, failure = self._try(key, original)
+            if failure is None:
+                self._report_items(key, values)
+                return result
+            is_confirmed = bad_records.doubts.confirms("reduce", position, failure, self._keys)
+        bad_records.failed("reduce", position, failure, _task_input(key, values), is_confirmed)
+        return SKIPPED
+
+    def _needs_repeat(self, key: Any, original: list[Any] | None, failure: UserCodeFailure) -> bool:
+        """Whether the current key gets a second try, with this copy of its values."""
+        is_doubtful = self._bad_records.needs_second_try(("reduce", key_position(key)), failure)
+        if original is None:
+            return False
+        if is_doubtful and not can_change(original):
+            self._repeated_key = self._keys
+        return self._repeated_key == self._keys
+
+    def _report_items(self, key: Any, values: list[Any]) -> None:
+        for failure in self._bad_items:
+            failure.is_separated = True
+            # A copy of the group for each of its items would take quadratic room.
+            given = TaskInput(key, None) if failure.is_further_item else _task_input(key, values)
+            self._bad_records.failed("reduce", key_position(key), failure, given)
+
+    def _call_with_borders(
+        self, skipper: ItemSkipper, key: Any, values: list[Any], original: list[Any] | None
+    ) -> Iterable[Any]:
+        """Return the results of a key without its bad items. Raises if nothing else remains."""
+
+        def skip(failed: BaseException, items_lost: int) -> bool:
+            failure = reduce_failure(key, values, "", failed, self._step)
+            failure.items_lost = items_lost
+            ends_try = has_returned or self._needs_repeat(key, original, failure)
+            return not ends_try and add_bad_item(skipper, self._bad_items, failure)
+
+        has_returned = False
+        self._bad_items = []
+        skipper.skip = skip
+        if self._bad_records.pickling:
+            skipper.check = partial(_check_pickling, key)
+        skipper.counters = self._bad_records.counters
+        rest = iter(self._function(key, values))
+        first = [*islice(rest, FLATTENED_AT_A_TIME if self._streams else None)]
+        has_returned = True
+        if self._bad_items and not skipper.keeps([(key, item) for item in first]):
+            raise self._bad_items[0]
+        return chain(first, rest)
+
+    def _try(
+        self, key: Any, values: list[Any], original: list[Any] | None = None
+    ) -> tuple[Any, UserCodeFailure | None]:
+        """Return the result of a key, or its failure. ``original`` is for a second try."""
+        bad_records = self._bad_records
+        counters = bad_records.counters.copy()
+        try:
+            if self._skipper is None:
+                result = self._function(key, values)
+            else:
+                result = self._call_with_borders(self._skipper, key, values, original)
+            if self._streams:
+                rest = iter(result)
+                first = [*islice(rest, FLATTENED_AT_A_TIME)]
+                return first if len(first) < FLATTENED_AT_A_TIME else chain(first, rest), None
+            if type(result) in SCALARS:
+                return result, None
+            result = read_iterator(result)
+            if bad_records.pickling:
+                _check_pickling(key, result)
+        except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
+            bad_records.restore_counters(counters)
+            return None, reduce_failure(key, values, "", error, self._step)
+        finally:
+            if self._note is not None:
+                self._note("", -1, "", "")
+        return result, None
+
+
+def _check_pickling(key: Any, result: Any) -> None:
+    if reason := pickling_error(result):
+        kind = with_article(type(result).__name__)
+        raise reduce_failure(key, None, f"the result, {kind}, cannot be pickled: {reason}")
+
+
+def _task_input(key: Any, values: list[Any]) -> TaskInput:
+    """Return the arguments of reduce, without values that are read from a disk as they are used."""
+    return TaskInput(key, values if isinstance(values, list) else None)
+
+
+def reduce_failure(
+    key: Any,
+    values: list[Any] | None,
+    headline: str = "",
+    original: BaseException | None = None,
+    step: StepLabel | None = None,
+) -> UserCodeFailure:
+    """Return a failure of reduce at this key. With ``values``, the call can be replayed."""
+    if isinstance(original, UserCodeFailure):
+        return original
+    where = describe_key(key)
+    call: tuple[Any, Any] | None = None if values is None else (key, values)
+    hint = ""
+    items: tuple[Any, ...] = ()
+    if isinstance(original, StepFailure):
+        hint, items = original.hint, (without_place(original.item),)
+        step, call, original = (
+            original.label,
+            (original.label.number, (original.item,)),
+            original.error,
+        )
+    elif step is not None and call is not None:
+        call = step.number, call
+    place = where if step is None else f"{where}, in {step.text}"
+    location = RecordLocation("reduce", key_position(key), place, "", call)
+    failure = UserCodeFailure(
+        ReduceError, f"in reduce, at {where}{hint}", headline, original, location=location
+    )
+    failure.name_step(step)
+    failure.items = items
+    return failure
+
+
+def key_position(key: Any) -> int:
+    """Return the number by which another attempt finds the key again. It is almost unique."""
+    (hashed,) = hash_keys((key,), plain=False)
+    return hashed & sys.maxsize
+
+
+def _is_same_key(known: Suspect, key: Any) -> bool:
+    """Return whether this is the suspect's key, and not another with the same hash. That can only
+    be checked if the key's text is the same in every process."""
+    where = sanitize_text(describe_key(key))
+    return not are_plain([key]) or f"{known.bad.where}, in ".startswith(f"{where}, in ")

@@ -1,0 +1,233 @@
+"""Maps the records of a split in one pass, and leaves out all that was made from the bad ones.
+
+Only the items of good records leave the head (``good_records.py``), so batches stay full. But an
+error in a batch, or after one, does not tell which record is bad. So the results of the batched
+steps wait until no batcher holds an item. The records since the last such moment are a *group*,
+which is usually one batch. If a batched step raises, the group's results and counts are dropped,
+and its records are read again and searched: batch by batch if it has several, then one by one.
+
+If a group ends the process, the node starts the attempt again (``workers/crashes.py``). From that
+group on, its records are then mapped one by one, so that the next crash names the bad one.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing
+from functools import cached_property, partial
+from itertools import chain, islice
+from traceback import clear_frames
+from typing import Any
+
+from map_reduce.counters import TaskFunction
+from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
+from map_reduce.execution.map.cursor import SplitCursor
+from map_reduce.execution.map.map_errors import map_failure
+from map_reduce.execution.pipeline.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
+from map_reduce.execution.progress import BATCH_PHASE
+from map_reduce.execution.skipping.buffer_limit import HoldingLimit
+from map_reduce.execution.skipping.good_records import (
+    GoodRecords,
+    ItemLists,
+    SkipContext,
+    SkipReport,
+)
+from map_reduce.execution.skipping.policy import Caution
+from map_reduce.execution.skipping.record_steps import DividedMap
+from map_reduce.execution.skipping.rereading import Rereader
+from map_reduce.execution.step_failures import StepFailure
+
+WAITING_REPORTS_MAX = 100
+"""How many bad records of a group can wait for its end, so that all are reported in order."""
+
+
+def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
+    """Return the map function of a task that skips bad records. Only its stream can be used."""
+    kind = _Unbatched if steps.batched is None else _Batched
+    source, rest = kind(steps, context), steps.rest or iter
+
+    def stream(keys: Iterator[Any], records: Iterator[Any]) -> Iterator[Any]:
+        return rest(chain.from_iterable(source.map(cursor, keys, records)))
+
+    def end() -> Iterator[Any]:
+        yield from rest(chain.from_iterable(source.finish(cursor)))
+        yield from steps.end()
+
+    return TaskFunction(lambda key, record: stream(iter([key]), iter([record])), end, stream)
+
+
+class _Unbatched:
+    """Gives the results of steps among which none has batches."""
+
+    def __init__(self, steps: DividedMap, context: SkipContext) -> None:
+        self._context = context
+        self._good = GoodRecords(steps, context, self._report)
+
+    def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
+        """Yield the results that are certain after the records of the cursor's batch."""
+        inputs = self._good.inputs(cursor, keys, records)
+        while not self._must_stop(cursor):
+            yield from self._advance(cursor, inputs)
+            self._context.tracker.is_alive |= self._context.bad_records.is_looking_back
+            if self._good.is_exhausted:
+                return
+
+    def finish(self, cursor: SplitCursor) -> ItemLists:
+        """Yield the results that are left after the last record."""
+        yield from ()
+
+    def _must_stop(self, cursor: SplitCursor) -> bool:
+        return False
+
+    def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
+        return self._good.take(cursor, inputs, None)
+
+    def _report(self, report: SkipReport) -> None:
+        report()
+
+
+class _Batched(_Unbatched):
+    """Gives the results of steps with batches, group by group.
+
+    Args:
+        ends_groups: whether to end a group as soon as it has a batch, even if that leaves some
+            batches incomplete.
+    """
+
+    def __init__(self, steps: DividedMap, context: SkipContext, ends_groups: bool = False) -> None:
+        super().__init__(steps, context)
+        self._steps = steps
+        self._bad_records = context.bad_records
+        self._ends_groups = ends_groups or context.bad_records.caution > Caution.NONE
+        self._reports: list[SkipReport] = []
+        self._group: range | None = None  # the numbers of its records
+
+    @cached_property
+    def _rereader(self) -> Rereader:
+        return self._context.new_rereader()
+
+    @cached_property
+    def _one_by_one(self) -> _Unbatched:
+        return _Unbatched(self._context.begin_unbatched(), self._context._replace(is_narrow=False))
+
+    def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
+        if self._group is None:
+            self._begin_group(cursor.number + 1)
+        yield from super().map(cursor, keys, records)
+        if self._must_stop(cursor):
+            yield from self.finish(cursor)
+            yield from self._one_by_one.map(cursor, keys, records)
+
+    def _must_stop(self, cursor: SplitCursor) -> bool:
+        first = self._bad_records.singly_from
+        return first < math.inf and cursor.number + 1 >= first
+
+    def finish(self, cursor: SplitCursor) -> ItemLists:
+        if self._group is not None:
+            yield from self._end_group((yield from self._collect(cursor, self._steps.flush)))
+
+    def _begin_group(self, first: int) -> None:
+        self._group = range(first, first)
+        self._items_in = 0
+        self._results: list[Any] = []
+        self._limit = HoldingLimit(self._context.limit)
+        self._has_escaped = False  # whether some of its results or reports have gone on
+        self._counters = self._bad_records.snapshot_counters()
+        self._items_out = [count.items_out for count in self._steps.counts]
+
+    def _report(self, report: SkipReport) -> None:
+        self._reports.append(report)
+        if self._has_escaped or len(self._reports) > WAITING_REPORTS_MAX:
+            self._has_escaped = True
+            self._make_reports()
+
+    def _make_reports(self) -> None:
+        reports, self._reports = self._reports, []
+        for report in reports:
+            report()
+
+    def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
+        """Take the records that fill the next batch, and run it."""
+        steps, first, is_good = self._steps, self._steps.batchers[0], True
+        assert steps.batched is not None
+        assert self._group is not None
+        with closing(self._good.take(cursor, inputs, first.size - len(first.get_held()))) as lists:
+            for items in lists:
+                self._items_in += len(items)
+                if not (
+                    is_good := (yield from self._collect(cursor, partial(steps.batched, items)))
+                ):
+                    break
+        self._group = range(self._group.start, cursor.number + 1)
+        if is_good and self._ends_groups and self._items_in >= first.size:
+            is_good = yield from self._collect(cursor, steps.flush)
+        if not is_good or not any(batcher.get_held() for batcher in steps.batchers):
+            yield from self._end_group(is_good)
+
+    def _collect(
+        self, cursor: SplitCursor, run: Callable[[], Iterable[Any]]
+    ) -> Generator[list[Any], None, bool]:
+        """Keep the results of batched steps, or yield those that cannot wait. Returns False if a
+        step has failed."""
+        assert self._group is not None
+        if (note := self._context.note) is not None:
+            note(BATCH_PHASE, self._group.start, "a batch", "")
+        results, stream = self._results, iter(run())
+        length = min(self._steps.batchers[0].size, ITEMS_AT_A_TIME) + ITEMS_AT_FIRST
+        while True:
+            if results and (self._has_escaped or self._limit.is_reached(len(results), results[-1])):
+                self._has_escaped = True
+                yield results[:]
+                results.clear()
+            start_s, count = time.perf_counter(), len(results)
+            try:
+                results += islice(stream, length)
+            except StepFailure as error:
+                failure = map_failure(cursor, error)
+                clear_frames(error.__traceback__)  # the steps end before their counts are reset
+                self._raise_if_final(failure)
+                return False
+            if len(results) < count + length:
+                return True
+            length = choose_length(results[count:], start_s)
+
+    def _raise_if_final(self, failure: UserCodeFailure) -> None:
+        # A batch that is out of memory is searched too: only a single record can be skipped.
+        if failure.affects_whole_job:
+            raise failure
+        if self._has_escaped:
+            raise ItemsEscaped(failure)
+
+    def _end_group(self, is_good: bool) -> ItemLists:
+        assert self._group is not None
+        if is_good:
+            self._make_reports()
+            yield self._results
+        else:
+            self._take_back()
+            yield from self._search(self._group)
+        self._begin_group(self._group.stop)
+
+    def _take_back(self) -> None:
+        """Discard all that the group's records have made."""
+        self._results, self._reports = [], []
+        self._bad_records.restore_counters(self._counters)
+        for batcher in self._steps.batchers:
+            batcher.get_held().clear()
+        for count, items_out in zip(self._steps.counts, self._items_out, strict=True):
+            count.items_out = items_out
+
+    def _search(self, group: range) -> ItemLists:
+        """Yield the results of the good records of a group."""
+        has_several = not self._ends_groups and self._items_in > self._steps.batchers[0].size
+        context, self._ends_groups = self._context._replace(is_narrow=False), True
+        source = _Batched(self._steps, context, True) if has_several else self._one_by_one
+        cursor, batches = self._rereader.read(group.start, group.stop)
+        with self._bad_records.looking_back():
+            for keys, records in batches:
+                yield from source.map(cursor, keys, records)
+                deque(keys, maxlen=0)  # keys that are left would tell the cursor of an early end
+            yield from source.finish(cursor)

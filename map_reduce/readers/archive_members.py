@@ -1,0 +1,169 @@
+"""Chooses the members of an archive that are read.
+
+With a pattern, they are its matches. Without one, they are all that can have records
+(``file_choice.py``), hidden ones too. Only what macOS and Windows add is skipped without a
+warning.
+"""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterable, Iterator
+from fnmatch import fnmatchcase
+from typing import Any
+
+from map_reduce.errors import InputError, InputUnreadableError
+from map_reduce.messages.splits import TextFormat
+from map_reduce.readers.detection.file_choice import NAMES_SHOWN, FileChoice
+from map_reduce.readers.detection.names import (
+    is_accidental_match,
+    is_hidden_name,
+    is_readme,
+    is_system_file,
+)
+from map_reduce.readers.storage.compressed_files import detect_packing, open_members
+from map_reduce.readers.storage.streams import PushbackStream, Stream
+from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
+
+_MACOS_FOLDER = "__MACOSX"
+"""The Finder puts the ``._*`` files of a zip archive into this folder."""
+
+_TOOL_FOLDERS = (".git", ".hg", ".svn", ".ipynb_checkpoints")
+"""They have copies and older versions of the files beside them."""
+
+_LINK = "links or devices, which have no content"
+
+_ADVICE = "To choose the files yourself, pass members='PATTERN' or --members"
+
+_Members = Iterable[tuple[str, Stream | None]]
+
+
+def choose_members(
+    source: Any, packing: str, path: str, format: TextFormat, pattern: str
+) -> Iterator[tuple[str, Stream]]:
+    """Yield the members to read, and then warn of the others. Read each before the next one.
+
+    Raises:
+        InputUnreadableError: the archive is damaged, or none of its files is chosen.
+    """
+    members = open_members(source, packing, path)
+    choice = FileChoice(format.rows.kind)
+    if pattern:
+        yield from _matching(members, pattern, path, choice)
+    else:
+        yield from _with_data(members, format, path, choice)
+    choice.warn(repr(path), _ADVICE)
+
+
+def _with_data(
+    members: _Members, format: TextFormat, path: str, choice: FileChoice
+) -> Iterator[tuple[str, Stream]]:
+    has_data = False
+    for name, stream in members:
+        parts, own_name = _split(name), name.rpartition("/")[2]
+        is_hidden = any(map(_is_hidden, parts))
+        if _MACOS_FOLDER in parts or is_system_file(own_name):
+            continue
+        if stream is None:
+            choice.leave_out(name, _LINK)
+        elif any(part in _TOOL_FOLDERS for part in parts):
+            choice.leave_out(name, "in a tool's folder")
+        elif (head := _read_head(stream)) == b"":
+            yield name, stream
+        elif is_hidden and (own_name.startswith("~$") or not _is_text(head, format, name)):
+            choice.leave_out(name, "hidden and not text")
+        elif choice.accepts(name, is_hidden=is_hidden):
+            has_data = True
+            yield name, PushbackStream(head, stream) if isinstance(head, bytes) else head
+    if not has_data and (left_out := choice.describe_left_out()):
+        raise InputUnreadableError(f"all files in {path!r} are skipped: {left_out}. {_ADVICE}")
+
+
+def _read_head(stream: Stream) -> bytes | _Damaged:
+    try:
+        return stream.read(DETECTION_BYTES)
+    except InputUnreadableError as error:
+        return _Damaged(error)
+
+
+class _Damaged:
+    """A member whose reader gets the error, so that the other members can still be read."""
+
+    def __init__(self, error: InputUnreadableError) -> None:
+        self._error = error
+
+    def read(self, size: int = -1, /) -> bytes:
+        raise self._error
+
+
+def _is_text(head: bytes | _Damaged, format: TextFormat, name: str) -> bool:
+    """Whether a file that begins with these bytes can be decoded."""
+    if not isinstance(head, bytes):
+        return False
+    try:
+        if packing := detect_packing(head, name):
+            return packing != "zip"
+        found, start = detect_encoding(head, format, name)
+        text = codecs.getincrementaldecoder(found.encoding)(found.errors).decode(head[start:])
+    except UnicodeError:
+        return format.rows.guesses_encoding and b"\0" not in head
+    except InputError:
+        return False
+    return "\0" not in text or format.rows.separator == "\0"
+
+
+def _matching(
+    members: _Members, pattern: str, path: str, choice: FileChoice
+) -> Iterator[tuple[str, Stream]]:
+    """As on a disk, wildcards do not match hidden names. Here those include all system files."""
+    wanted = pattern.removeprefix("./").split("/")
+    hidden_wanted = [*filter(_is_hidden, wanted)]
+    others: list[str] = []
+    has_match = False
+    for name, stream in members:
+        parts = _split(name)
+        hidden = [
+            part
+            for part in parts
+            if _is_hidden(part) and not any(fnmatchcase(part, each) for each in hidden_wanted)
+        ]
+        is_match = _matches(parts, ["**", *wanted])
+        is_match = is_match and not is_accidental_match(parts[-1], wanted[-1])
+        if is_match and hidden and all(map(_is_visible_system_file, hidden)):
+            choice.leave_out(name, "a system file, which is read only by its full name")
+        if is_match and not hidden:
+            has_match = True
+            if stream is None:
+                choice.leave_out(name, _LINK)
+            else:
+                if pattern != "*" and not is_readme(pattern):
+                    choice.note_read(name)
+                yield name, stream
+        elif len(others) < NAMES_SHOWN and not name.startswith(f"{_MACOS_FOLDER}/"):
+            others.append(name)
+    if others and not has_match:
+        raise InputUnreadableError(
+            f"{path!r} has no file that matches {pattern!r}; choose files with members= or "
+            f"--members. It has names such as {', '.join(map(repr, others))}"
+        )
+
+
+def _split(name: str) -> list[str]:
+    return [part for part in name.split("/") if part not in ("", ".", "..")]
+
+
+def _is_hidden(name: str) -> bool:
+    """Whether a file or folder is hidden, or one that macOS or Windows adds to an archive."""
+    return is_hidden_name(name) or is_system_file(name) or name == _MACOS_FOLDER
+
+
+def _is_visible_system_file(name: str) -> bool:
+    return is_system_file(name) and not is_hidden_name(name)
+
+
+def _matches(parts: list[str], wanted: list[str]) -> bool:
+    if not wanted:
+        return not parts
+    if wanted[0] == "**":
+        return any(_matches(parts[at:], wanted[1:]) for at in range(len(parts) + 1))
+    return bool(parts) and fnmatchcase(parts[0], wanted[0]) and _matches(parts[1:], wanted[1:])

@@ -1,0 +1,214 @@
+"""Builds and encodes the history's entry for an ended job.
+
+The job's record contains all that is remembered before any node learns of the end, so every node
+that reads the record builds the same entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from map_reduce.dht.records.lease import Lease
+from map_reduce.errors import ProtocolError, shortened
+from map_reduce.messages import (
+    Failure,
+    PastJob,
+    PastJobLine,
+    PastJobStart,
+    StageProgress,
+    Tally,
+    Timeline,
+)
+from map_reduce.messages.base import NOT_DECODABLE, json_decoder, msgpack_decoder
+from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState
+from map_reduce.util.environment import Secrets, known_secrets
+from map_reduce.util.redaction import redact, redact_links
+
+STEPS_MIN = 20
+"""If a line is too long, it loses other data before it has fewer steps."""
+
+PAST_BYTES_MAX = 32 << 10
+"""The limit for one job; longer entries are shortened."""
+
+STAGE_NAME_CHARACTERS_MIN = 20
+"""Names of stages are cut to this length before other data is left out."""
+
+
+class SkimmedPastJob(PastJobStart, frozen=True, array_like=True):
+    """A :class:`PastJob` whose large fields are not decoded."""
+
+    failure: msgspec.Raw = msgspec.Raw()
+    tally: msgspec.Raw = msgspec.Raw()
+    figures: msgspec.Raw = msgspec.Raw()
+    timeline: msgspec.Raw = msgspec.Raw()
+    command: msgspec.Raw = msgspec.Raw()
+    owner: str = ""
+    title: str = ""
+
+    def line(self) -> PastJobLine:
+        return PastJobLine(*(getattr(self, name) for name in PastJobLine.__struct_fields__))
+
+
+def redact_entry(job: PastJob) -> PastJob:
+    """Return a job without secrets in its texts. Lines of earlier versions can contain some."""
+    replace = msgspec.structs.replace
+    failure = job.failure
+    if failure is not None:
+        failure = replace(failure, message=redact(failure.message), output=redact(failure.output))
+    skipped = tuple(
+        replace(bad, where=redact(bad.where), record=redact(bad.record), error=redact(bad.error))
+        for bad in job.tally.skipped
+    )
+    warnings = tuple((redact(subject), redact(text)) for subject, text in job.tally.warnings)
+    stages = (replace(stage, name=redact_links(stage.name)) for stage in job.progress.stages)
+    return replace(
+        _with_stages(job, stages),
+        name=redact_links(job.name),
+        title=redact_links(job.title),
+        command=redact_links(job.command),
+        failure=failure,
+        tally=replace(job.tally, skipped=skipped, warnings=warnings),
+    )
+
+
+def without_secrets(job: PastJob) -> PastJob:
+    """Return a job as it is stored, also without pickles that contain a secret."""
+
+    def safe(pickled: bytes) -> bytes:
+        text = pickled.decode("latin-1")
+        return pickled if redact(text) == text else b""
+
+    replace = msgspec.structs.replace
+    job = redact_entry(job)
+    if secrets := known_secrets():
+        job = _without_variables(job, secrets)
+    failure = job.failure
+    if failure is not None:
+        failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
+    skipped = tuple(replace(bad, call=safe(bad.call)) for bad in job.tally.skipped)
+    return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
+
+
+def _without_variables(job: PastJob, secrets: Secrets) -> PastJob:
+    """Conceal the values in a job's pickles, and mask them in all else, such as its counters."""
+    from map_reduce.scheduling.jobs import redaction  # late: many programs have no secret
+    from map_reduce.util.secret_values import mask
+
+    failure = redaction.conceal_failure(job.failure, secrets)
+    tally = redaction.conceal_tally(job.tally, secrets)
+    data = msgspec.msgpack.encode(msgspec.structs.replace(job, failure=failure, tally=tally))
+    return msgpack_decoder(PastJob).decode(mask(data))
+
+
+def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
+    """Build a job's entry from the end that its record contains."""
+    tally = ending.tally
+    return PastJob(
+        job_id=job_id,
+        name=ending.name,
+        submitted_at_s=ending.submitted_at_s,
+        ended_at_s=ending.ended_at_s,
+        epoch=epoch,
+        progress=ending.progress,
+        skipped=tally.records_skipped + tally.keys_skipped,
+        failure=ending.failure,
+        tally=msgspec.structs.replace(tally, bad_blocks=(), bad_list=None, answers=None),
+        figures=ending.figures,
+        timeline=ending.timeline,
+        owner=ending.owner,
+        title=ending.title,
+    )
+
+
+def entry_from_record(job_id: str, value: bytes | None) -> PastJob | None:
+    """Build a job's entry from its record's value. Returns None if the job has not ended.
+
+    Raises:
+        ProtocolError: the value is not that of a job's record.
+    """
+    lease = Lease.decode(value)
+    ending = JobState.decode(lease.payload).ending
+    if ending is None or not ending.ended_at_s:
+        return None
+    return build_entry(job_id, lease.epoch, ending)
+
+
+def encode_entry(job: PastJob) -> bytes:
+    """Encode a job as one line of JSON, of at most ``PAST_BYTES_MAX``."""
+    line = msgspec.json.encode(job)
+    while len(line) > PAST_BYTES_MAX:
+        job = _shorten(job)
+        line = msgspec.json.encode(job)
+    return line
+
+
+def decode_entry(line: bytes) -> PastJob:
+    """Decode a line of the history. Raises ProtocolError if it is damaged."""
+    try:
+        return json_decoder(PastJob).decode(line)
+    except NOT_DECODABLE as error:
+        raise ProtocolError(f"a line of the history of jobs cannot be read: {error}") from error
+
+
+def _shorten(job: PastJob) -> PastJob:
+    """Leave out some of the least useful data."""
+    replace = msgspec.structs.replace
+    tally, failure, stages = job.tally, job.failure, job.progress.stages
+    name_length = max((len(stage.name) for stage in stages), default=0)
+    has_long_stages = len(msgspec.json.encode(stages)) > PAST_BYTES_MAX // 2
+    if has_long_stages and name_length > STAGE_NAME_CHARACTERS_MIN:
+        return _shorten_stages(job, max(name_length // 2, STAGE_NAME_CHARACTERS_MIN))
+    if tally.stacks:
+        fewer_stacks = tally.stacks[: len(tally.stacks) // 2]
+        return replace(job, tally=replace(tally, stacks=fewer_stacks))
+    if len(tally.steps) > STEPS_MIN:
+        from map_reduce.scheduling.jobs.step_totals import keep_slowest
+
+        slowest = keep_slowest(tally.steps, len(tally.steps) // 2)
+        return replace(job, tally=replace(tally, steps=slowest))
+    if job.timeline != Timeline():
+        return replace(job, timeline=Timeline())
+    if tally.skipped:
+        fewer = tally.skipped[: len(tally.skipped) // 2]
+        return replace(job, tally=replace(tally, skipped=fewer))
+    if failure is not None and failure.exception:
+        return replace(job, failure=replace(failure, exception=b""))
+    if failure is not None and failure.call:
+        return replace(job, failure=replace(failure, call=b""))
+    if failure is not None and failure.output:
+        return replace(job, failure=replace(failure, output=""))
+    if has_long_stages and name_length:
+        return _shorten_stages(job, name_length // 2)
+    if len(job.command) > PAST_BYTES_MAX // 8:  # a part of a command must not be run
+        return replace(job, command="")
+    if failure is not None and len(failure.message) > len(job.name):
+        half = failure.message[: len(failure.message) // 2]
+        return replace(job, failure=Failure(failure.kind, half))
+    if tally.warnings:
+        return replace(job, tally=replace(tally, warnings=tally.warnings[:-1]))
+    if tally.counters or tally.steps:
+        return replace(job, tally=Tally())
+    if job.name:
+        return replace(job, name=job.name[: len(job.name) // 2])
+    return _with_stages(replace(job, command="", failure=None), ())
+
+
+def _shorten_stages(job: PastJob, name_length: int) -> PastJob:
+    """Cut the names of the stages, and round their floats, which have many digits in JSON."""
+    stages = (
+        msgspec.structs.replace(
+            stage,
+            name=shortened(stage.name, name_length)[:name_length],
+            fraction=round(stage.fraction, 3),
+            elapsed_s=round(stage.elapsed_s, 3),
+        )
+        for stage in job.progress.stages
+    )
+    return _with_stages(job, stages)
+
+
+def _with_stages(job: PastJob, stages: Iterable[StageProgress]) -> PastJob:
+    replace = msgspec.structs.replace
+    return replace(job, progress=replace(job.progress, stages=tuple(stages)))

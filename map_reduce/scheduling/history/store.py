@@ -1,0 +1,471 @@
+"""Keeps a history of ended jobs, in two files of a folder.
+
+    jobs.jsonl           one line of JSON for each job, the latest last
+    jobs-before.jsonl    the previous file: jobs.jsonl is renamed when it is full or too old
+
+**Several processes** can write to one folder at once, for example scripts of one user. Each line is
+added by one call in append mode, so lines do not mix. It has a line end before and after it, so a
+line that a crash has cut off damages no other. A process that renames a file holds its lock, and
+first checks that the file still has that name.
+
+**The first line of a job counts,** unless it is *provisional*: that of a loop whose script was
+absent. Any later end replaces that one.
+
+**In memory** is only the position of each job's line, about 300 bytes a job. Lines of other
+processes are read when a client asks.
+
+Files are not synchronised to the disk: what one node loses in a power cut, the others still have.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import threading
+import time
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from map_reduce.dht.transport.threads import try_start_thread
+from map_reduce.messages import (
+    PAST_JOBS_MAX,
+    Failure,
+    GetPastJobs,
+    ListPastJobs,
+    NewPastJobs,
+    PastJob,
+    PastJobIds,
+    PastJobLine,
+    PastJobLines,
+    PastJobs,
+    names,
+)
+from map_reduce.messages.base import NOT_DECODABLE, json_decoder
+from map_reduce.scheduling.history.entries import (
+    PAST_BYTES_MAX,
+    SkimmedPastJob,
+    decode_entry,
+    encode_entry,
+    without_secrets,
+)
+from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
+from map_reduce.system.files import DELETABLE, lock_file, open_descriptor, read_at, replace_file
+
+log = logging.getLogger("map_reduce.jobs.history.store")
+
+CURRENT_FILE, PREVIOUS_FILE = "jobs.jsonl", "jobs-before.jsonl"
+
+
+FILE_BYTES_MAX = 32 << 20
+"""The size of each of the two files, even if it has few jobs."""
+
+
+LINE_BYTES_MIN = 200
+"""A file can have too many jobs only if it has this many bytes for each of ``jobs_max``."""
+
+
+COUNTS = 100
+"""The jobs of a file are counted again after it has grown by this part of its smallest full size.
+Most scripts write one line, and need not read the whole file for it."""
+
+
+HEAD_BYTES = len('\n["') + 64
+"""The start of a file, with the id of its first job, identifies it under any name."""
+
+
+CHUNK_BYTES = 1 << 20
+
+
+GATHER_S = 0.05
+"""Lines that come within this time are written together, if no job needs to wait for the disk."""
+
+
+WRITE_S_MAX = 1.0
+"""Closing waits at most this long for a disk that does not answer."""
+
+
+DAY_S = 86400.0
+
+LISTED_STAGES_MAX = 2000
+"""A page of jobs ends after this many stages of pipelines, so that it fits into a message."""
+
+UNREAD_MAX = 1000
+"""After this many added lines, the index is read from the files again."""
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+
+class _LinePlace(msgspec.Struct, gc=False):
+    """The position of a job's line."""
+
+    head: bytes
+    offset: int
+    length_bytes: int
+    ended_at_s: float
+    number: int  # in the order in which this process learnt of them
+    is_provisional: bool
+
+
+class _LineKey(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of a line."""
+
+    job_id: str
+    name: str
+    submitted_at_s: float
+    ended_at_s: float
+    epoch: msgspec.Raw = msgspec.Raw()
+    progress: msgspec.Raw = msgspec.Raw()
+    skipped: msgspec.Raw = msgspec.Raw()
+    failure: Failure | None = None
+
+    @property
+    def is_provisional(self) -> bool:
+        return self.failure == SCRIPT_ABSENT
+
+    def replaces(self, known: _LinePlace) -> bool:
+        is_later = not self.is_provisional or self.ended_at_s > known.ended_at_s
+        return known.is_provisional and is_later
+
+
+class _FileStats(msgspec.Struct):
+    """The age and the counted lines of the file that is being written."""
+
+    first_s: float  # when its first job ended
+    upto: int = 0
+    line_ends: int = 0
+
+
+class History:
+    """The history of ended jobs in one folder. Safe to use from many threads.
+
+    Problems with the files are logged once, and raise nothing.
+
+    Args:
+        folder: created with the first line if it is missing.
+        jobs_max: how many jobs to keep, the latest ones; 0 keeps none.
+        days_max: how many days to keep them. The files can have twice as many jobs, twice as old.
+        later: write in a thread, so that a job never waits for the disk.
+        command: returns the command line that started the program.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        jobs_max: int,
+        days_max: float,
+        later: bool = False,
+        command: Callable[[], str] = lambda: "",
+        wall_s: Callable[[], float] = time.time,
+    ) -> None:
+        self.jobs_max = jobs_max
+        self._new, self._before = folder / CURRENT_FILE, folder / PREVIOUS_FILE
+        self._days_max = days_max
+        self._later = later
+        self._command = command
+        self._wall_s = wall_s
+        self._life = random.Random().getrandbits(40)
+        self._lock = threading.Lock()  # guards the files and the next attributes
+        self._places: dict[str, _LinePlace] = {}
+        self._order: list[tuple[float, str]] = []  # sorted by the time of their end
+        self._read: dict[bytes, int] = {}  # how far each file has been read
+        self._unread: set[str] = set()  # final lines that were written since then
+        self._number = 0
+        self._counted: dict[bytes, _FileStats] = {}
+        self._failed = self._closed = False
+        self._starting = threading.Lock()  # guards the writer; not held while writing
+        self._waiting: deque[PastJob] = deque()
+        self._wake = threading.Event()
+        self._closing = threading.Event()
+        self._writer: threading.Thread | None = None
+
+    def note(self, job: PastJob) -> bytes:
+        """Add a job to the history. Returns the line to send to other nodes."""
+        if not self.jobs_max:
+            return b""
+        job = without_secrets(job)
+        if not self._later:
+            line = encode_entry(job)
+            self.add([line])
+            return line
+        self._waiting.append(job)
+        with self._starting:
+            if self._writer is None and not self._closing.is_set():
+                name = "map-reduce-history"
+                writer = threading.Thread(target=self._write_later, name=name, daemon=True)
+                if not try_start_thread(writer):
+                    self._write_waiting()
+                    return b""
+                self._writer = writer
+        self._wake.set()
+        return b""
+
+    def add(self, lines: Sequence[bytes]) -> None:
+        """Keep lines from other nodes, unless they are known here."""
+        if not self.jobs_max:
+            return
+        with self._lock:
+            if len(self._unread) >= UNREAD_MAX:
+                with self._files():
+                    pass
+            new = []
+            for line in lines:
+                key = _key(line)
+                if key is not None and self._is_wanted(key):
+                    new.append(line)
+                    if not key.is_provisional:
+                        self._unread.add(key.job_id)
+            if new:
+                self._append(new)
+
+    def knows(self, job_id: str) -> bool:
+        """Whether the history has the final end of this job. Always True if no jobs are kept."""
+        if not self.jobs_max:
+            return True
+        with self._lock:
+            if job_id in self._unread or self._has_final(job_id):
+                return True
+            with self._files():
+                return self._has_final(job_id)
+
+    def _has_final(self, job_id: str) -> bool:
+        return job_id in self._places and not self._places[job_id].is_provisional
+
+    def has(self, job: PastJob) -> bool:
+        """Whether the history has this end of the job, by this master."""
+        stored = map(decode_entry, self.get_lines(GetPastJobs((job.job_id,))).lines)
+        return any(
+            (other.epoch, other.ended_at_s) == (job.epoch, job.ended_at_s) for other in stored
+        )
+
+    def close(self) -> None:
+        """Write waiting lines, without waiting for a disk that does not answer. Later ones are not
+        written, because the folder can be a temporary one that is deleted next."""
+        self._closing.set()
+        self._wake.set()
+        with self._starting:
+            if self._writer is not None:
+                self._writer.join(WRITE_S_MAX)
+        self._closed = True
+        if self._lock.acquire(timeout=WRITE_S_MAX):
+            self._lock.release()
+
+    def list_jobs(self, message: ListPastJobs) -> PastJobLines:
+        """A page of ended jobs, the latest first."""
+        self._write_waiting()
+        with self._lock, self._files() as files:
+            at = bisect_left(self._order, (message.before_s, message.before_id))
+            oldest_s = self._oldest_s
+            entries: list[PastJobLine] = []
+            stages = 0
+            for at_s, job_id in reversed(self._order[:at]):
+                if at_s < oldest_s:
+                    break
+                if not job_id.startswith(message.beginning):
+                    continue
+                if len(entries) == PAST_JOBS_MAX or stages >= LISTED_STAGES_MAX:
+                    return PastJobLines(tuple(entries), True, len(self._order))
+                line = self._line(job_id, files)
+                if line is not None and (entry := _decode(line, SkimmedPastJob)) is not None:
+                    entries.append(entry.line())
+                    stages += len(entry.progress.stages)
+            return PastJobLines(tuple(entries), False, len(self._order))
+
+    def get_lines(self, message: GetPastJobs) -> PastJobs:
+        """The full lines of some jobs."""
+        self._write_waiting()
+        with self._lock, self._files() as files:
+            lines = (self._line(job_id, files) for job_id in message.job_ids)
+            return PastJobs(tuple(line for line in lines if line is not None))
+
+    def news(self, message: NewPastJobs) -> PastJobIds:
+        """The jobs that were added since another node asked last."""
+        with self._lock, self._files():
+            after = message.upto if message.life == self._life else 0
+            later = []
+            for job_id in reversed(self._places):
+                if self._places[job_id].number <= after:
+                    break
+                later.append(job_id)
+            job_ids = later[: -PAST_JOBS_MAX - 1 : -1]
+            upto = self._places[job_ids[-1]].number if job_ids else after
+            return PastJobIds(self._life, upto, tuple(job_ids))
+
+    @property
+    def _oldest_s(self) -> float:
+        return self._wall_s() - self._days_max * DAY_S
+
+    def _is_wanted(self, key: _LineKey) -> bool:
+        if key.job_id in self._unread:
+            return False
+        if (known := self._places.get(key.job_id)) is not None:
+            return key.replaces(known)
+        if key.ended_at_s < self._oldest_s:
+            return False
+        return len(self._order) < self.jobs_max or key.ended_at_s > self._order[0][0]
+
+    @contextmanager
+    def _files(self) -> Iterator[dict[bytes, int]]:
+        """Open the two files, update the index from them, and return their descriptors."""
+        with ExitStack() as opened:
+            files: dict[bytes, int] = {}
+            try:
+                # In this order, a file that is renamed meanwhile is seen twice instead of never.
+                for path in (self._new, self._before):
+                    try:
+                        file = opened.enter_context(open(path, "rb", buffering=0, opener=DELETABLE))
+                    except (FileNotFoundError, NotADirectoryError):
+                        continue
+                    head = read_at(file.fileno(), HEAD_BYTES, 0)
+                    if len(head) == HEAD_BYTES:
+                        files.setdefault(head, file.fileno())
+                self._unread.clear()
+                self._forget_all_but(files)
+                for head, descriptor in reversed(files.items()):
+                    self._index_new_lines(head, descriptor)
+            except OSError as error:
+                self._log_failure(error)
+            yield files
+
+    def _forget_all_but(self, files: dict[bytes, int]) -> None:
+        gone = self._read.keys() - files.keys()
+        if gone:
+            self._read = {head: upto for head, upto in self._read.items() if head in files}
+            self._places = {
+                job_id: place for job_id, place in self._places.items() if place.head in files
+            }
+            self._order = [key for key in self._order if key[1] in self._places]
+
+    def _index_new_lines(self, head: bytes, descriptor: int) -> None:
+        """Index the lines that were added since the file was last read."""
+        offset = self._read.get(head, 0)
+        while data := read_at(descriptor, CHUNK_BYTES, offset):
+            whole = data.rfind(b"\n") + 1
+            if not whole:
+                if len(data) < CHUNK_BYTES:
+                    break  # another process is about to write the rest
+                whole = len(data)  # no line is this long, so it is damaged
+            for line in data[: whole - 1].split(b"\n"):
+                if line and (key := _key(line)) is not None:
+                    self._put(key, head, offset, len(line))
+                offset += len(line) + 1
+        self._read[head] = offset
+
+    def _put(self, key: _LineKey, head: bytes, offset: int, length_bytes: int) -> None:
+        if (known := self._places.get(key.job_id)) is not None:
+            if not key.replaces(known):
+                return
+            del self._places[key.job_id]  # so that it becomes the latest news
+            self._order.remove((known.ended_at_s, key.job_id))
+        self._number += 1
+        place = _LinePlace(
+            head, offset, length_bytes, key.ended_at_s, self._number, key.is_provisional
+        )
+        self._places[key.job_id] = place
+        insort(self._order, (key.ended_at_s, key.job_id))
+        if len(self._order) > self.jobs_max:
+            del self._places[self._order.pop(0)[1]]
+
+    def _line(self, job_id: str, files: dict[bytes, int]) -> bytes | None:
+        place = self._places.get(job_id)
+        if place is None or place.head not in files:
+            return None
+        try:
+            line = read_at(files[place.head], place.length_bytes, place.offset)
+        except OSError as error:
+            self._log_failure(error)
+            return None
+        return line if _key(line) is not None else None
+
+    def _write_later(self) -> None:
+        while not self._closing.is_set():
+            self._wake.wait()
+            self._closing.wait(GATHER_S)
+            self._wake.clear()
+            self._write_waiting()
+        self._write_waiting()
+
+    def _write_waiting(self) -> None:
+        lines = []
+        while self._waiting:
+            try:
+                job = self._waiting.popleft()
+            except IndexError:  # another thread was faster
+                break
+            lines.append(encode_entry(msgspec.structs.replace(job, command=self._command())))
+        if lines:
+            with self._lock:
+                self._append(lines)
+
+    def _append(self, lines: Sequence[bytes]) -> None:
+        """Write lines to the file. Call with the lock held."""
+        if self._closed:
+            return
+        data = b"".join(b"\n%b\n" % line for line in lines)
+        try:
+            self._new.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            descriptor = open_descriptor(self._new, os.O_RDWR | os.O_APPEND | os.O_CREAT)
+            try:
+                os.write(descriptor, data)
+                if self._is_full(descriptor, len(data)):
+                    self._rotate(descriptor)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            self._log_failure(error)
+
+    def _is_full(self, descriptor: int, added_bytes: int) -> bool:
+        size_bytes = os.fstat(descriptor).st_size
+        head = read_at(descriptor, HEAD_BYTES, 0)
+        counted = self._counted.get(head)
+        if counted is None:
+            first = read_at(descriptor, PAST_BYTES_MAX + 2, 0).split(b"\n", 2)
+            key = _key(first[1]) if len(first) > 1 else None
+            counted = _FileStats(self._wall_s() if key is None else key.ended_at_s)
+            self._counted = {head: counted}
+        if counted.first_s < self._oldest_s or size_bytes > FILE_BYTES_MAX:
+            return True
+        full_bytes_min = LINE_BYTES_MIN * self.jobs_max
+        end = os.lseek(descriptor, 0, os.SEEK_CUR)  # of what was added here
+        step_bytes = full_bytes_min // COUNTS or 1
+        if end < full_bytes_min or end // step_bytes == (end - added_bytes) // step_bytes:
+            return False
+        while data := read_at(descriptor, CHUNK_BYTES, counted.upto):
+            counted.upto += len(data)
+            counted.line_ends += data.count(b"\n")
+        return counted.line_ends >= 2 * self.jobs_max
+
+    def _rotate(self, descriptor: int) -> None:
+        """Rename the file, unless another process is renaming it or has done so."""
+        try:
+            lock_file(descriptor)
+        except BlockingIOError:
+            return
+        if os.path.samestat(os.stat(self._new), os.fstat(descriptor)):
+            replace_file(self._new, self._before)
+
+    def _log_failure(self, error: OSError) -> None:
+        if not self._failed:
+            self._failed = True
+            log_error = log.info if self._later else log.warning
+            log_error("past jobs cannot be stored in %s: %s", self._new.parent, error)
+
+
+def _decode(line: bytes, kind: type[T]) -> T | None:
+    """Decode a line, or return None if it is damaged or incomplete."""
+    try:
+        return json_decoder(kind).decode(line)
+    except NOT_DECODABLE:
+        return None
+
+
+def _key(line: bytes) -> _LineKey | None:
+    key = _decode(line, _LineKey)
+    return key if key is not None and names.is_job_id(key.job_id) else None

@@ -1,0 +1,95 @@
+"""Converts between the end of a stage, which includes all earlier stages, and its form in the
+cache, which does not. So a stage can be reused although an earlier, unrelated one has changed."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from map_reduce.messages import (
+    BAD_RECORDS_KEPT_MAX,
+    OutputPart,
+    Progress,
+    Stage,
+    StageProgress,
+    Tally,
+    parts_to_splits,
+)
+from map_reduce.messages.cache import CachedStage, ObjectTokens, StoredStage
+from map_reduce.messages.tally import rank_errors
+from map_reduce.scheduling.jobs.stored_state import StageEnd
+from map_reduce.scheduling.jobs.tally import JobTally
+
+OutputParts = tuple[OutputPart, ...]
+
+
+def describe_end(
+    cached: CachedStage, end: StageEnd, before: Progress, earlier: Tally, tokens: ObjectTokens
+) -> StoredStage | None:
+    """Return a stage as the cache stores it, or None if another run could end differently.
+
+    Args:
+        before, earlier: the progress and the tally of the job at the beginning of the stage.
+    """
+    tally = _subtract_tally(end.tally, earlier)
+    skips = tally.records_skipped + tally.keys_skipped
+    if tally.uncertain or len(tally.skipped) < min(skips, BAD_RECORDS_KEPT_MAX):
+        return None
+    return StoredStage(
+        cached.edition,
+        cached.place,
+        tuple(split.count for split in parts_to_splits(end.parts)),
+        bool(end.samples),
+        end.summary,
+        tally.without_frames(),
+        end.progress.records - before.records,
+        end.progress.input_bytes_done - before.input_bytes_done,
+        tokens,
+        end.batched_items,
+    )
+
+
+def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
+    before = dict(earlier.counters)
+    changed = ((name, count) for name, count in total.counters if count != before.get(name))
+    return Tally(
+        tuple((name, count - before.get(name, 0)) for name, count in changed),
+        total.records_skipped - earlier.records_skipped,
+        total.keys_skipped - earlier.keys_skipped,
+        total.skipped[len(earlier.skipped) :],
+        uncertain=total.uncertain - earlier.uncertain,
+        bad_blocks=total.bad_blocks[len(earlier.bad_blocks) :],
+        warnings=total.warnings[len(earlier.warnings) :],
+        errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
+        total_loss="" if earlier.total_loss else total.total_loss,
+        further_items=total.further_items - earlier.further_items,
+        separated=total.separated - earlier.separated,
+        defaults=total.defaults - earlier.defaults,
+        unread_share=total.unread_share if total.unread_share > earlier.unread_share else 0.0,
+    )
+
+
+def add_tally(earlier: Tally, own: Tally) -> Tally:
+    """Return the tally of the earlier stages and a reused one."""
+    total = JobTally(earlier)
+    total.add("map", (0, 0), own)
+    return total.final()
+
+
+def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[OutputParts, OutputParts]:
+    """Return the output of a reused stage and its samples; nothing if no stage needs them."""
+    parts = map(OutputPart, stored.counts, [b""] * len(stored.counts), cached.blocks)
+    return tuple(parts), () if cached.sample is None else (OutputPart(0, b"", cached.sample),)
+
+
+def summarize_reused(stage: Stage, stored: StoredStage) -> StageProgress:
+    """Describe a reused stage, which has had no tasks and has taken no time."""
+    summary = stored.summary
+    return StageProgress(
+        stage.name,
+        summary.phase,
+        summary.fraction,
+        records=summary.records,
+        items=summary.items,
+        is_broadcast=summary.is_broadcast,
+        is_reused=summary.phase == "done",
+    )

@@ -1,0 +1,355 @@
+"""Divides a stage's concurrency and rate among its attempts (``docs/internals/calls.md``).
+
+The rule is that of a bank account: only what nobody can be using is handed out. An attempt *holds*
+the most that any allowance which it may still obey permits::
+
+    raised      the attempt holds more from the moment when the order is sent
+    lowered     it holds less when it has confirmed that version, and its calls have ended
+    ended       it holds nothing
+    given up    it holds its share until its lease has run out
+
+After a takeover, any node can have attempts with leases of the previous master. Until these have
+run out, nothing is handed out, and adopted attempts only keep what they report.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count
+
+import msgspec
+
+from map_reduce.messages import Allowance, AttemptId, CallLimits, CallStatus
+from map_reduce.messages.timeouts import ALLOWANCE_RENEWAL_S, ALLOWANCE_TRANSIT_S
+from map_reduce.scheduling.jobs.call_rate import CallPace
+
+STARTING_S = 2.0
+"""An attempt that has made no call keeps a full share for this long. Then it probably waits for a
+slot or loads a model."""
+
+PACE_S = 1.0
+"""The time over which an attempt's use of the rate is measured."""
+
+HEADROOM = 1.5
+"""An attempt that does not wait for the rate keeps this multiple of what it uses."""
+
+TRICKLE = 0.02
+"""The least part of an equal share of the rate that an attempt keeps, for its retries."""
+
+RATE_STEP = 0.02
+"""A smaller relative change of a rate is not worth an order."""
+
+HANDOVER_S = 4.0
+"""An attempt that is preferred gets only as much as lets it run for this long. So its share moves
+on gradually, and before it is idle."""
+
+PREFERRED_CALLS_MAX = 256
+"""It gets no more calls than this, since one process has to make them."""
+
+VERSIONS_PER_EPOCH = 1 << 40
+
+
+class _AttemptShare(msgspec.Struct):
+    """What one attempt was allowed, what it holds, and what it has reported."""
+
+    allowance: Allowance | None  # None: adopted, and it has not reported yet
+    held_calls: int
+    held_rate: float
+    lane: int
+    began_s: float
+    sent_s: float
+    paced_s: float  # when the current measurement of its pace began
+    paced_calls: int = 0  # how many calls it had started then
+    pace_per_s: float = math.inf
+    waited_s: float = -math.inf  # when it last reported a call that waits for the rate
+    status: CallStatus | None = None
+    is_known: bool = True  # False: it can still obey an allowance of an earlier master
+    total: int | None = None  # for its next allowance (``call_budget.py``)
+
+    def is_starting(self, now_s: float) -> bool:
+        has_begun = self.status is not None and (self.status.wanted or self.status.started)
+        return not has_begun and now_s - self.began_s < STARTING_S
+
+    def wanted_calls(self, now_s: float) -> float:
+        if self.status is None or self.is_starting(now_s):
+            return math.inf
+        return max(1, self.status.wanted)
+
+    def wanted_rate(self, now_s: float) -> float:
+        if self.is_starting(now_s) or now_s - self.waited_s < PACE_S:
+            return math.inf
+        return HEADROOM * self.pace_per_s
+
+
+class CallShares:
+    """The shares of one stage's attempts.
+
+    Args:
+        epoch: the master's. Its allowances overrule those of earlier masters.
+        lease_s: of each allowance; infinite if no attempt can be cut off from the master.
+        can_change: whether orders reach attempts that run. Otherwise each keeps its first share.
+    """
+
+    def __init__(self, limits: CallLimits, epoch: int, lease_s: float, can_change: bool) -> None:
+        self._limits = limits
+        self._lease_s = lease_s
+        self._can_change = can_change
+        self._versions = count(epoch * VERSIONS_PER_EPOCH)
+        self._shares: dict[AttemptId, _AttemptShare] = {}
+        self._given_up: list[tuple[float, _AttemptShare]] = []  # each with the time when it is free
+        self._closed_until_s = -math.inf
+        self._has_history = False  # whether attempts that are gone can have made calls
+        self._pace = CallPace()
+        self._pace_per_s = math.inf  # for each admitted record
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether there is anything to divide."""
+        limits = self._limits
+        return bool(limits.concurrency or limits.rate_per_s) or limits.calls_max is not None
+
+    def held(self) -> tuple[int, float]:
+        """The calls and the rate that attempts can be using."""
+        shares = [*self._shares.values(), *(share for _, share in self._given_up)]
+        return sum(share.held_calls for share in shares), sum(share.held_rate for share in shares)
+
+    def openings(self, wanted: int, now_s: float) -> int:
+        """How many of the ``wanted`` new attempts can get a useful share now."""
+        if not (wanted and self.is_limited):
+            return wanted
+        if self._is_closed(now_s):
+            return 0
+        free_calls, free_rate = self._free(now_s)
+        possible = min(wanted, free_calls)
+        if rate := self._limits.rate_per_s:
+            possible = min(possible, free_rate / (rate / (len(self._shares) + wanted) / 2))
+        return int(possible)
+
+    def begin(
+        self, attempt: AttemptId, openings: int, now_s: float, total: int | None = None
+    ) -> Allowance:
+        """Give a new attempt its part of the free share, divided among the :meth:`openings`."""
+        calls, rate, lane, delay_s = 1, math.inf, 0, 0.0
+        if self.is_limited:
+            free_calls, free_rate = self._free(now_s)
+            calls = int(free_calls) // openings if self._limits.concurrency else 1
+            rate = free_rate / openings
+        if self._limits.rate_per_s:
+            lanes = {share.lane for share in self._shares.values()}
+            lane = next(lane for lane in count() if lane not in lanes)
+            delay_s = (lane + self._has_history) / self._limits.rate_per_s
+        allowance = Allowance(
+            next(self._versions), calls, rate, self._lease_s, delay_s, total, self._pace_per_s
+        )
+        self._shares[attempt] = _AttemptShare(
+            allowance, calls, rate, lane, now_s, now_s, now_s, total=total
+        )
+        return allowance
+
+    def take_over(self, adopted: Sequence[AttemptId], now_s: float) -> None:
+        """Continue after another master, with these attempts of it."""
+        self._closed_until_s = self._expiry_s(now_s, now_s)
+        self._has_history = True
+        for lane, attempt in enumerate(adopted):
+            self._shares[attempt] = _AttemptShare(
+                None, 0, 0.0, lane, now_s, now_s, now_s, is_known=False
+            )
+
+    def end(self, attempt: AttemptId, now_s: float, *, may_run: bool) -> None:
+        """Take an attempt's share back. ``may_run``: it is not known to have ended."""
+        share = self._shares.pop(attempt)
+        self._has_history = True
+        if may_run and self.is_limited:
+            self._given_up.append((self._expiry_s(share.sent_s, now_s), share))
+
+    def settled_s(self, now_s: float) -> float:
+        """Return when the shares of all attempts that were given up are free."""
+        return max([now_s, *(free_s for free_s, _ in self._given_up)])
+
+    def is_current(self, attempt: AttemptId, status: CallStatus) -> bool:
+        """Whether a report confirms the attempt's latest allowance."""
+        latest = self._shares[attempt].allowance
+        return latest is not None and status.allowance.version == latest.version
+
+    def note(
+        self, attempt: AttemptId, status: CallStatus, now_s: float, total: int | None = None
+    ) -> Allowance | None:
+        """Note an attempt's report. Returns an allowance to send, if one is due.
+
+        Leases are only renewed here, so an attempt that is not heard stops calling.
+        """
+        share = self._shares[attempt]
+        if not self._can_change:
+            return None
+        before = share.status or CallStatus(status.allowance)
+        _measure(share, status, now_s)
+        share.total = total
+        if share.allowance is None:
+            return self._confirm_adopted(share, status, now_s)
+        # Without a concurrency, a refused call holds up its whole worker anyway.
+        if self._limits.concurrency and self._pace.note(before, status, now_s):
+            admitted = sum(each.status.admitted for each in self._shares.values() if each.status)
+            self._pace_per_s = self._pace.per_s / (admitted or self._limits.concurrency)
+        is_confirmed = self.is_current(attempt, status)
+        if is_confirmed:
+            share.held_calls = max(share.allowance.calls, status.admitted)
+            share.held_rate, share.is_known = share.allowance.rate_per_s, True
+        if total != share.allowance.total or self._pace_per_s != share.allowance.pace_per_s:
+            return self._allow(share, share.allowance.calls, share.allowance.rate_per_s, now_s)
+        is_needed = not is_confirmed or math.isfinite(self._lease_s)
+        if is_needed and now_s - share.sent_s >= ALLOWANCE_RENEWAL_S:
+            share.sent_s = now_s
+            return share.allowance
+        return None
+
+    def rebalance(
+        self, waiting: int, now_s: float, *, in_order: bool = False
+    ) -> Iterator[tuple[AttemptId, Allowance]]:
+        """Yield the allowances that move shares to the attempts that can use them, and that make
+        room for ``waiting`` more attempts. ``in_order``: prefer those with earlier input."""
+        if not (self._can_change and self.is_limited and self._shares) or self._is_closed(now_s):
+            return
+        free_calls, free_rate = self._free(now_s)
+        targets = self._targets(waiting, now_s, self._claims() if in_order and not waiting else {})
+        for (attempt, share), (calls, rate) in zip(self._shares.items(), targets, strict=False):
+            current = share.allowance
+            assert current is not None
+            calls = int(min(calls, share.held_calls + free_calls))
+            rate = min(rate, share.held_rate + free_rate)
+            step = 1e-9 if waiting and rate < current.rate_per_s else RATE_STEP
+            if math.isclose(rate, current.rate_per_s, rel_tol=step):
+                rate = current.rate_per_s
+            if (calls, rate) != (current.calls, current.rate_per_s):
+                free_calls -= max(0, calls - share.held_calls)
+                if self._limits.rate_per_s:
+                    free_rate = max(0.0, free_rate - max(0.0, rate - share.held_rate))
+                yield attempt, self._allow(share, calls, rate, now_s)
+
+    def _claims(self) -> dict[int, float]:
+        """The part of the limits that each attempt can claim, by its position among the shares, and
+        in the order of the input."""
+        paces = [share.pace_per_s for share in self._shares.values()]
+        if not any(map(math.isfinite, paces)):
+            return {}
+        calls_soon = max(1.0, HANDOVER_S * sum(filter(math.isfinite, paces)))
+        part_max = min(1.0, PREFERRED_CALLS_MAX / self._limits.concurrency)
+        ranked = sorted(enumerate(self._shares.items()), key=lambda each: _place(each[1][0]))
+        return {
+            index: min(part_max, (share.status.wanted - share.status.admitted) / calls_soon)
+            for index, (_, share) in ranked
+            if share.status is not None
+        }
+
+    def _targets(
+        self, waiting: int, now_s: float, claims: Mapping[int, float]
+    ) -> Iterator[tuple[int, float]]:
+        """The calls and the rate that each attempt should have."""
+        shares, newcomers = self._shares.values(), [math.inf] * waiting
+        attempts = len(shares) + waiting
+        calls, rates = [1] * attempts, [math.inf] * attempts
+        if concurrency := self._limits.concurrency:
+            wanted = [share.wanted_calls(now_s) for share in shares]
+            calls = _round_parts(divide_by_claims(concurrency, wanted + newcomers, claims, 1))
+        if rate := self._limits.rate_per_s:
+            wanted = [max(TRICKLE * rate / attempts, share.wanted_rate(now_s)) for share in shares]
+            rates = divide_by_claims(rate, wanted + newcomers, claims, rate / max(1, concurrency))
+        return zip(calls, rates, strict=True)
+
+    def _confirm_adopted(self, share: _AttemptShare, status: CallStatus, now_s: float) -> Allowance:
+        """Let an adopted attempt keep what it has, as far as the limits permit."""
+        calls, rate = 1, math.inf
+        if self.is_limited:
+            free_calls, free_rate = self._free(now_s)
+            if self._limits.concurrency:
+                calls = int(min(status.allowance.calls, free_calls))
+            if self._limits.rate_per_s:
+                rate = min(status.allowance.rate_per_s, free_rate)
+        return self._allow(share, calls, rate, now_s)
+
+    def _allow(self, share: _AttemptShare, calls: int, rate: float, now_s: float) -> Allowance:
+        delay_s = 0.0 if share.allowance is None else share.allowance.delay_s
+        share.allowance = Allowance(
+            next(self._versions), calls, rate, self._lease_s, delay_s, share.total, self._pace_per_s
+        )
+        share.held_calls, share.held_rate = max(share.held_calls, calls), max(share.held_rate, rate)
+        share.sent_s = now_s
+        return share.allowance
+
+    def _free(self, now_s: float) -> tuple[float, float]:
+        """The calls and the rate that nobody holds; infinite if they are not limited."""
+        self._given_up = [entry for entry in self._given_up if entry[0] > now_s]
+        (calls, rate), limits = self.held(), self._limits
+        return (
+            max(0, limits.concurrency - calls) if limits.concurrency else math.inf,
+            max(0.0, limits.rate_per_s - rate) if limits.rate_per_s else math.inf,
+        )
+
+    def _is_closed(self, now_s: float) -> bool:
+        """Whether allowances of an earlier master can be in use."""
+        if now_s < self._closed_until_s:
+            return True
+        return not all(share.is_known for share in self._shares.values())
+
+    def _expiry_s(self, sent_s: float, now_s: float) -> float:
+        """When an attempt that is not wanted has surely stopped calling. Without leases, the order
+        to stop it cannot be lost."""
+        end_s = sent_s + self._lease_s if math.isfinite(self._lease_s) else now_s
+        return end_s + ALLOWANCE_TRANSIT_S
+
+
+def _measure(share: _AttemptShare, status: CallStatus, now_s: float) -> None:
+    if share.allowance is None:
+        share.paced_s, share.paced_calls = now_s, status.started
+    elif now_s - share.paced_s >= PACE_S:
+        share.pace_per_s = max(0, status.started - share.paced_calls) / (now_s - share.paced_s)
+        share.paced_s, share.paced_calls = now_s, status.started
+    if status.waiting or (status.wanted and not status.admitted):
+        share.waited_s = now_s
+    share.status = status
+
+
+def divide_fairly(total: float, wanted: Sequence[float]) -> list[float]:
+    """Divide ``total`` into equal parts, except that nobody gets more than it wants while another
+    wants more (max-min fairness). What nobody wants is divided equally."""
+    parts, left = [0.0] * len(wanted), total
+    for served, index in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
+        parts[index] = min(wanted[index], left / (len(wanted) - served))
+        left -= parts[index]
+    return [part + max(0.0, left) / len(parts) for part in parts]
+
+
+def divide_by_claims(
+    total: float, wanted: Sequence[float], claims: Mapping[int, float], least: float
+) -> list[float]:
+    """Divide ``total`` fairly, except that claims for more are met first, in their order.
+
+    Args:
+        claims: fractions of the total, by their positions in ``wanted``.
+        least: what remains for each of the others.
+    """
+    parts, others = dict[int, float](), list(range(len(wanted)))
+    for index, claim in claims.items():
+        left = total - sum(parts.values())
+        part = min(claim * total, wanted[index], left - least * (len(others) - 1))
+        if len(others) > 1 and part > left / len(others):
+            parts[index] = part
+            others.remove(index)
+    fair = divide_fairly(total - sum(parts.values()), [wanted[index] for index in others])
+    parts.update(zip(others, fair, strict=True))
+    return [parts[index] for index in range(len(wanted))]
+
+
+def _place(attempt: AttemptId) -> tuple[int, int]:
+    return attempt.task, attempt.first
+
+
+def _round_parts(parts: Sequence[float]) -> list[int]:
+    """Round parts to whole numbers with the same sum. The first ones are rounded up."""
+    whole = [math.floor(part + 1e-9) for part in parts]
+    spare = round(sum(parts)) - sum(whole)
+    for index, part in enumerate(parts):
+        if spare and part - whole[index] > 1e-9:
+            whole[index] += 1
+            spare -= 1
+    return whole

@@ -1,0 +1,225 @@
+"""Schedules what is special about a stage whose function has a concurrency, a rate or retries."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from map_reduce.errors import ConfigError
+from map_reduce.messages import (
+    AttemptId,
+    CallProgress,
+    CallStatus,
+    CallWork,
+    Failure,
+    JobSpec,
+    MapOutput,
+    MapWork,
+    Work,
+    add_counts,
+)
+from map_reduce.scheduling.jobs.call_budget import CallBudget
+from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.jobs.call_tasks import (
+    can_prefer_first_lane,
+    count_pieces,
+    count_streamed_records,
+    divide_among_lanes,
+)
+from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
+from map_reduce.scheduling.jobs.effects import Allow
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.placement import NodeTable
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, Task
+
+RATE_WINDOW_S = 5.0
+"""The calls a second that users see are the mean over this time."""
+
+
+class CallStage:
+    """Decides how many attempts run, tells them their shares, and counts their calls.
+
+    Args:
+        attempts: the scheduler's attempts in flight.
+    """
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        ledger: Ledger,
+        nodes: NodeTable,
+        attempts: Mapping[AttemptId, Attempt],
+        *,
+        epoch: int,
+        lease_s: float,
+        can_change: bool,
+    ) -> None:
+        assert ledger.stage.calls is not None
+        self.limits = ledger.stage.calls
+        self.shares = CallShares(self.limits, epoch, lease_s, can_change)
+        self.breaker = CircuitBreaker(self.limits.concurrency)
+        self.budget = None if self.limits.calls_max is None else CallBudget(self.limits)
+        self._can_change = can_change
+        self._spec = spec
+        self._epoch = epoch
+        self._ledger = ledger
+        self._nodes = nodes
+        self._attempts = attempts
+        self._is_taken_over = False
+        self._statuses: dict[AttemptId, CallStatus] = {}
+        self._started = self._retried = 0
+        self._record_s: float | None = None  # in the last task that has made calls
+        self._recent = 0  # calls that have begun under this master
+        self._samples: deque[tuple[float, int]] = deque()  # times, and that number at each
+
+    @property
+    def _lanes(self) -> int:
+        slots = self._nodes.slots_total
+        return min(slots, self.limits.concurrency or slots)
+
+    @property
+    def _is_awaited(self) -> bool:
+        """Whether a loop waits for the results of a stage with a concurrency."""
+        return self._ledger.stage.can_have_pieces and self._ledger.stage.has_loop
+
+    @property
+    def has_short_tasks(self) -> bool:
+        """Whether each task is cut to :meth:`task_records` when it begins."""
+        can_prefer = self._can_change and can_prefer_first_lane(self.limits, self._lanes)
+        return self._is_awaited and not can_prefer
+
+    def task_records(self) -> int:
+        return count_streamed_records(self.limits, max(1, self._lanes), self._record_s)
+
+    def divide_tasks(self) -> None:
+        """Divide the tasks that have not begun, if slow calls will not divide them."""
+        if self.limits.concurrency and not self.has_short_tasks:
+            divide_among_lanes(self._ledger, max(1, self._lanes))
+
+    def take_over(self, calls_reserved: int, now_s: float) -> None:
+        """Continue with the adopted attempts and the committed tasks of another master."""
+        self._is_taken_over = True
+        self.shares.take_over([*self._attempts], now_s)
+        if self.budget is not None:
+            self.budget.take_over(calls_reserved, [*self._attempts])
+        for counts in map(self._ledger.counts_of, self._ledger.map_tasks()):
+            self._started += counts.calls_started
+            self._retried += counts.calls_retried
+
+    def verdict(self) -> Failure | None:
+        """Return the job's failure, if its calls cannot go on."""
+        if self.budget is None:
+            return self.breaker.verdict()
+        if not self._can_change:
+            return Failure(
+                ConfigError.__name__,
+                f"{self.limits.step}: calls_max does not work on Dask, Ray, Spark or an executor, "
+                "which can rerun a task on their own; use ServerInterface() or a ring",
+            )
+        return self.breaker.verdict() or self.budget.verdict()
+
+    def plan_reservation(self) -> int | None:
+        """Return the calls that the job's record should reserve, if it needs a higher number."""
+        return None if self.budget is None else self.budget.plan_reservation(max(1, self._lanes))
+
+    def count_startable(self, tasks: int) -> int:
+        """How many of the waiting ``tasks`` should begin, if there are shares for them."""
+        if not (tasks and self.shares.is_limited):
+            return tasks
+        if self.budget is not None and not self.budget.is_ready:
+            return 0
+        nodes = self._nodes.with_room(readers_only=False, queueing=False)
+        free_slots = sum(-node.queued for node in nodes)
+        return max(0, min(tasks, free_slots, self._lanes - len(self._attempts)))
+
+    def begin(self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float) -> Work:
+        """Return a new attempt's work with its share, as one of ``openings`` that start now."""
+        assert isinstance(work, MapWork)
+        total = None if self.budget is None else self.budget.begin(id_, openings)
+        allowance = self.shares.begin(id_, openings, now_s, total)
+        tokens = () if self._spec.cache is None else self._spec.cache.tokens
+        is_repeat = task.is_repeat or self._is_taken_over
+        calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
+        if self._ledger.stage.can_have_pieces and self._can_change and isinstance(task, MapTask):
+            calls = replace(calls, pieces_max=count_pieces(self._ledger, task))
+        return replace(work, cache=None, calls=calls)
+
+    def note(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
+        """Note the status in a heartbeat. Yields an order if a lease is to be renewed."""
+        self._count(attempt.id, status.started, status.retried)
+        self.breaker.note(attempt.id, status.streak, now_s)
+        known = self._statuses.get(attempt.id, status)
+        self._statuses[attempt.id] = status if status.started >= known.started else known
+        total = None
+        if self.budget is not None:
+            is_current = self.shares.is_current(attempt.id, status)
+            total = self.budget.note(attempt.id, status, is_current=is_current)
+        if (allowance := self.shares.note(attempt.id, status, now_s, total)) is not None:
+            yield Allow(attempt.node.member, attempt.id, allowance)
+
+    def note_output(
+        self, attempt: Attempt, output: MapOutput, pieces: Sequence[MapOutput], now_s: float
+    ) -> None:
+        """Count the calls that an attempt has made since its last status."""
+        counts = add_counts(each.counts for each in (*pieces, output))
+        self._count(attempt.id, counts.calls_started, counts.calls_retried)
+        self.settle(attempt, counts.calls_started)
+        if counts.calls_started:
+            self._record_s = counts.wall_s / min(counts.calls_started, counts.records_in or 1)
+        if output.streak is not None:
+            self.breaker.note(attempt.id, output.streak, now_s)
+
+    def note_failure(self, attempt: Attempt, started: int | None) -> None:
+        """Count the calls that an attempt has begun before it failed, if they are known."""
+        self._count(attempt.id, started or 0, 0)
+        self.settle(attempt, started)
+
+    def settle(self, attempt: Attempt, started: int | None) -> None:
+        """Note how many calls an attempt that is over has begun, if that is known."""
+        if self.budget is not None and started is not None:
+            self.budget.settle(attempt.id, started)
+
+    def end(self, attempt: Attempt, now_s: float, *, may_run: bool) -> None:
+        """Forget an attempt. ``may_run``: it is not known to have ended."""
+        self._statuses.pop(attempt.id, None)
+        self.breaker.forget(attempt.id)
+        if self.budget is not None:
+            self.budget.forget(attempt.id)
+        self.shares.end(attempt.id, now_s, may_run=may_run)
+
+    def rebalance(self, waiting: int, now_s: float) -> Iterator[Allow]:
+        """Yield the orders that move shares, with room for ``waiting`` more tasks."""
+        in_order = self._is_awaited and not self.has_short_tasks
+        startable = self.count_startable(waiting)
+        for id_, allowance in self.shares.rebalance(startable, now_s, in_order=in_order):
+            yield Allow(self._attempts[id_].node.member, id_, allowance)
+
+    def sample(self, now_s: float) -> None:
+        """Note the number of calls so far. Called at each tick."""
+        self._samples.append((now_s, self._recent))
+        while now_s - self._samples[0][0] > RATE_WINDOW_S:
+            self._samples.popleft()
+
+    def progress(self) -> CallProgress:
+        per_s = 0.0
+        if self._samples:
+            (first_s, first), (last_s, last) = self._samples[0], self._samples[-1]
+            per_s = (last - first) / (last_s - first_s) if last_s > first_s else 0.0
+        statuses = self._statuses.values()
+        return CallProgress(
+            per_s=per_s,
+            in_flight=sum(status.in_flight for status in statuses),
+            waiting=sum(status.waiting for status in statuses),
+            started=self._started,
+            retried=self._retried,
+        )
+
+    def _count(self, id_: AttemptId, started: int, retried: int) -> None:
+        known = self._statuses.get(id_)
+        new = started if known is None else max(0, started - known.started)
+        self._started += new
+        self._retried += retried if known is None else max(0, retried - known.retried)
+        if known is not None or id_.epoch == self._epoch:
+            self._recent += new

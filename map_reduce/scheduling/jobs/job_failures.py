@@ -1,0 +1,208 @@
+"""Builds the error messages with which the scheduler fails a job."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from map_reduce.errors import (
+    BadRecordsError,
+    ClusterError,
+    CounterError,
+    InputMissingError,
+    JobCancelledError,
+    NoNodeError,
+    ProtocolError,
+    Refused,
+)
+from map_reduce.messages import AttemptId, BadRecord, Failure, Outcome
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.tally import format_bad_records
+from map_reduce.scheduling.jobs.tasks import Task
+from map_reduce.util.hints import format_mib, mentions_full_disk
+from map_reduce.util.plurals import format_count
+
+CANCELLED = "the job was cancelled"
+
+NAMED_MAX = 8
+"""How many nodes a message names before it only counts the rest."""
+
+
+def gave_up(task: Task, last: Failure) -> Failure:
+    """The task's last failure, with how often and where it was tried."""
+    if len(task.endings) == 1:
+        return last
+    tries = ", ".join(
+        f"attempt {ending.attempt.number + 1} on {ending.node} ({ending.kind})"
+        for ending in task.endings
+    )
+    return replace(
+        last,
+        message=f"{last.message}\nThis was the last of {len(task.endings)} failed attempts at "
+        f"{task.phase} task {task.index}: {tries}.",
+    )
+
+
+def repeated(task: Task, last: Failure) -> Failure:
+    """The failure of a task that failed twice in the same way."""
+    tries = " and ".join(
+        f"attempt {ending.attempt.number + 1} on {ending.node}" for ending in task.endings
+    )
+    return replace(
+        last, message=f"{last.message}\nThe same happened in {tries}, so it was not tried again."
+    )
+
+
+def with_unfit_nodes(task: Task, last: Failure) -> Failure:
+    """Add the nodes on which the task has failed for a local reason, if there are several."""
+    if len(task.unfit) < 2:
+        return last
+    names = _named_nodes(sorted(node.address for node in task.unfit))
+    message = f"{last.message}\nThe task failed on every node that could run it: {names}."
+    return replace(last, message=message)
+
+
+def _named_nodes(addresses: Sequence[Address]) -> str:
+    names = ", ".join(map(str, addresses[:NAMED_MAX]))
+    more = len(addresses) - NAMED_MAX
+    return f"{names} and {format_count(more, 'more node')}" if more > 0 else names
+
+
+def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
+    """The failure of a job that skipped more input records or keys than it allows."""
+    message = f"{excess} skipped (on_bad_record). The first ones:{format_bad_records(skipped)}"
+    return Failure(BadRecordsError.__name__, message)
+
+
+def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
+    """An attempt skipped too much; add what other tasks have skipped."""
+    if last.kind != BadRecordsError.__name__ or not skipped:
+        return last
+    example = format_bad_records(skipped[:1], has_frames=False)
+    message = f"{last.message}\nOther tasks had already skipped some, including:{example}"
+    return Failure(last.kind, message, output=last.output)
+
+
+def with_separated_items(last: Failure, separated: int) -> Failure:
+    """If a job has skipped too much, add that earlier tasks have kept items of their bad records.
+
+    Args:
+        separated: the number of bad items that these tasks have skipped alone.
+    """
+    if last.kind != BadRecordsError.__name__ or not separated:
+        return last
+    return replace(
+        last,
+        message=f"{last.message}\nAn earlier step, or its cached result, has kept the good items "
+        "of a row, group or batch with a bad one. If these have failed here, raise the limit, or "
+        "skip them too with Options(separate_items=False), which runs that step again.",
+    )
+
+
+def lost_too_often(task: Task, last: str) -> Failure:
+    return Failure(
+        ClusterError.__name__,
+        f"{task.phase} task {task.index} was lost {task.losses} times because of its nodes, the "
+        f"last time because {last}. {_advise_on_nodes(last)}",
+    )
+
+
+def _advise_on_nodes(reason: str) -> str:
+    if mentions_full_disk(reason):
+        return "Submit the job again when the disks have room."
+    return "Check that the nodes stay up and can reach each other, then submit the job again."
+
+
+def with_needed_room(last: Failure, needed_bytes: float, nodes: int) -> Failure:
+    """If full disks have ended a job, add how much room it needs, if that is known."""
+    if not (needed_bytes and nodes and mentions_full_disk(last.message)):
+        return last
+    return replace(
+        last,
+        message=f"{last.message}\nJudging by its finished tasks, the job needs at least "
+        f"{format_mib(needed_bytes)} on the disks of {format_count(nodes, 'node')}, copies "
+        f"included: {format_mib(needed_bytes / nodes)} for each node.",
+    )
+
+
+def no_node(seconds: float) -> Failure:
+    return Failure(
+        NoNodeError.__name__,
+        f"for {seconds:g} s there has been no node with worker slots to run the job's tasks. "
+        "Start one, then submit the job again.",
+    )
+
+
+def no_node_with_packages(seconds: float) -> Failure:
+    return Failure(
+        NoNodeError.__name__,
+        f"for {seconds:g} s there has been no node that has the job's packages and can run its "
+        "tasks. `map-reduce doctor` shows what the nodes lack, and how to install it. "
+        "Then submit the job again.",
+    )
+
+
+def no_gpus(gpus: int) -> Failure:
+    return Failure(
+        NoNodeError.__name__,
+        f"the job has gpus_per_worker={gpus}, but no node has that many GPUs. A node uses the GPUs "
+        "listed in MR_GPUS when it starts, or else in CUDA_VISIBLE_DEVICES, or else all NVIDIA "
+        "GPUs on its machine. Start a node with enough GPUs, or remove the option.",
+    )
+
+
+def gpus_did_not_return(gpus: int, seconds: float) -> Failure:
+    return Failure(
+        NoNodeError.__name__,
+        f"the job has gpus_per_worker={gpus}, but it lost its last node with that many GPUs, and "
+        f"none became available within {seconds / 60:g} minutes. Start such a node, check it with "
+        "`map-reduce status`, then submit the job again.",
+    )
+
+
+def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
+    """The failure of a job whose tasks no node has accepted for ``seconds``."""
+    last = ""
+    if last_refusal is not None:
+        node, reason = last_refusal
+        last = f" The last to refuse was {node}: {reason or 'it gave no reason'}."
+    return Failure(
+        Refused.__name__,
+        f"for {seconds:g} s no node has accepted a task of the job.{last} {_advise_on_nodes(last)}",
+    )
+
+
+def no_reader(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
+    """The failure if no node that sees the file ``path`` has been in the ring for ``seconds``."""
+    names = _named_nodes(readers)
+    return Failure(
+        InputMissingError.__name__,
+        f"{path} can be read only on {names}, and none of these nodes has been in the ring for "
+        f"{seconds:g} s. Start one of them, or make the file available to other nodes under the "
+        "same path, then submit the job again.",
+    )
+
+
+def wrong_output(attempt: AttemptId, node: Member, outcome: Outcome) -> Failure:
+    return Failure(
+        ProtocolError.__name__,
+        f"{attempt} on {node} ended with a {type(outcome).__name__} that does not belong to a "
+        f"{attempt.phase} task. `map-reduce doctor` shows if the nodes run different versions.",
+    )
+
+
+def too_many_counters(what: str) -> Failure:
+    return Failure(
+        CounterError.__name__,
+        f"{what}. To count many different things, return (thing, 1) pairs from map, and sum them "
+        "in reduce",
+    )
+
+
+SCRIPT_ABSENT = Failure(JobCancelledError.__name__, "its script has ended or lost its connection")
+"""The end of a loop, unless its script returns. Histories recognise it by these words."""
+
+
+def cancelled(reason: str) -> Failure:
+    return Failure(JobCancelledError.__name__, reason)

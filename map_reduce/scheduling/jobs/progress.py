@@ -1,0 +1,92 @@
+"""Counts the progress of a job, in numbers that never go down.
+
+A task that runs again subtracts what it had counted. Users see the highest value so far: the
+number stands still until the lost work has been repeated.
+"""
+
+from __future__ import annotations
+
+from map_reduce.messages import Counts, Progress
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.states import JobPhase
+from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator, reduced_share
+
+
+class ProgressCounter:
+    """Counts progress. ``records`` (input records) and ``input_bytes`` include those in flight.
+
+    Args:
+        records_total: if not 0, the share of the bytes that is done is that of the records. Slow
+            records are read long before they are done.
+        reduces: whether reduce tasks follow the map tasks.
+    """
+
+    def __init__(
+        self, input_bytes_total: int, started_s: float, records_total: int = 0, reduces: bool = True
+    ) -> None:
+        self._time_left = TimeLeftEstimator(reduces)
+        self._records_total = records_total
+        self.records = 0
+        self.extra_items = 0  # as in Counts, of committed tasks
+        self.input_bytes = 0
+        self.attempts_failed = 0
+        self._input_bytes_total = input_bytes_total
+        self._started_s = started_s
+        self._ended_s: float | None = None
+        self._shown = Progress(input_bytes_total=input_bytes_total)
+
+    def add(self, counts: Counts) -> None:
+        self.records += counts.records_in
+        self.extra_items += counts.extra_items
+        self.input_bytes += counts.bytes_in
+
+    def take_back(self, counts: Counts) -> None:
+        self.records -= counts.records_in
+        self.extra_items -= counts.extra_items
+        self.input_bytes -= counts.bytes_in
+
+    def close(self, now_s: float) -> None:
+        """Stop the clock when the job ends."""
+        self._ended_s = now_s
+
+    def sample(self, ledger: Ledger, now_s: float) -> None:
+        """Note how far the job is, for the estimate of the time left."""
+        maps, total = ledger.maps_total, self._input_bytes_total
+        if maps and not ledger.maps_missing:
+            self._time_left.note_reduced(reduced_share(ledger), now_s)
+        elif total:
+            self._time_left.note_mapped(self._bytes_done / total, now_s)
+        elif maps:
+            self._time_left.note_mapped(1 - ledger.maps_missing / maps, now_s)
+
+    @property
+    def _bytes_done(self) -> int:
+        total = self._input_bytes_total
+        if self._records_total:
+            return min(total, total * self.records // self._records_total)
+        return min(self.input_bytes, total) if total else self.input_bytes
+
+    def show(self, phase: JobPhase, ledger: Ledger, now_s: float) -> Progress:
+        maps, finals = ledger.maps_total, len(ledger.finals) - ledger.replaced
+        mapped, reduced = maps - ledger.maps_missing, finals - ledger.finals_missing
+        if not maps:  # the one task that does both is shown as a map task
+            maps, mapped, finals, reduced = finals, reduced, 0, 0
+        shown, total = self._shown, self._input_bytes_total
+        input_bytes = self._bytes_done
+        if 0 < mapped == maps:
+            input_bytes = max(input_bytes, total)
+        elapsed_s = (now_s if self._ended_s is None else self._ended_s) - self._started_s
+        self._shown = Progress(
+            phase=phase.value,
+            map_tasks_done=max(shown.map_tasks_done, mapped),
+            map_tasks_total=maps,
+            reduce_tasks_done=max(shown.reduce_tasks_done, reduced),
+            reduce_tasks_total=finals,
+            records=max(shown.records, self.records),
+            input_bytes_done=max(shown.input_bytes_done, input_bytes),
+            input_bytes_total=total,
+            attempts_failed=self.attempts_failed,
+            elapsed_s=max(shown.elapsed_s, elapsed_s),
+            left=self._time_left.estimate() if self._ended_s is None else None,
+        )
+        return self._shown

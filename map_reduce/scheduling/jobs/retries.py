@@ -1,0 +1,218 @@
+"""Decides what follows from a failed attempt.
+
+The task is tried again, perhaps without an input record, or it fails::
+
+    an attempt failed                                     then the task
+    ────────────────────────────────────────────────────  ─────────────────────────────────────
+    for good (no pairs, an unhashable key, bad input)     fails
+    with an exception at a record, the first time         is tried again, elsewhere, with tracing
+    with the same exception at the same record again      fails: it would happen again
+    for a reason that can be the node (a missing package) goes to every other node first
+    with doubtful records, if records can be skipped      is probed or tried again (``bad_record_evidence.py``)
+    with a transient error (OSError, MemoryError)         is tried again, up to attempts_max
+    with its process, killed or broken                    is tried again, up to attempts_max
+    out of time                                           is tried again once
+
+If the job allows bad input records to be skipped, a worker itself skips those that raise or
+give no pairs. Records that end the whole attempt are found here. A repeated attempt *traces* its
+records, so the record at which it ended is known. That record counts as bad if it is surely the
+cause (its process crashed on every node, or the record took half of the attempt's time), or if two
+attempts ended at it. The next attempts skip it, and the task's failures are forgotten, so a
+task with many such records still ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from map_reduce.errors import TaskTimeoutError
+from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.tally import DOUBTFUL_MAX, Failures, furthest
+from map_reduce.messages.work import Probed
+from map_reduce.scheduling.jobs.job_failures import (
+    gave_up,
+    repeated,
+    too_many_bad,
+    too_many_counters,
+    with_earlier_skips,
+    with_unfit_nodes,
+)
+from map_reduce.scheduling.jobs.stored_state import Ending
+from map_reduce.scheduling.jobs.tally import JobTally
+from map_reduce.scheduling.jobs.tasks import Attempt, NodeState, Task
+
+if TYPE_CHECKING:
+    from map_reduce.scheduling.jobs.ledger import Ledger
+
+KNOWN_BAD_MAX = 100
+"""How many input records of one task can end attempts. Each costs an attempt."""
+
+
+class HasTally(Protocol):
+    """The ledger of a job or of a loop."""
+
+    tally: JobTally
+
+
+class AbleNodes(Protocol):
+    """The nodes of a job or of a loop."""
+
+    def able(self, readers_only: bool) -> Iterable[NodeState]:
+        """Return those that can run a task."""
+
+
+class RetryPolicy:
+    """Decides for one job or loop whether to retry a task, skip a record, or fail.
+
+    Args:
+        attempts_max: how many attempts at a task can fail through their own fault.
+    """
+
+    def __init__(
+        self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: AbleNodes
+    ) -> None:
+        self._nodes = nodes
+        self._rules = rules
+        self._attempts_max = attempts_max
+        self._ledger = ledger
+        self._first_retried = ""
+
+    @property
+    def failures(self) -> Failures:
+        """Those of the attempts that have ended."""
+        return self._ledger.tally.failures + Failures(first_retried=self._first_retried)
+
+    def verdict(self, attempt: Attempt, failed: Failed) -> Failure | None:
+        """Note an attempt's failure. Returns the job's failure, or None to try again."""
+        task, suspect = attempt.task, failed.suspect
+        if not failed.retry:
+            return with_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
+        node = attempt.node.member
+        if failed.doubtful:
+            if self.note_doubts(attempt, failed):
+                return None
+        elif failed.is_local:
+            task.avoid |= {node}
+            task.unfit |= {node}
+            if suspect is not None and suspect.sure:
+                task.last_crash = suspect = furthest(suspect, task.last_crash or suspect)
+            if self._fit_nodes(task):
+                return None
+        if self._rules.skips and suspect is not None and should_skip(task, suspect):
+            return self._skip_record(task, suspect)
+        if is_repeated_failure(task, failed):
+            return with_unfit_nodes(task, repeated(task, failed.failure))
+        task.endings = (*task.own_endings, Ending(attempt.id, node, failed.failure.kind, suspect))
+        task.avoid |= {node}
+        if len(task.endings) >= self._attempts_max:
+            return with_unfit_nodes(task, gave_up(task, failed.failure))
+        if suspect is not None:
+            self._first_retried = self._first_retried or suspect.bad.line
+        return None
+
+    def _fit_nodes(self, task: Task) -> list[Member]:
+        """The nodes that can run the task, as far as is known."""
+        able = self._nodes.able(task.readers_only)
+        return [node.member for node in able if node.member not in task.unfit]
+
+    def note_doubts(self, attempt: Attempt, failed: Failed | Probed) -> bool:
+        """Note an attempt's doubtful records. Returns False if it ends a round that has confirmed
+        no further record, which counts as a failed attempt."""
+        task, node = attempt.task, attempt.node.member
+        task.avoid |= {node}
+        task.unfit -= {node}
+        task.evidence = evidence = task.evidence.after(node, failed.doubtful, failed.is_local)
+        if not evidence.is_complete(self._fit_nodes(task)):
+            return True
+        task.evidence = evidence.concluded()
+        return len(evidence.confirmed) < len(task.evidence.confirmed) <= DOUBTFUL_MAX
+
+    def _skip_record(self, task: Task, suspect: Suspect) -> Failure | None:
+        task.endings, task.unfit, task.last_crash = (), frozenset(), None
+        if any(_same(suspect, known) for known in task.known_bad):
+            return None  # by an attempt that began before this was known, such as a backup
+        task.known_bad += (suspect,)
+        known = [skipped_record.bad for skipped_record in task.known_bad]
+        if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
+            return self._too_many(known)
+        if len(known) > KNOWN_BAD_MAX:
+            what = f"{len(known)} records of one task each caused an attempt to fail, and at most"
+            return too_many_bad(f"{what} {KNOWN_BAD_MAX} may be", known)
+        return None
+
+    def skipping(self, task: Task, node: NodeState) -> Skipping | None:
+        """What an attempt at the task on this node can skip, or None if nothing."""
+        if not self._rules.skips:
+            return None
+        left = self._rules.skips_max
+        confirmed = task.evidence.confirmed
+        if task.evidence.nodes:
+            confirmed = task.evidence.confirmed_for(node.member, self._fit_nodes(task))
+        return Skipping(
+            max(0, left - self._ledger.tally.skipped) if left >= 0 else -1,
+            task.known_bad,
+            tuple(sorted(confirmed)),
+            any(other is not node for other in self._nodes.able(task.readers_only)),
+        )
+
+    def excess(self, ledger: Ledger) -> Failure | None:
+        """The job's failure if its user code has counted or skipped more than allowed, else None.
+
+        A limit that is a share is checked only when all records are mapped, or all keys reduced.
+        It holds for each stage of a pipeline.
+        """
+        rules, tally = self._rules, ledger.tally
+        if counter_problem := tally.counter_problem():
+            return too_many_counters(counter_problem)
+        if not rules.skips or not tally.skipped:
+            return None
+        mapped = not ledger.maps_missing
+        reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
+        if rules.skips_max >= 0:
+            return self._too_many([]) if tally.skipped > rules.skips_max else None
+        records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
+        records_skipped -= tally.further_items - ledger.stage.earlier.further_items
+        keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
+        records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
+        for whole, skipped, total, what in (
+            (mapped, records_skipped - tally.records_kept, records, "records"),
+            (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
+        ):
+            if whole and skipped > rules.skips_share_max * total:
+                part = f"{round(skipped, 2):.12g} of {total} {what} ({100 * skipped / total:.3g} %)"
+                allowed = f"at most {100 * rules.skips_share_max:g} % may be"
+                examples = tally.shown().skipped
+                return too_many_bad(f"{part} cannot be processed, and {allowed}", examples)
+        return None
+
+    def _too_many(self, known: Sequence[BadRecord]) -> Failure:
+        tally = self._ledger.tally
+        count = tally.skipped + len(known)
+        noun = "record or key" if count == 1 else "records and keys"
+        many = f"{count} {noun} cannot be processed"
+        limit = f"at most {self._rules.skips_max} may be"
+        return too_many_bad(f"{many}, and {limit}", [*tally.shown().skipped, *known])
+
+
+def should_skip(task: Task, suspect: Suspect) -> bool:
+    """Whether to skip the input record from now on."""
+    if suspect.position < 0:
+        return False  # for example if a combiner raised: there is no record to skip
+    return suspect.sure or any(_same(suspect, ending.suspect) for ending in task.endings)
+
+
+def is_repeated_failure(task: Task, failed: Failed) -> bool:
+    """Whether this failure has happened before, so that a third attempt is hopeless."""
+    if failed.failure.kind == TaskTimeoutError.__name__:
+        return any(ending.kind == failed.failure.kind for ending in task.own_endings)
+    suspect = failed.suspect
+    if suspect is None or not suspect.cause:
+        return False
+    before = [ending.suspect for ending in task.endings if _same(suspect, ending.suspect)]
+    return any(other is not None and other.cause == suspect.cause for other in before)
+
+
+def _same(suspect: Suspect, other: Suspect | None) -> bool:
+    return other is not None and (suspect.phase, suspect.position) == (other.phase, other.position)

@@ -1,0 +1,153 @@
+"""Keeps track of the attempts in flight: sent to a node, and neither ended nor given up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from map_reduce.messages import AttemptId, Counts, Running
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.jobs import ItemProgress
+from map_reduce.messages.tally import Failures
+from map_reduce.scheduling.jobs.placement import NodeTable
+from map_reduce.scheduling.jobs.progress import ProgressCounter
+from map_reduce.scheduling.jobs.states import TaskStep
+from map_reduce.scheduling.jobs.tasks import (
+    REST_S_MAX,
+    Attempt,
+    MapTask,
+    NodeState,
+    ReduceTask,
+    Task,
+)
+
+TAKEN_S = 1.0
+"""How long to assume that other jobs have all slots of a node that said so."""
+
+
+class RunningAttempts:
+    """Keeps each attempt in three places: here, at its task and at its node."""
+
+    def __init__(self, nodes: NodeTable, progress: ProgressCounter) -> None:
+        self.attempts: dict[AttemptId, Attempt] = {}
+        self._nodes = nodes
+        self._progress = progress
+
+    def begin(
+        self, id_: AttemptId, task: Task, node: NodeState, size_bytes: int, now_s: float
+    ) -> Attempt:
+        """Put a new attempt in flight on its node."""
+        attempt = Attempt(
+            id_,
+            task,
+            node,
+            heard_s=now_s,
+            size_bytes=size_bytes,
+            since_s=now_s,
+            progressed_s=now_s,
+            waits=node.queued >= 0,
+            backup=bool(task.attempts),
+            slot=node.free_slot() if node.queued < 0 else 0,
+        )
+        task.attempts += (attempt,)
+        task.step(TaskStep.STARTED)
+        if not node.attempts:
+            node.heard_s = now_s
+        node.attempts[id_] = self.attempts[id_] = attempt
+        self._nodes.place(node)
+        return attempt
+
+    def find(self, attempt_id: AttemptId, member: Member) -> Attempt | None:
+        """The attempt, if it is in flight on that node."""
+        attempt = self.attempts.get(attempt_id)
+        return attempt if attempt is not None and attempt.node.member == member else None
+
+    def note(self, attempt: Attempt, running: Running, now_s: float) -> None:
+        """Note an attempt's progress, as its node reports it."""
+        attempt.taken = True
+        attempt.report = running
+        attempt.heard_s = now_s
+        if attempt.behind_others_s:
+            if running.records or running.bytes_in or running.memory_bytes:
+                attempt.behind_others_s, attempt.since_s = 0.0, now_s
+            else:
+                self.behind_others(attempt, now_s)
+        if running.bytes_in > attempt.bytes_done:
+            attempt.bytes_done, attempt.progressed_s = running.bytes_in, now_s
+        if not isinstance(attempt.task, ReduceTask):
+            piece_records = attempt.task.place[1] - attempt.id.first
+            self._count(
+                attempt,
+                max(attempt.counts.records_in, running.records - piece_records),
+                max(attempt.counts.bytes_in, running.bytes_in - attempt.piece_bytes),
+            )
+
+    def count_items(self, total: int, failures: Failures) -> ItemProgress:
+        """Return the stage's items, given the failures of the attempts that have ended."""
+        done = self._progress.records + self._progress.extra_items
+        for attempt in self.attempts.values():
+            if (report := attempt.report) is None:
+                continue
+            if attempt is not attempt.task.attempts[0]:  # a backup has the same records
+                done -= attempt.counts.records_in
+                continue
+            own = report.failures
+            if (calls := report.calls) is not None:
+                # A slow call keeps the map loop from seeing the outcomes of later records.
+                done += max(0, calls.finished - attempt.piece_items) - attempt.counts.records_in
+                own = replace(calls.failures + own, count=max(calls.failures.count, own.count))
+            failures += replace(own, count=max(0, own.count - attempt.piece_skips))
+        return ItemProgress(done, total, failures)
+
+    def _count(self, attempt: Attempt, records: int, bytes_in: int) -> None:
+        self._progress.take_back(attempt.counts)
+        attempt.counts = Counts(max(0, records), max(0, bytes_in))
+        self._progress.add(attempt.counts)
+
+    def move_on(self, attempt: Attempt, rest: MapTask, piece: Counts) -> None:
+        """Let an attempt that has made a piece go on with the task for the rest of its records."""
+        done, counts = attempt.task, attempt.counts
+        attempt.task, done.attempts, rest.attempts = rest, (), (attempt,)
+        rest.step(TaskStep.STARTED)
+        # Later attempts go on with the numbers, since these decide how a crash is traced.
+        rest.attempts_begun, rest.withdrawn = done.attempts_begun, max(0, done.attempts_begun - 1)
+        rest.known_bad = tuple(bad for bad in rest.known_bad if bad.position >= rest.first)
+        attempt.size_bytes = rest.size_bytes
+        attempt.piece_bytes += piece.bytes_in
+        attempt.piece_items += piece.records_in + piece.extra_items
+        self._count(attempt, counts.records_in - piece.records_in, counts.bytes_in - piece.bytes_in)
+
+    def behind_others(self, attempt: Attempt, now_s: float) -> None:
+        """Note that an attempt waits for a slot that another job has."""
+        attempt.behind_others_s, attempt.node.taken_until_s = now_s, now_s + TAKEN_S
+
+    def overdue(
+        self, now_s: float, silence_s_max: float, unlisted_s_max: float
+    ) -> Iterator[tuple[Attempt, str]]:
+        """Yield attempts to give up, with the reasons. Silent nodes are left alone for a while."""
+        for node in self._nodes:
+            if node.attempts and now_s - node.heard_s > silence_s_max:
+                self._nodes.rest(node, REST_S_MAX, now_s)
+                node.silent_since_s = node.heard_s
+                why = f"{node.member} did not answer for {silence_s_max:g} s"
+                for attempt in list(node.attempts.values()):
+                    yield attempt, why
+        for attempt in list(self.attempts.values()):
+            if now_s - attempt.heard_s > unlisted_s_max:
+                yield (
+                    attempt,
+                    f"{attempt.node.member} did not list it as running for {unlisted_s_max:g} s",
+                )
+
+    def end(self, attempt: Attempt, now_s: float) -> NodeState:
+        """End an attempt's flight. Returns the node that it was on."""
+        task, node = attempt.task, attempt.node
+        del self.attempts[attempt.id], node.attempts[attempt.id]
+        task.attempts = tuple(other for other in task.attempts if other is not attempt)
+        self._progress.take_back(attempt.counts)
+        if (successor := node.next_to_run()) is not None:
+            successor.slot = node.free_slot()
+            successor.waits, successor.since_s = False, now_s
+        self._nodes.place(node)
+        return node

@@ -1,0 +1,1036 @@
+"""Schedules the tasks of one job.
+
+Theory of operation
+===================
+
+A :class:`JobScheduler` is a value with one operation, ``handle(event, now_s) -> effects``. It never
+waits, reads no clock, and sees ids, sizes and times but no user data. The job's master
+(``scheduling/master/master.py``) passes it events and carries out its effects, in the simulators
+too.
+
+    NodesKnown, AttemptTaken/Refused/Ended,        ┌──────────────┐     Start, Stop, Commit,
+    GivenBack, PiecesMade, RoomAgain,           ─▶ │ JobScheduler │ ──▶ then Finish
+    AttemptsRunning, Committed, Tick, Cancel       └──────────────┘
+    (first TakenOver, after another master)
+
+The rules:
+
+1.  **Cut.** A job has one map task for each split. Its reduce tasks are made when all map output is
+    measured (``partitioning.py``). A job's only map task also reduces. In a stage without a
+    shuffle, the map tasks store the parts of the result themselves, and nothing is reduced.
+2.  **Assign.** A node with a free slot gets a task at once: the least loaded node first, slow ones
+    last. While there are plenty of tasks, each node that is not slow gets one more to wait in its
+    queue, so that no worker waits for the network, or two for each slot if tasks end faster than an
+    order travels. Queued tasks that wait too long move to another node; if nothing may start twice
+    (rule 8), only after their node has confirmed that they have not begun. Jobs do not know each
+    other: each starts with its master's node if that has a free slot, otherwise with any node, and
+    a node says if other jobs have its slots. Reduce tasks wait until no map output is missing,
+    since each needs all of them. A node prefers tasks whose blocks it holds (``task_queue.py``).
+    Any node gets tasks that read files. Unless the client has found the files there, the node first
+    checks them; if it lacks one, the attempt does not count, and it gets no more such tasks.
+3.  **Divide.** An attempt gives back the records that it has not begun if slots are idle and much
+    time is left, if the records are slow, or if its node preempts it. Its task keeps the others.
+    For idle slots, the rest is cut into long parts at once (``task_divider.py``). Of slow records,
+    each node is given only as many as let all nodes end at about the same time (``task_sizer.py``).
+    Other attempts at the task would do more than it has now, and are stopped. A task that was
+    committed once is never divided again, so the ledger's entries for neighbours never overlap. If
+    keys are slow and slots are free, the reduce starts over with more tasks, as long as none of
+    its tasks has ended. If nothing may start twice (rule 8), there are some for each slot from the
+    start; or, if the job begins small, a long attempt gives back the partitions that it has not
+    begun, and these become such tasks.
+4.  **Commit.** Only the first successful attempt of a task counts. Reports of attempts that are not
+    in flight (repeated, late or given up) are ignored. Results that count are written to the job's
+    ledger in the ring in batches (``commits.py``), before other nodes can
+    see anything that follows from them: a reduce task that reads the output, or the end.
+5.  **Retry.** An attempt that fails for good fails the job. An attempt that fails through its
+    own fault (user code raised, its process died, it ran out of time) is repeated, with its records
+    traced and if possible on another node, until that is hopeless or a bad input record is found
+    (``retries.py``). If the cause can be its node, such as a missing package, the task is tried on
+    every other node before it fails. An output that lacks doubtful records is held, and counts
+    only when probes on other nodes have confirmed them (``bad_record_evidence.py``).
+    An attempt that is lost without fault (its node is gone or silent, a map output could not be
+    used) is also repeated, up to ``losses_max``. A refused attempt does not count; its node is
+    left alone for a while, or until it says that it has room again.
+6.  **Lost output.** A map output is lost with its node, or when a reduce attempt could not fetch or
+    use it. If a reduce task still needs it, the map task runs again, even in the middle of the
+    reduce phase; committed reduce tasks stay committed. If a node's outputs repeatedly cannot be
+    fetched, they all count as lost. A lost output counts again if a restarted node finds it on its
+    disk (WorkRestored) before the task has another one.
+7.  **End.** Every wait has a limit. A silent node's attempts are lost after ``node_silence_s_max``,
+    and an attempt that its node does not mention after ``unlisted_s_max``. A job fails after
+    ``no_node_s_max`` if no node accepts its tasks or can read its input. Busy nodes are waited for.
+    A job that has lost its last GPU node waits for ``CUT_OFF_S_MAX``, so that the node can reboot.
+    If a silent node turns out to be only slow, the job allows twice its silence from then on.
+8.  **Speculate.** If slots are free and no task waits for them, a task that is much slower than
+    expected is started a second time on another node, if the job and the cluster allow it
+    (``backups``). The first success counts, and the other attempt is stopped.
+9.  **Take over.** A scheduler that starts with TakenOver continues another master's work: tasks
+    that the ledger lists are committed, and attempts that the nodes run are in flight
+    (``recovery.py``). Recorded failures still count; losses are counted afresh.
+10. **Own clock.** These times only count while the scheduler itself is awake: a pause of its own
+    process counts for little, so it does not take all other nodes for dead.
+11. **Limit calls.** In a stage whose function has a concurrency, a rate or retries, an attempt only
+    starts with a share of these limits (``call_stage.py``), and is never backed up or moved. If
+    all calls fail, the job fails (``circuit_breaker.py``). Calls under a ``calls_max`` are reserved
+    in the job's record before an attempt gets them (``call_budget.py``).
+12. **Stream.** If a client reads the last stage while it runs, its parts are listed as soon as they
+    cannot change (``streaming.py``). Its tasks begin in the order of the input. A failed task ends
+    the job only when all records before the failed one are mapped, as it would in a loop.
+13. **Pieces.** If a stage with a concurrency streams, its attempts hand over pieces of their output
+    while they run. The task is divided after each piece and committed, and the attempt goes on
+    with the new task. An attempt whose next output does not begin where its task does is lost.
+
+The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
+maps, the loss or return of a node, and the start of a reduce task (its message names every map
+output).
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from map_reduce.messages import (
+    AttemptEnded,
+    AttemptId,
+    AttemptsRunning,
+    Failed,
+    Failure,
+    Figures,
+    GivenBack,
+    JobSpec,
+    MapOutput,
+    MapWork,
+    OutputPart,
+    PiecesMade,
+    Progress,
+    ReduceOutput,
+    Rest,
+    RestoredWork,
+    RoomAgain,
+    Running,
+    Skipping,
+    Source,
+    WholeWork,
+    count_split_records,
+    get_piece_span,
+)
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.splits import SplitGroup
+from map_reduce.messages.timeouts import (
+    ALLOWANCE_LEASE_S,
+    NO_NODE_S_MAX,
+    TASK_UNLISTED_S,
+    TASKS_SILENT_S,
+    TASKS_SILENT_TIMES_MAX,
+)
+from map_reduce.messages.work import Outcome, Probed
+from map_reduce.scheduling.jobs import job_failures
+from map_reduce.scheduling.jobs.commits import CommitBatcher
+from map_reduce.scheduling.jobs.effects import Finish, SchedulerEffect, Share, Start, Stop, Withdraw
+from map_reduce.scheduling.jobs.events import (
+    AttemptRefused,
+    AttemptTaken,
+    AttemptWithdrawn,
+    Cancel,
+    Committed,
+    Event,
+    NodesKnown,
+    TakenOver,
+    Tick,
+    WorkRestored,
+)
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.losses import LossTracker
+from map_reduce.scheduling.jobs.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
+from map_reduce.scheduling.jobs.placement import NodeTable
+from map_reduce.scheduling.jobs.progress import ProgressCounter
+from map_reduce.scheduling.jobs.retries import RetryPolicy
+from map_reduce.scheduling.jobs.running import RunningAttempts
+from map_reduce.scheduling.jobs.speculation import BackupPolicy, IdleNodes, choose_new_node
+from map_reduce.scheduling.jobs.stall_timeout import StallTimeout
+from map_reduce.scheduling.jobs.states import (
+    JOB_TRANSITIONS,
+    LAST_STEP,
+    JobPhase,
+    JobStep,
+    TaskStep,
+    next_state,
+)
+from map_reduce.scheduling.jobs.stats import InputFigures, compute_figures, estimate_room
+from map_reduce.scheduling.jobs.stored_state import JobEnd
+from map_reduce.scheduling.jobs.streaming import PartStream
+from map_reduce.scheduling.jobs.task_divider import TaskDivider, is_next_output
+from map_reduce.scheduling.jobs.task_queue import TaskQueue, assign_tasks
+from map_reduce.scheduling.jobs.tasks import (
+    NO_STAGE,
+    Attempt,
+    FinalTask,
+    HeldOutput,
+    MapTask,
+    NodeState,
+    ReduceTask,
+    StageTasks,
+    Task,
+    still_pending,
+)
+from map_reduce.scheduling.jobs.timeline import TimelineRecorder
+
+if TYPE_CHECKING:
+    from map_reduce.scheduling.jobs import call_stage
+
+NO_TASKS = TaskQueue()
+
+
+class SchedulerLimits(Struct, frozen=True, kw_only=True):
+    """The limits and defaults that a node sets for the schedulers of all its jobs.
+
+    Attributes:
+        attempts_max: how many attempts at a task can fail through their own fault.
+        timeout_s: the time limit of an attempt if the job sets none.
+        backups: whether to start lagging tasks a second time if the job does not say.
+        node_silence_s_max: how long a node with attempts can be silent.
+        no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
+        losses_max: how often a task can be lost without its own fault.
+        unlisted_s_max: how long a node can leave an attempt out of its heartbeats.
+        sources_per_event_max: how many map outputs the reduce tasks given out at one event can
+            name, if there are several tasks: naming them takes time. More tasks are given out when
+            the nodes answer.
+        allowance_lease_s: how long an attempt can use its share of the limits for calls without a
+            renewal; infinite in a script, which can keep the node's threads from running.
+        reaches_attempts: whether a running attempt can be told a new share; not on an engine.
+        replicas: the cluster's setting, which says which nodes hold a block.
+    """
+
+    attempts_max: int
+    timeout_s: float = 300.0
+    backups: bool = True
+    node_silence_s_max: float = TASKS_SILENT_S
+    no_node_s_max: float = NO_NODE_S_MAX
+    losses_max: int = 20
+    unlisted_s_max: float = TASK_UNLISTED_S
+    sources_per_event_max: int = 1 << 17
+    allowance_lease_s: float = ALLOWANCE_LEASE_S
+    reaches_attempts: bool = True
+    replicas: int = 5
+
+
+class JobScheduler:
+    """The scheduler of one job. Attributes are for reading (tests, invariants), not for setting.
+
+    Args:
+        spec: the job.
+        epoch: this master's epoch in the job's record; it is part of its attempts' names.
+        now_s: the time of any clock that never runs backwards, the same one as for :meth:`handle`.
+        elapsed_s: how long earlier masters have had the job.
+        near: the node that gets the first task; None: different ones for different jobs.
+        stage: which stage of a pipeline the specification describes (``stages.py``).
+        timeline: that of the job's previous stage, to be continued.
+        had_gpus: whether the job has had a GPU node before this scheduler was created.
+    """
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        *,
+        limits: SchedulerLimits,
+        epoch: int,
+        now_s: float,
+        elapsed_s: float = 0.0,
+        near: Member | None = None,
+        stage: StageTasks = NO_STAGE,
+        timeline: TimelineRecorder | None = None,
+        had_gpus: bool = False,
+    ) -> None:
+        self.spec = spec
+        self.limits = limits
+        self.epoch = epoch
+        self.timeout_s = spec.rules.timeout_s or limits.timeout_s
+
+        self.phase = JobPhase.WAITING
+        self.ledger = Ledger(stage, epoch)
+        self.nodes = NodeTable(limits.replicas, zlib.crc32(spec.job_id.encode()), near)
+        self._known_readers = frozenset(spec.readers)
+        self.retry_policy = RetryPolicy(spec.rules, limits.attempts_max, self.ledger, self.nodes)
+        self.map_queue = TaskQueue()
+        self.final_queue = TaskQueue()
+        self.commits = CommitBatcher()
+        self.divider = TaskDivider(self.ledger)
+        self.stream = PartStream(self.ledger, self.divider) if stage.streams else None
+        self.ending: JobEnd | None = None  # decided, but perhaps not written yet
+        self.timeline = timeline or TimelineRecorder(now_s)
+        self.timeline.begin_stage(stage.label, now_s)
+
+        on = limits.backups if spec.rules.backups is None else spec.rules.backups
+        self.backups = BackupPolicy(self.timeout_s, on and stage.calls is None)
+        self.ledger.reduces_per_slot = 0 if on or stage.reduces_quickly else REDUCE_TASKS_PER_SLOT
+        counts = [*map(count_split_records, spec.splits)]
+        records = sum(filter(None, counts))
+        total = 0 if None in counts else records
+        self._items_total = total if stage.batched_items is None else stage.batched_items
+        self._progress = ProgressCounter(
+            spec.input_bytes,
+            now_s - elapsed_s,
+            records if stage.calls else 0,
+            not stage.is_map_only,
+        )
+        self._running = RunningAttempts(self.nodes, self._progress)
+        self._losses = LossTracker(
+            self.ledger, self.nodes, self.commits, self._progress, limits.losses_max
+        )
+        self.attempts = self._running.attempts
+        self.calls: call_stage.CallStage | None = None
+        if stage.calls is not None:
+            from map_reduce.scheduling.jobs import call_stage
+
+            self.calls = call_stage.CallStage(
+                spec,
+                self.ledger,
+                self.nodes,
+                self.attempts,
+                epoch=epoch,
+                lease_s=limits.allowance_lease_s,
+                can_change=limits.reaches_attempts,
+            )
+        self._input_figures: InputFigures | None = None  # None until the first call of figures()
+        self._effects: list[SchedulerEffect] = []
+        self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s, had_gpus)
+        self._silence_s_max = limits.node_silence_s_max
+        self._real_s = now_s
+        self._now_s = now_s  # without the scheduler's own pauses: rule 10
+
+    def handle(self, event: Event, now_s: float) -> tuple[SchedulerEffect, ...]:
+        """Handle an event. Returns what to do now, in this order.
+
+        Events can come late, repeatedly, in any order, and after the end.
+        """
+        awake_s_max = self.limits.node_silence_s_max / 4
+        self._now_s += min(max(0.0, now_s - self._real_s), awake_s_max)
+        self._real_s = max(self._real_s, now_s)
+        match event:
+            case AttemptTaken():
+                self._on_taken(event)
+            case AttemptsRunning():
+                self._on_heartbeat(event.node, event.running)
+            case Committed():
+                self._on_committed(event.number)
+            case _ if self.ending is not None:
+                pass
+            case AttemptEnded():
+                self._on_ended(event)
+            case TakenOver():
+                self._on_taken_over(event)
+            case NodesKnown():
+                self._on_nodes_known(event)
+            case WorkRestored() if event.stage == self.ledger.stage.number:
+                self._note_restored(event.node, event.work)
+                self._reclaim_outputs()
+            case AttemptRefused():
+                self._on_refused(event)
+            case AttemptWithdrawn():
+                self._on_withdrawn(event)
+            case RoomAgain():
+                self._on_room_again(event.node)
+            case GivenBack():
+                self._on_given_back(event)
+            case PiecesMade():
+                self._on_pieces(event)
+            case Tick():
+                self._on_tick()
+            case Cancel():
+                self._fail(job_failures.cancelled(event.reason), JobPhase.CANCELLED)
+        if self.calls is not None and (failure := self.calls.verdict()) is not None:
+            self._fail(failure)
+        if self.ending is None:
+            # Look at all idle nodes only when something has changed, or at the next tick. Otherwise
+            # a thousand heartbeats a second would cause a thousand of these looks.
+            if isinstance(event, AttemptTaken) and not event.behind_others:
+                if not self.ledger.maps_missing:  # there can be orders too long for one event
+                    self._assign()
+            else:
+                self._advance(
+                    backs_up=not isinstance(event, AttemptsRunning | AttemptTaken)
+                    or self._waits_behind_others(event.node)
+                )
+            if self.calls is not None and isinstance(event, Tick | AttemptEnded | GivenBack):
+                self._effects += self.calls.rebalance(self._waiting_tasks, self._now_s)
+            if self.calls is not None and (calls := self.calls.plan_reservation()) is not None:
+                self.commits.reserve(calls)
+            if self._now_s >= self.timeline.next_mark_s:
+                self._mark()
+        self._commit()
+        effects = tuple(self._effects)
+        self._effects.clear()
+        return effects
+
+    def progress(self, now_s: float) -> Progress:
+        """The job's progress. It never goes down."""
+        progress = self._progress.show(self.phase, self.ledger, now_s)
+        if self.ending is not None:
+            return progress
+        items = self._running.count_items(self._items_total, self.retry_policy.failures)
+        return replace(progress, items=items, calls=self.calls and self.calls.progress())
+
+    @property
+    def parts_ready(self) -> int:
+        """How many parts a client can read before the end."""
+        return 0 if self.stream is None else len(self.stream.ready)
+
+    @property
+    def had_gpus(self) -> bool:
+        """Whether the job needs GPUs and has had a node with enough of them."""
+        return self._stall_timeout.had_gpus
+
+    @property
+    def awaits_gpus(self) -> bool:
+        """Whether the job is waiting because it has lost its last GPU node."""
+        return self.had_gpus and not self.nodes.slots_total and self.ending is None
+
+    def figures(self) -> Figures:
+        """The cost of the committed tasks. Takes time in proportion to their number."""
+        if self._input_figures is None:
+            self._input_figures = InputFigures.of(self.spec)
+        figures = compute_figures(
+            self._input_figures, self.spec.partitions, self.ledger, self.nodes, self.limits.replicas
+        )
+        if self.calls is None or self.calls.budget is None:
+            return figures
+        return replace(figures, calls_charged=self.calls.budget.charged)
+
+    def _mark(self) -> None:
+        ledger, progress = self.ledger, self._progress
+        missing = ledger.maps_missing + ledger.finals_missing
+        tasks = ledger.maps_total + len(ledger.finals) - ledger.replaced - missing
+        at_work = [attempt.node for attempt in self.attempts.values() if not attempt.is_queued]
+        memory_bytes = sum(node.memory_bytes for node in set(at_work))
+        done = (progress.records, progress.input_bytes, tasks)
+        self.timeline.mark(self._now_s, *done, len(at_work), memory_bytes)
+
+    def awake_time_s(self, now_s: float) -> float:
+        """Convert a time to the scheduler's own clock, which leaves out its pauses: rule 10."""
+        return self._now_s + max(0.0, now_s - self._real_s)
+
+    def _advance(self, backs_up: bool) -> None:
+        ledger, slots, splits = self.ledger, self.nodes.slots_total, self.spec.splits
+        if self.phase is JobPhase.WAITING and splits:
+            if not slots:
+                return
+            ledger.cut(self.spec)
+            if self.calls is not None:
+                self.calls.divide_tasks()
+            self._fill_queues()
+            self._job_step(JobStep.PLANNED)
+        elif not (ledger.maps_missing or ledger.reduce_planned) and splits:
+            ledger.plan_reduce(slots)
+            self._fill_queues()
+            if ledger.finals:
+                self.commits.cut()
+                self._job_step(JobStep.ALL_MAPPED)
+        if self.stream and self.stream.failure and not (self.attempts or self.map_queue):
+            self._fail(self.stream.failure)
+        elif ledger.maps_missing or ledger.finals_missing:
+            self._assign()
+            if backs_up and self.calls is None:
+                self._back_up()
+        else:
+            self._end(JobPhase.DONE, parts=ledger.parts())
+
+    def _on_taken_over(self, event: TakenOver) -> None:
+        """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
+        self.nodes.update([node.for_job(self.spec.rules) for node in event.nodes], self._now_s)
+        self._stall_timeout.note_nodes(self.nodes)
+        if self.spec.splits:
+            from map_reduce.scheduling.jobs.recovery import adopt, restore
+
+            restore(self.ledger, self.nodes, self._progress, self.spec, event)
+            for unwanted in adopt(self.ledger, self.nodes, self._running, event, self._now_s):
+                self._stop_unwanted(*unwanted)
+            if self.calls is not None:
+                self.calls.take_over(event.written.calls_reserved, self._now_s)
+                self.calls.divide_tasks()
+            for member, holding in event.holdings.items():
+                self._note_restored(member, holding.restored)
+            if self.stream is not None:
+                self.stream.restore()
+            self._fill_queues()
+            self._reclaim_outputs()
+            self._job_step(JobStep.PLANNED)
+            if event.written.cuts:
+                self._job_step(JobStep.ALL_MAPPED)
+
+    def _note_restored(self, member: Member, work: RestoredWork) -> None:
+        self.ledger.attempt_counts.add(work.begun)
+        if (node := self.nodes.get(member)) is not None:
+            for name in work.outputs:
+                node.restored.setdefault(self.spec.job_id + name, True)
+
+    def _reclaim_outputs(self) -> None:
+        """Rule 6. Let lost outputs count again that restarted nodes have."""
+        if self.ending is not None or not (found := self._losses.found_again()):
+            return
+        for task, node in found:
+            self._stop_attempts(task)
+            self._losses.reclaim(task, node, self._now_s)
+        self._fill_queues()
+
+    def _fill_queues(self) -> None:
+        """Queue all tasks that have to be given out; last those whose outputs may come back."""
+        maps = sorted(self.ledger.map_tasks(), key=lambda task: task.lost is not None)
+        self.map_queue = TaskQueue(still_pending(maps))
+        self.final_queue = TaskQueue(still_pending(self.ledger.finals_in_order()))
+
+    def _fail(self, failure: Failure, phase: JobPhase = JobPhase.FAILED) -> None:
+        if self.ending is not None:
+            return
+        for attempt in list(self.attempts.values()):
+            self._drop(attempt, stop=True)
+        self._end(phase, failure=failure)
+
+    def _end(
+        self, phase: JobPhase, parts: tuple[OutputPart, ...] = (), failure: Failure | None = None
+    ) -> None:
+        """Decide the end. It is announced after it is written."""
+        self._mark()
+        self._progress.close(self._real_s)
+        self.commits.ended()
+        tally = self.ledger.final_tally(parts if phase is JobPhase.DONE else None)
+        if self.stream is not None and phase is JobPhase.FAILED:
+            parts = self.ledger.parts()
+        if secrets := self.spec.functions.secrets:
+            from map_reduce.scheduling.jobs import redaction  # late: few jobs hold a secret
+
+            failure = redaction.conceal_failure(failure, secrets)
+            tally = redaction.conceal_tally(tally, secrets)
+        progress = self._progress.show(phase, self.ledger, self._real_s)
+        figures = self.figures()
+        if failure is not None:
+            if self.calls is not None:  # the calls of unfinished tasks were paid too
+                started = max(figures.calls_started, self.calls.progress().started)
+                figures = replace(figures, calls_started=started)
+            needed_bytes = estimate_room(self.spec, figures, progress, self.limits.replicas)
+            failure = job_failures.with_needed_room(failure, needed_bytes, figures.nodes)
+            # The items that this stage's own map tasks have kept can fail only in its reduce tasks.
+            upstream = tally if self.ledger.reduce_planned else self.ledger.stage.earlier
+            failure = job_failures.with_separated_items(failure, upstream.separated)
+        self.ending = JobEnd(
+            progress,
+            parts,
+            failure,
+            tally=tally,
+            figures=figures,
+            name=self.spec.name,
+            submitted_at_s=self.spec.submitted_at_s,
+            timeline=self.timeline.brief(self._now_s),
+            owner=self.spec.owner,
+            title=self.spec.title,
+        )
+
+    def _commit(self) -> None:
+        """Start to write a batch, if one is due."""
+        if not self.phase.ended and self.commits.is_due(self.ledger, self.ending, self._now_s):
+            self._effects.append(self.commits.batch(self.ledger, self.ending))
+            if self.stream is not None:
+                self.stream.begin_batch()
+
+    def _on_committed(self, number: int) -> None:
+        batch = self.commits.written(number)
+        if batch is not None and self.stream is not None:
+            self.stream.end_batch()
+        if batch is not None and batch.calls_reserved and self.calls and self.calls.budget:
+            self.calls.budget.reserved = batch.calls_reserved
+        if batch is None or batch.ending is None:
+            return
+        self._effects.append(Finish(batch.ending))
+        self._job_step(LAST_STEP[JobPhase(batch.ending.progress.phase)])
+
+    def _job_step(self, step: JobStep) -> None:
+        self.phase = next_state(JOB_TRANSITIONS, self.phase, step)
+
+    def _assign(self) -> None:
+        maps, sources_max = self.ledger.maps_total, self.limits.sources_per_event_max
+        in_order = self.stream is not None or self.calls is not None
+        assigned = assign_tasks(self._queue, self.nodes, maps, sources_max, in_order=in_order)
+        if self.calls is None or not self.calls.shares.is_limited:
+            for task, node in assigned:
+                self.divider.trim(task, self.map_queue, self.nodes.slots_total)
+                self._start(task, node)
+            return
+        wanted = self.calls.count_startable(self._waiting_tasks)
+        openings = self.calls.shares.openings(wanted, self._now_s)
+        for left, (task, node) in zip(range(openings, 0, -1), assigned, strict=False):
+            if self.calls.has_short_tasks:
+                self.divider.shorten(task, self.calls.task_records(), self.map_queue)
+            else:
+                self.divider.trim(task, self.map_queue, self.nodes.slots_total)
+            self._start(task, node, left)
+
+    @property
+    def _waiting_tasks(self) -> int:
+        """How many map tasks wait. Those with slow records will be cut for all slots."""
+        waiting = len(self.map_queue)
+        if waiting and (self.divider.sizer.is_heavy or (self.calls and self.calls.has_short_tasks)):
+            return max(waiting, self.nodes.slots_total)
+        return waiting
+
+    def _back_up(self) -> None:
+        """Use free slots that no task waits for: move attempts that wait for slots of other nodes,
+        and start lagging tasks a second time."""
+        if self._queue is NO_TASKS:
+            return  # reduce tasks cannot start yet
+        free = self.nodes.with_room(readers_only=False, queueing=False)
+        if not (free := [n for n in free if not self._queue.has_for(n, self.nodes)]):
+            return
+        idle = IdleNodes(free, self.nodes.slots_total)
+        kind = MapTask if self.ledger.maps_missing else FinalTask
+        for attempt, node in self.backups.to_move(self.attempts, kind, idle, self._now_s):
+            if self.backups.on:
+                self._move(attempt, node, stop=True)
+            elif attempt.taken:  # it may have just begun, and nothing must run twice
+                self._effects.append(Withdraw(attempt.node.member, attempt.id))
+        for task, node in self.backups.wanted(self.attempts, kind, idle, self._now_s):
+            self._start(task, node)
+
+    def _on_withdrawn(self, event: AttemptWithdrawn) -> None:
+        attempt = self._running.find(event.attempt, event.node)
+        if attempt is None:
+            return
+        # A reduce task has to wait if a map output was lost since the withdrawal was sent.
+        can_start = isinstance(attempt.task, MapTask) or self._queue is self.final_queue
+        free = self.nodes.with_room(readers_only=False, queueing=False) if can_start else []
+        self._move(attempt, choose_new_node(attempt, free, self._now_s), stop=False)
+
+    def _move(self, attempt: Attempt, node: NodeState | None, stop: bool) -> None:
+        """Give the task of an attempt that waits to another node, or back to the queue."""
+        task = attempt.task
+        task.moves += attempt.behind_others_s > 0
+        task.withdrawn += 1
+        self._drop(attempt, stop, kind="")
+        if node is None:
+            self._back_to_pending(task)
+        else:
+            task.step(TaskStep.ALL_ATTEMPTS_GONE)
+            self._start(task, node)
+
+    @property
+    def _queue(self) -> TaskQueue:
+        """The tasks that can be given out now."""
+        if self.ledger.maps_missing:
+            return self.map_queue
+        return self.final_queue if self.commits.maps_written else NO_TASKS
+
+    def _start(self, task: Task, node: NodeState, openings: int = 1) -> None:
+        """Start an attempt. ``openings``: how many share the free limits for calls: rule 11."""
+        number = task.attempts_begun
+        task.attempts_begun += 1
+        index, first = task.place
+        stage = self.ledger.stage.number
+        id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first, stage)
+        work = self.ledger.work(task, self.divider.patience_s(task))
+        if self.calls is not None:
+            work = self.calls.begin(id_, task, work, openings, self._now_s)
+        is_slow = self.calls is not None or self.divider.sizer.is_heavy
+        if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
+            work = replace(work, stores_soon=True)
+        self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
+        # A long part has its share. The slots that are still idle wait for the parts of others.
+        is_long_part = isinstance(task, MapTask) and task.patience_s is not None
+        if (
+            isinstance(work, MapWork | WholeWork)
+            and not is_long_part
+            and self._offer_slots(self.attempts[id_])
+        ):
+            work = replace(work, has_idle_slots=True)
+        known = self._known_readers
+        if task.readers_only and known and node.member.address not in known:
+            work = replace(work, checks_files=True)
+        careful = bool(task.endings or task.known_bad or task.unfit)
+        self._effects.append(Start(node.member, id_, work, careful, self._skipping(task, node)))
+
+    def _offer_slots(self, attempt: Attempt) -> bool:
+        """Rule 3. Note the attempt's share of idle slots. Returns whether it has to be told."""
+        before = attempt.slots_offered
+        slots = self.divider.slots_for(attempt.task, self.nodes.slots_total)
+        # It never shrinks, or the parts of the first attempt would take the slots of the others.
+        attempt.slots_offered = max(before, slots)
+        return slots > 0 and not before
+
+    def _skipping(self, task: Task, node: NodeState) -> Skipping | None:
+        """What the next attempt can skip, and whether it is a probe: rule 5."""
+        skipping = self.retry_policy.skipping(task, node)
+        if skipping is None or not isinstance(task, MapTask):
+            return skipping
+        if task.held is not None:
+            return Skipping(has_other_nodes=True, probe=task.held.unconfirmed.numbers)
+        # Managed calls have retries of their own, and a group does not number its records.
+        can_probe = self.calls is None and not isinstance(self.spec.splits[task.index], SplitGroup)
+        return replace(skipping, keeps_output=can_probe)
+
+    def _on_given_back(self, event: GivenBack) -> None:
+        attempt = self._running.find(event.attempt, event.node)
+        if attempt is not None:
+            self._note_alive(attempt.node)
+            if not event.rest.first:
+                self._repartition_reduce(attempt.task)
+            elif isinstance(attempt.task, ReduceTask):
+                self._divide_reduce(attempt, attempt.task, event.rest.first)
+            else:
+                self._divide(attempt, event.rest)
+
+    def _divide(self, attempt: Attempt, rest: Rest) -> bool:
+        """Move some of an attempt's input records to a new task. Returns whether it is still of
+        use."""
+        task = attempt.task
+        if not isinstance(task, MapTask) or task.settled or rest.first <= task.first:
+            self._drop(attempt, stop=True)
+            self._back_to_pending(task)
+            return False
+        if (end := task.end) is not None and rest.first >= end:
+            return True  # already known
+        for other in task.attempts:
+            if other is not attempt:
+                self._drop(other, stop=True)
+        self._offer_slots(attempt)
+        self.divider.take_back(task, rest, self.map_queue, attempt.slots_offered)
+        attempt.size_bytes = task.size_bytes
+        return True
+
+    def _divide_reduce(self, attempt: Attempt, task: ReduceTask, last: int) -> bool:
+        """Let a task end before the same partition as its attempt. Returns whether the attempt is
+        still of use: one of an earlier master can have partitions that other tasks have by now."""
+        if not task.first < last <= task.last:
+            self._drop(attempt, stop=True)
+            self._back_to_pending(task)
+            return False
+        if last < task.last:
+            for rest in self.ledger.divide_reduce(task, last):
+                self.final_queue.add(rest)
+            self.commits.cut()
+            attempt.size_bytes = self.ledger.size_bytes(task)
+        return True
+
+    def _repartition_reduce(self, task: Task) -> None:
+        """Start the reduce over with more tasks, if there are slots for them: rule 3."""
+        if not self.backups.on or not self.nodes.with_room(readers_only=False, queueing=False):
+            return
+        if isinstance(task, MapTask):
+            if not self.ledger.is_single or self.ledger.partitions == 1 or task.endings:
+                return
+            self.ledger.reduces_per_slot = PARTITIONS_PER_SLOT
+        elif not self.ledger.repartition_reduces(self.nodes.slots_total):
+            return
+        for attempt in list(self.attempts.values()):
+            self._drop(attempt, stop=True)
+        if isinstance(task, MapTask):
+            self._back_to_pending(task)
+        else:
+            self._fill_queues()
+            self.commits.cut()
+
+    def _on_taken(self, event: AttemptTaken) -> None:
+        attempt = self._running.find(event.attempt, event.node)
+        if attempt is None:
+            self._stop_unwanted(event.attempt, event.node)
+            return
+        attempt.taken = True
+        self._note_alive(attempt.node)
+        if event.behind_others and not attempt.waits:
+            self._running.behind_others(attempt, self._now_s)
+
+    def _waits_behind_others(self, member: Member) -> bool:
+        """Whether the node has just said that an attempt waits behind other jobs."""
+        node = self.nodes.get(member)
+        waiting = () if node is None else node.attempts.values()
+        return any(attempt.behind_others_s == self._now_s for attempt in waiting)
+
+    def _on_heartbeat(self, member: Member, running: tuple[Running, ...]) -> None:
+        node = self.nodes.get(member)
+        if node is not None:
+            self._note_heard(node)
+            node.memory_bytes = sum(status.memory_bytes for status in running)
+        for status in running:
+            attempt = self._running.find(status.attempt, member)
+            if attempt is None:
+                self._stop_unwanted(status.attempt, member)
+                continue
+            self._running.note(attempt, status, self._now_s)
+            if self.calls is not None and status.calls is not None:
+                self._effects += self.calls.note(attempt, status.calls, self._now_s)
+
+    def _on_refused(self, event: AttemptRefused) -> None:
+        attempt = self._running.find(event.attempt, event.node)
+        if attempt is None:
+            return
+        node = attempt.node
+        if self.calls is not None and event.busy:
+            self.calls.settle(attempt, 0)
+        self._drop(attempt, stop=not event.busy, kind="", is_over=event.busy)
+        if event.busy:
+            attempt.task.withdrawn += 1
+            node.heard_s = self._now_s
+            self._stall_timeout.served(self._now_s)
+        else:
+            self._stall_timeout.refused(node.member, event.reason)
+        self.nodes.rest(node, node.refused(), self._now_s)
+        self._back_to_pending(attempt.task)
+
+    def _on_room_again(self, member: Member) -> None:
+        node = self.nodes.get(member)
+        if node is not None:
+            self._note_alive(node)
+            self.nodes.wake(node)
+
+    def _on_ended(self, event: AttemptEnded) -> None:
+        if (attempt := self._on_pieces(event)) is None:
+            return
+        task, outcome = attempt.task, event.outcome
+        if isinstance(outcome, Failed) and outcome.lacks_files:
+            self._on_files_lacking(attempt)
+            return
+        if task.held is not None or isinstance(outcome, Probed):
+            self._on_probe_ended(attempt, outcome)
+            return
+        if isinstance(outcome, MapOutput) and not is_next_output(task, outcome):
+            self._lose(attempt, "a piece of its output is missing", stop=False)
+            return
+        rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
+        if rest is not None and not self._divide(attempt, rest):
+            return
+        last = outcome.last_partition if isinstance(outcome, ReduceOutput) else 0
+        if last and isinstance(task, ReduceTask) and not self._divide_reduce(attempt, task, last):
+            return
+        if self.calls is not None and isinstance(outcome, MapOutput):
+            self.calls.note_output(attempt, outcome, event.pieces, self._now_s)
+        elif self.calls is not None and isinstance(outcome, Failed):
+            self.calls.note_failure(attempt, outcome.calls_started)
+        kind = "failed" if isinstance(outcome, Failed) else task.phase
+        self._drop(attempt, kind=kind, is_over=True)
+        self.nodes.wake(attempt.node)
+        if isinstance(outcome, Failed):
+            self._on_attempt_failed(attempt, outcome)
+        elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.fits(task, outcome):
+            self.backups.note(attempt, self._now_s)
+            self.nodes.note_task_time(self._now_s - attempt.since_s)
+            if outcome.unconfirmed is None:
+                self._stop_attempts(task)
+                self._accept(task, attempt, outcome)
+            else:
+                self._hold(HeldOutput(attempt, outcome, outcome.unconfirmed))
+        else:
+            failure = job_failures.wrong_output(attempt.id, event.node, outcome)
+            self._on_attempt_failed(attempt, Failed(failure, retry=True))
+
+    def _on_files_lacking(self, attempt: Attempt) -> None:
+        """Rule 2. Leave this task, and all others that read files, to other nodes."""
+        attempt.node.reader = False
+        attempt.task.withdrawn += 1
+        if self.calls is not None:
+            self.calls.settle(attempt, 0)
+        self._drop(attempt, kind="", is_over=True)
+        self.nodes.wake(attempt.node)
+        self._back_to_pending(attempt.task)
+
+    def _hold(self, held: HeldOutput) -> None:
+        """Rule 5. Keep an unconfirmed output if probes can confirm it. Else its attempt fails."""
+        task, failed = held.attempt.task, held.unconfirmed.failed
+        after = task.evidence.after(held.attempt.node.member, failed.doubtful, failed.is_local)
+        if task.attempts or not after.can_confirm(failed.doubtful):
+            self._on_attempt_failed(held.attempt, failed)
+            return
+        task.held = held
+        self.retry_policy.note_doubts(held.attempt, failed)
+        self._release_or_probe(task, held)
+
+    def _on_probe_ended(self, probe: Attempt, outcome: Outcome) -> None:
+        """Rule 5. A probe without a held output was started by an earlier master."""
+        task, held = probe.task, probe.task.held
+        self._drop(probe, is_over=True)
+        self.nodes.wake(probe.node)
+        if held is None:
+            self._back_to_pending(task)
+            return
+        self._stop_attempts(task)
+        if isinstance(outcome, Probed) and {*outcome.doubtful} >= {*held.doubtful}:
+            self.retry_policy.note_doubts(probe, outcome)
+            self._release_or_probe(task, held)
+        else:
+            self._progress.attempts_failed += 1
+            task.held = None
+            task.step(TaskStep.ALL_ATTEMPTS_GONE)
+            self._start(task, probe.node)
+
+    def _release_or_probe(self, task: Task, held: HeldOutput) -> None:
+        """Make a held output count if it is confirmed and still there. Else queue its task."""
+        if task.evidence.confirmed.issuperset(held.doubtful):
+            task.held, node = None, held.attempt.node
+            if self.nodes.get(node.member) is node and self.ledger.fits(task, held.output):
+                self._accept(task, held.attempt, held.output)
+                return
+        self._back_to_pending(task)
+
+    def _stop_attempts(self, task: Task) -> None:
+        for attempt in task.attempts:
+            self._drop(attempt, stop=True)
+
+    def _on_pieces(self, event: PiecesMade | AttemptEnded) -> Attempt | None:
+        """Rule 13. Commit the new pieces of a report. Returns its attempt, if that is in flight."""
+        if (attempt := self._running.find(event.attempt, event.node)) is None:
+            return None
+        self._note_alive(attempt.node)
+        for piece in event.pieces:
+            task = attempt.task
+            if get_piece_span(piece).end <= task.place[1]:
+                continue
+            if (rest := self.divider.cut_after_piece(task, piece)) is None:
+                self._lose(attempt, "a piece of its output does not fit", stop=True)
+                return None
+            self._running.move_on(attempt, rest, piece.counts)
+            attempt.piece_skips += piece.tally.records_skipped + piece.tally.extra_failed
+            self._accept(task, attempt, piece)
+            if self.ending is not None:
+                return None
+        return attempt
+
+    def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
+        """Rule 4. Make an attempt's output count for a task."""
+        winner = replace(attempt.id, first=task.place[1])
+        done = self.ledger.commit(task, winner, attempt.node.member, output)
+        if isinstance(done, MapTask):
+            attempt.node.outputs[done] = None
+            counts = output.counts
+            self.divider.sizer.mapped(counts.records_in, counts.wall_s, counts.seek_s)
+            if self.stream is not None:
+                self.stream.add(done)
+        self.commits.won(done, self._now_s)
+        if not isinstance(done, ReduceTask):
+            self._progress.add(output.counts)
+        if (failure := self.retry_policy.excess(self.ledger)) is not None:
+            self._fail(failure)
+
+    def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
+        task = attempt.task
+        self._progress.attempts_failed += 1
+        if outcome.lost_sources and isinstance(task, ReduceTask):
+            self._on_sources_lost(attempt, outcome.lost_sources)
+        elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
+            self.commits.failed(task, self._now_s)
+            self._back_to_pending(task)
+        elif self.stream and isinstance(task, MapTask) and self.stream.postpone(failure):
+            self._give_up_from(task)
+            if self.stream.cut_at_failure(task, outcome, self.map_queue):
+                self._back_to_pending(task)
+        else:
+            self._fail(failure)
+
+    def _give_up_from(self, task: MapTask) -> None:
+        """Give up this task and all later ones: rule 12."""
+        for attempt in list(self.attempts.values()):
+            if attempt.task.place >= task.place:
+                self._drop(attempt, stop=True)
+        self.map_queue = TaskQueue(other for other in self.map_queue if other.place < task.place)
+
+    def _on_nodes_known(self, event: NodesKnown) -> None:
+        slots_before = self.nodes.slots_total
+        usable = [node.for_job(self.spec.rules) for node in event.nodes]
+        gone = self.nodes.update(usable, self._now_s)
+        self._stall_timeout.note_nodes(self.nodes)
+        for node in gone:
+            for attempt in list(node.attempts.values()):
+                self._lose(attempt, f"{node.member} is gone", stop=False)
+            self._lose_outputs(node, list(node.outputs))
+        if gone:  # a node can be back at another address before it is missed
+            self._reclaim_outputs()
+        if not slots_before and self.nodes.slots_total:
+            self._stall_timeout.served(self._now_s)
+
+    def _on_tick(self) -> None:
+        now_s = self._now_s
+        self.nodes.wake_rested(now_s)
+        if self.phase is not JobPhase.WAITING:
+            self._progress.sample(self.ledger, now_s)
+        if self.calls is not None:
+            self.calls.sample(now_s)
+        for attempt, why in self._running.overdue(
+            now_s, self._silence_s_max, self.limits.unlisted_s_max
+        ):
+            self._lose(attempt, why, stop=True)
+        for attempt in self.attempts.values():
+            if attempt.taken and self._offer_slots(attempt):
+                self._effects.append(Share(attempt.node.member, attempt.id))
+        # A batch that cannot be written is a problem of the ledger, not of a node.
+        at_work = self.commits.in_flight is not None or any(
+            attempt.taken for attempt in self.attempts.values()
+        )
+        failure = self._stall_timeout.check(now_s, self.nodes, self._queue, at_work)
+        if failure is not None:
+            self._fail(failure)
+
+    def _on_sources_lost(self, attempt: Attempt, sources: Sequence[Source]) -> None:
+        """A reduce attempt could not fetch or use these map outputs."""
+        self._count_loss(attempt.task, self._losses.note_lost_sources(attempt, sources))
+        self._back_to_pending(attempt.task)
+        for node, tasks in self._losses.unusable(sources):
+            self._lose_outputs(node, tasks)
+        self._reclaim_outputs()
+
+    def _lose_outputs(self, node: NodeState, tasks: Iterable[MapTask]) -> None:
+        """Give up these outputs of a node, and make those again that are still needed."""
+        for task in self._losses.give_up(node, tasks):
+            self._count_loss(task, f"its output on {node.member} is lost")
+            self.map_queue.add(task)  # last, since its node may come back with the output
+
+    def _lose(self, attempt: Attempt, why: str, stop: bool) -> None:
+        """Give up an attempt that is lost without its own fault."""
+        if self.ending is not None:
+            return
+        self._progress.attempts_failed += 1
+        self._drop(attempt, stop, kind="failed")
+        self._count_loss(attempt.task, why)
+        self._back_to_pending(attempt.task)
+
+    def _count_loss(self, task: Task, why: str) -> None:
+        if (failure := self._losses.count(task, why)) is not None:
+            self._fail(failure)
+
+    def _note_alive(self, node: NodeState) -> None:
+        """Note that a node accepted or ended an attempt, or would accept one, so it works."""
+        self._note_heard(node)
+        self._stall_timeout.served(self._now_s)
+        node.refusals = 0
+
+    def _note_heard(self, node: NodeState) -> None:
+        """Rule 7. If the node was given up for its silence, wait longer for all from now on."""
+        if node.silent_since_s is not None:
+            longest_s = TASKS_SILENT_TIMES_MAX * self.limits.node_silence_s_max
+            needed_s = min(2 * (self._now_s - node.silent_since_s), longest_s)
+            self._silence_s_max = max(self._silence_s_max, needed_s)
+        node.heard_s, node.silent_since_s = self._now_s, None
+
+    def _drop(
+        self, attempt: Attempt, stop: bool = False, kind: str = "stopped", is_over: bool = False
+    ) -> None:
+        """Remove an attempt from those in flight. ``kind``: see Span; "" if it never ran.
+        ``is_over``: its node has said that it does not run."""
+        if self.calls is not None:
+            self.calls.end(attempt, self._now_s, may_run=not is_over)
+        if kind and not attempt.waits:
+            self.timeline.ended(attempt, kind, self._now_s)
+        node = self._running.end(attempt, self._now_s)
+        if stop:
+            self._effects.append(Stop(node.member, attempt.id))
+
+    def _back_to_pending(self, task: Task) -> None:
+        if task.attempts or self.ending is not None:
+            return
+        task.step(TaskStep.ALL_ATTEMPTS_GONE)
+        task.is_repeat = True
+        queue = self.map_queue if isinstance(task, MapTask) else self.final_queue
+        queue.put_back(task, in_order=self.stream is not None)
+
+    def _stop_unwanted(self, attempt_id: AttemptId, member: Member) -> None:
+        """Stop an attempt that is not needed, unless its output counts."""
+        if attempt_id.job_id == self.spec.job_id and not self.ledger.is_winner(attempt_id):
+            self._effects.append(Stop(member, attempt_id))

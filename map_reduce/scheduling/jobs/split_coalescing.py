@@ -1,0 +1,60 @@
+"""Joins neighbouring stored parts into larger splits, in the same way on every master."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import cast
+
+from msgspec.structs import replace
+
+from map_reduce.messages import PartItems, Split, Stage, get_split_bytes
+from map_reduce.scheduling.jobs.partitioning import split_bytes_for
+
+JOINED_INLINE_BYTES_MAX = 256 << 10
+JOINED_PARTS_MAX = 1000
+"""Inline parts, and the names of the others, are in each order."""
+
+
+def join_stored_inputs(
+    stage: Stage, inputs: Sequence[tuple[Split, ...]], splits: int
+) -> list[tuple[Split, ...]]:
+    """Return the inputs of a stage, with the parts of earlier stages joined into splits that are
+    sized to give about ``splits`` in total."""
+    usual_bytes = split_bytes_for(sum(map(get_split_bytes, chain.from_iterable(inputs))), splits)
+    bytes_max = usual_bytes * 3 // 2  # as for files
+    return [
+        tuple(join_splits(cast("Sequence[PartItems]", own), bytes_max)) if read.stage else own
+        for read, own in zip(stage.inputs, inputs, strict=True)
+    ]
+
+
+def join_kept_parts(splits: Sequence[Split], bytes_max: int) -> tuple[Split, ...]:
+    """Join the small parts of an earlier job. At least two splits stay, as for a short list."""
+    sizes = [*map(get_split_bytes, splits)]
+    about_half = (sum(sizes) + max(sizes, default=0)) // 2
+    return tuple(join_splits(cast("Sequence[PartItems]", splits), min(bytes_max, about_half)))
+
+
+def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartItems]:
+    """Join neighbouring splits of items, as far as ``bytes_max`` and the limits permit."""
+    group: list[PartItems] = []
+    size_bytes = inline_bytes = 0
+    for split in splits:
+        size_bytes += get_split_bytes(split)
+        inline_bytes += len(split.inline)
+        is_too_large = size_bytes > bytes_max or inline_bytes > JOINED_INLINE_BYTES_MAX
+        if group and (is_too_large or len(group) == JOINED_PARTS_MAX):
+            yield _join(group)
+            group, size_bytes, inline_bytes = [], get_split_bytes(split), len(split.inline)
+        group.append(split)
+    if group:
+        yield _join(group)
+
+
+def _join(group: Sequence[PartItems]) -> PartItems:
+    if len(group) == 1:
+        return group[0]
+    pieces = tuple(split.ref or split.inline for split in group)
+    records = sum(split.count for split in group)
+    return replace(group[0], inline=b"", ref=None, count=records, pieces=pieces)

@@ -1,0 +1,99 @@
+"""Lets neighbouring splits share a task if the cache has their whole output, and that is small.
+
+A job with a cache has many small splits, so that a change affects few of them. Copying an entry
+takes far less time than a task does, so a later run maps them in groups::
+
+    splits   │ a │ b │ c │ new │ d │ e │
+    tasks    │ a   b   c │ new │ d   e │
+
+Each split keeps its key. A split that has to be mapped stays alone, since it may take hours. The
+groups follow from the job's specification, so all masters make the same.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.messages import CachedSplit, JobSpec, Split, get_split_block
+from map_reduce.messages.cache import GroupMember
+from map_reduce.messages.splits import SplitGroup
+from map_reduce.scheduling.jobs.tasks import StageTasks
+
+SPLITS_MAX = 64
+"""A node fetches their entries one after another."""
+
+GROUP_BYTES_MAX = 256 << 10
+"""Of the entries, and of the splits as they are sent to the node."""
+
+
+def group_cached_splits(spec: JobSpec, stage: StageTasks) -> tuple[JobSpec, StageTasks]:
+    """Return a stage in which groups take the place of their splits."""
+    assert spec.cache is not None
+    splits: list[Split] = []
+    reads = {(read.stage, read.input): read for read in spec.cache.inputs}
+    starts: list[int] = []  # of each task, among the splits that the stage had
+    for number, (start, end) in enumerate(pairwise((0, *(stage.input_ends or [len(spec.splits)])))):
+        own, read = spec.splits[start:end], reads.get((stage.number, number))
+        if read is None or len(read.splits) != len(own):
+            splits += own
+            starts += range(start, end)
+            continue
+        groups = [*_find_groups(own, read.splits, () if stage.number else spec.input_ends)]
+        splits += (own[group[0]] if len(group) == 1 else _join(own, group) for group in groups)
+        starts += (start + group.start for group in groups)
+        cached = tuple(_join_cached(read.splits, group) for group in groups)
+        reads[stage.number, number] = replace(read, splits=cached)
+
+    def renumber(ends: Sequence[int]) -> tuple[int, ...]:
+        return tuple(bisect_right(starts, end - 1) for end in ends)
+
+    cache = replace(spec.cache, inputs=tuple(reads.values()))
+    grouped = replace(spec, splits=tuple(splits), cache=cache, input_ends=renumber(spec.input_ends))
+    return grouped, stage._replace(input_ends=renumber(stage.input_ends))
+
+
+def _find_groups(
+    splits: Sequence[Split], cached: Sequence[CachedSplit | None], input_ends: Sequence[int]
+) -> Iterator[range]:
+    """Yield the numbers of each task's splits. No task has splits of two inputs."""
+    start = total_bytes = 0
+    for number, size_bytes in enumerate(map(_measure, splits, cached)):
+        total_bytes += size_bytes
+        is_full = total_bytes > GROUP_BYTES_MAX or number - start == SPLITS_MAX
+        if number and (is_full or number in input_ends):
+            yield range(start, number)
+            start, total_bytes = number, size_bytes
+    if splits:
+        yield range(start, len(splits))
+
+
+def _measure(split: Split, cached: CachedSplit | None) -> int:
+    """Return the bytes that a split adds to a group; too many, unless one entry has its output."""
+    if cached is None or [(each.first, each.last) for each in cached.ranges] != [(0, None)]:
+        return GROUP_BYTES_MAX + 1
+    block = get_split_block(split)
+    sent_bytes = len(msgspec.msgpack.encode((split, cached))) + (
+        block.content_bytes if block else 0
+    )
+    return sent_bytes + cached.ranges[0].entry.size_bytes
+
+
+def _join(splits: Sequence[Split], group: range) -> SplitGroup:
+    members = splits[group.start : group.stop]
+    return SplitGroup(tuple(split for split in members if not isinstance(split, SplitGroup)))
+
+
+def _join_cached(cached: Sequence[CachedSplit | None], group: range) -> CachedSplit | None:
+    if len(group) == 1:
+        return cached[group.start]
+    members = [*filter(None, cached[group.start : group.stop])]
+    return CachedSplit(
+        members[0].key,
+        ranges=tuple(member.ranges[0] for member in members),
+        members=tuple(GroupMember(member.key, member.place, member.stamps) for member in members),
+    )

@@ -1,0 +1,488 @@
+"""Leads a job through its stages.
+
+Each stage is scheduled like a job of its own. Its splits are those of the job's sources and the
+parts that earlier stages have written::
+
+    stage 1 ── JobScheduler ──▶ StageEnd ─┐ in the job's record
+    stage 2 ── JobScheduler ──▶ StageEnd ─┤
+    stage 3 ── JobScheduler ──────────────┴─▶ JobEnd
+
+A stage begins when the end of the previous one is in the job's record. Everything about it follows
+from the specification and these ends. So a master that takes the job over arrives at the same
+tasks, and continues them as it would in any job.
+
+A stage that comes from the cache has no splits, so it ends at once, with the stored output.
+
+An engine can lose the output of stages (``engines/stage_parts.py``). The job then *restarts*: it
+goes back to its *checkpoint*, and drops the ends of all stages after it. So no task reads outputs
+of two runs of a stage. The checkpoint is the end of the last stage with calls, which must not be
+repeated, or else the job's beginning. The script keeps the outputs that are read during or after
+such a stage. After a restart it keeps all outputs, so a job restarts only once.
+
+A job cannot restart after a client has read parts of its stream. So if it is started for a loop,
+the script also keeps the input of the stage that streams.
+
+A job without a plan is a single stage with the number 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, chain, compress, dropwhile, groupby
+
+from msgspec.structs import replace
+
+from map_reduce.errors import BlockMissingError
+from map_reduce.messages import (
+    BlockRef,
+    DeleteStageData,
+    Figures,
+    JobSpec,
+    OutputPart,
+    PartItems,
+    Progress,
+    SideInput,
+    Split,
+    Stage,
+    StageInput,
+    StageProgress,
+    Tally,
+    get_split_bytes,
+    parts_to_splits,
+)
+from map_reduce.messages.cache import CachedStage, StoredStage
+from map_reduce.messages.stages import label_stages
+from map_reduce.messages.tally import StepFigures
+from map_reduce.scheduling.jobs import cached_stages, stage_totals
+from map_reduce.scheduling.jobs.ledger import Ledger
+from map_reduce.scheduling.jobs.partitioning import (
+    PARTITION_INPUT_BYTES,
+    STORED_PARTITION_BYTES,
+    partitions_for,
+)
+from map_reduce.scheduling.jobs.stored_state import JobEnd, StageEnd
+from map_reduce.scheduling.jobs.tasks import NO_STAGE, StageTasks
+
+BROADCAST_BYTES_MAX = 64 << 20
+"""Maximum size of a broadcast, which every node fetches and every worker unpickles."""
+
+BROADCAST_MEMORY_SHARE = 0.25
+"""The share of a worker's memory for data that one broadcast can take."""
+
+TABLE_BYTES_PER_BYTE = 6
+"""Approximate memory of a table of Python objects, for each byte of their pickles."""
+
+TABLE_BYTES_PER_ITEM = 250
+"""Approximate further memory of such a table, for each item."""
+
+SAMPLES_MAX = 256
+"""Approximate maximum number of a stage's tasks whose samples are kept."""
+
+
+class StageSequence:
+    """The stages of one job, and the ends of those that are done.
+
+    Attributes:
+        restarts: how often the job has gone back to its checkpoint.
+    """
+
+    def __init__(self, spec: JobSpec, *, is_on_engine: bool = False) -> None:
+        self.restarts = 0
+        self._spec = spec
+        self._is_on_engine = is_on_engine
+        self._stages: tuple[Stage, ...] = () if spec.plan is None else spec.plan.stages
+        self._ends: list[StageEnd] = []
+        self._refs: list[BlockRef] = []
+        self._stored_input = stage_totals.InputSize()  # of the current stage
+        cached = () if spec.cache is None else spec.cache.stages
+        self._cached = {stage.number: stage for stage in cached}
+
+    @property
+    def number(self) -> int:
+        """The number of the current stage."""
+        return len(self._ends) + 1 if self._stages else 0
+
+    @property
+    def _is_hidden(self) -> bool:
+        """Whether people see only the job."""
+        return self._spec.plan is None or self._spec.plan.is_hidden
+
+    @property
+    def _label(self) -> int:
+        """The number under which people see the current stage; skipped ones do not count."""
+        skipped = sum(end.summary.phase == "skipped" for end in self._ends)
+        return 0 if self._is_hidden else self.number - skipped
+
+    @property
+    def _not_broadcast(self) -> set[int]:
+        return {number for number, end in enumerate(self._ends, 1) if not end.summary.is_broadcast}
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the end of the current stage is that of the job."""
+        return self.number == len(self._stages)
+
+    @property
+    def elapsed_s(self) -> float:
+        """How long the stages that are done have taken."""
+        return self._ends[-1].progress.elapsed_s if self._ends else 0.0
+
+    def advance(self, end: StageEnd, ref: BlockRef) -> None:
+        """Go on to the next stage. ``ref`` is the block with the end of the current one."""
+        self._ends.append(end)
+        self._refs.append(ref)
+
+    def needs_restart(self, ending: JobEnd) -> bool:
+        """Whether the current stage has failed because the engine has lost some of its input."""
+        is_lost = ending.failure is not None and ending.failure.kind == BlockMissingError.__name__
+        return is_lost and self._can_restart and self._is_repeatable(self._current)
+
+    def restart(self) -> None:
+        """Go back to the first stage after the checkpoint."""
+        checkpoint = self._checkpoint
+        del self._ends[checkpoint:], self._refs[checkpoint:]
+        self.restarts += 1
+
+    @property
+    def _can_restart(self) -> bool:
+        return self._is_on_engine and bool(self._stages) and not self.restarts
+
+    @property
+    def _checkpoint(self) -> int:
+        """The number of stages that a restart does not repeat."""
+        done = enumerate(self._stages[: len(self._ends)], 1)
+        return max((number for number, stage in done if stage.calls is not None), default=0)
+
+    @property
+    def _is_kept_in_script(self) -> bool:
+        """Whether the current stage runs on an engine that must not lose its output."""
+        if not self._can_restart:
+            return self._is_on_engine
+        rest = self._stages[len(self._ends) :]
+        # From the first stage that cannot be repeated on, a restart cannot replace lost input.
+        readers = [*dropwhile(self._is_repeatable, rest)]
+        return self._current.calls is not None or self.number in _list_read_stages(readers)
+
+    def _is_repeatable(self, stage: Stage) -> bool:
+        has_loop = self._spec.plan is not None and self._spec.plan.has_loop
+        return stage.calls is None and not (has_loop and self._streams(stage))
+
+    def _streams(self, stage: Stage) -> bool:
+        """Whether a client can read the stage's output while it runs."""
+        is_wanted = self._spec.plan is not None and self._spec.plan.streams
+        return is_wanted and stage is self._stages[-1] and stage.is_map_only and not stage.reverses
+
+    def begin(self) -> tuple[JobSpec, StageTasks]:
+        """Describe the current stage as a job."""
+        spec, tasks = self._describe()
+        # Bad records are named by their numbers in a split, which would be ambiguous in a group.
+        if spec.cache is None or not spec.cache.groups_splits or spec.rules.skips or tasks.calls:
+            return spec, tasks
+        from map_reduce.scheduling.jobs import split_groups
+
+        return split_groups.group_cached_splits(spec, tasks)
+
+    def _describe(self) -> tuple[JobSpec, StageTasks]:
+        spec = self._spec
+        plan = self._spec.plan
+        if plan is None:
+            return spec, NO_STAGE._replace(earlier=self._earlier_tally)
+        stage = self._current
+        earlier = self._earlier_tally
+        # An input that is not needed stays in the list, because tasks find their feed by position.
+        inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
+        # The cache knows the splits of a stage by their numbers.
+        can_join = not stage.is_map_only and spec.cache is None
+        if can_join and 0 < plan.splits_max < sum(map(len, inputs)):
+            from map_reduce.scheduling.jobs import split_coalescing
+
+            inputs = split_coalescing.join_stored_inputs(stage, inputs, plan.splits_max)
+        if (reused := self._reused) is not None:
+            earlier = cached_stages.add_tally(earlier, reused.tally)
+        splits = tuple(chain.from_iterable(inputs))
+        stored = compress(inputs, (read.stage for read in stage.inputs))
+        self._stored_input = stage_totals.InputSize.of(chain.from_iterable(stored))
+        input_bytes = sum(map(get_split_bytes, splits))
+        each_bytes = STORED_PARTITION_BYTES if stage.samples else PARTITION_INPUT_BYTES
+        shuffled = partitions_for(len(splits), plan.slots, input_bytes, each_bytes)
+        partitions = 1 if stage.is_map_only else shuffled
+        items_stage = 0 if stage.calls is None else stage.calls.items_stage
+        tasks = StageTasks(
+            self.number,
+            stage.is_map_only,
+            stage.records_at_a_time,
+            tuple(accumulate(map(len, inputs))),
+            tuple(self._side_inputs(stage)),
+            earlier,
+            calls=stage.calls,
+            label=self._label if splits or reused else 0,
+            is_intermediate=not (self.is_last or self._is_kept_in_script),
+            reduces_quickly=stage.reduces_quickly,
+            streams=self._streams(stage),
+            has_loop=plan.has_loop,
+            begins_small=plan.begins_small,
+            step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
+            saved_items=self._saved_items,
+            has_default=stage.has_default,
+            batched_items=self._batched_items,
+        )
+        if stage.has_default and not spec.rules.skips:
+            spec = replace(spec, rules=replace(spec.rules, skips=True, skips_share_max=1.0))
+        changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
+        uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
+        return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks
+
+    @property
+    def _batched_items(self) -> int | None:
+        stage = self._current
+        if stage.calls is None or not stage.calls.has_batches:
+            return None
+        return self._ends[stage.inputs[0].stage - 1].batched_items
+
+    @property
+    def _saved_items(self) -> int:
+        ends = self._ends if self.is_last else ()
+        return sum(part.records for end in ends for part in end.parts if part.form)
+
+    @property
+    def _earlier_tally(self) -> Tally:
+        if self._ends:
+            return self._ends[-1].tally
+        names = () if self._spec.plan is None else self._spec.plan.source_names
+        reads = (StepFigures("read", number, f"read {name}") for number, name in enumerate(names))
+        return Tally(warnings=self._spec.warnings, steps=tuple(reads))
+
+    @property
+    def _current(self) -> Stage:
+        return self._stages[len(self._ends)]
+
+    @property
+    def _reused(self) -> StoredStage | None:
+        """The current stage, if it comes from the cache."""
+        cached = self._cached.get(self.number)
+        return None if cached is None else cached.stored
+
+    def _is_needed(self, read: StageInput) -> bool:
+        return self._reused is None and read.is_needed(self._not_broadcast)
+
+    def _splits(self, read: StageInput) -> tuple[Split, ...]:
+        return tuple(one for one in self._contents(read) if not isinstance(one, OutputPart))
+
+    def _contents(self, read: StageInput) -> Iterator[Split | OutputPart]:
+        """Yield the splits of an input, and between them the parts that are files already."""
+        if not read.stage:
+            yield from self._source_splits(read)
+            return
+        index = 0
+        for form, neighbours in groupby(self._ends[read.stage - 1].parts, lambda part: part.form):
+            parts = [*neighbours]
+            yield from parts if form else self._stored_splits(read, parts, index)
+            index += sum(part.records for part in parts)
+
+    def _stored_splits(
+        self, read: StageInput, parts: list[OutputPart], index: int
+    ) -> Iterable[Split]:
+        has_origins = self._stages[read.stage - 1].keeps_origins
+        splits = parts_to_splits(parts, as_items=True, has_origins=has_origins, index=index)
+        stage = self._current
+        if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
+            from map_reduce.scheduling.jobs import call_tasks, split_coalescing
+
+            return split_coalescing.join_splits(splits, call_tasks.JOINED_BYTES_MAX)
+        keeps_parts = self._spec.cache is not None and stage.records_at_a_time
+        if stage.joined_bytes and not keeps_parts and len(splits) > 1:
+            from map_reduce.scheduling.jobs import split_coalescing
+
+            return split_coalescing.join_splits(splits, stage.joined_bytes)
+        return splits
+
+    def _source_splits(self, read: StageInput) -> tuple[Split, ...]:
+        assert self._spec.plan is not None
+        starts = (0, *self._spec.plan.source_ends)
+        own = self._spec.splits[starts[read.source] : starts[read.source + 1]]
+        # Each part of a divided task would become a tiny file. But the cache has a key for each.
+        can_join = self._spec.plan.begins_small or (
+            self._spec.rules.divide_by_time and self._spec.cache is None
+        )
+        if can_join and all(isinstance(split, PartItems) for split in own):
+            from map_reduce.scheduling.jobs import split_coalescing
+
+            return split_coalescing.join_kept_parts(own, self._current.joined_bytes)
+        return own
+
+    def _side_inputs(self, stage: Stage) -> Iterator[SideInput]:
+        needed = filter(self._is_needed, stage.inputs)
+        for number in sorted({number for read in needed for number in read.broadcasts}):
+            yield SideInput(number, self._refs[number - 1])
+        for number in stage.samples:
+            yield SideInput(number, self._refs[number - 1], is_sample=True)
+
+    def stage_end(self, ending: JobEnd, ledger: Ledger) -> StageEnd | None:
+        """Return what later stages need of the current one, or None if the job ends with it."""
+        if self.is_last or ending.failure is not None:
+            return None
+        if self._reused is not None:
+            return self._reused_end(self._cached[self.number], self._reused, ending)
+        stage = self._current
+        samples = ledger.samples()
+        summary = stage_totals.summarize(stage, ending.progress, ending)
+        is_wanted = any(
+            self.number in read.broadcasts for later in self._stages for read in later.inputs
+        )
+        # Only here is the real size known. The choice is stored with the stage's end, so a master
+        # that takes over runs the join in the same way.
+        if is_wanted and _fits_every_worker(ending, ledger):
+            summary = replace(summary, is_broadcast=True)
+        return StageEnd(
+            ending.parts[::-1] if stage.reverses else ending.parts,
+            _thin_out(samples),
+            summary,
+            self.progress(ending.progress),
+            ending.tally,
+            self.figures(ending.figures),
+            sum(part.batched_items for part in ending.parts),
+        )
+
+    def _reused_end(self, cached: CachedStage, stored: StoredStage, ending: JobEnd) -> StageEnd:
+        records = stored.records
+        input_bytes = stored.input_bytes
+        progress = replace(ending.progress, records=records, input_bytes_done=input_bytes)
+        figures = replace(ending.figures, input_bytes=input_bytes, records_reused=records)
+        return StageEnd(
+            *cached_stages.list_reused_parts(cached, stored),
+            cached_stages.summarize_reused(self._current, stored),
+            self.progress(progress),
+            ending.tally,
+            self.figures(figures),
+            stored.batched_items,
+        )
+
+    def to_store(self, end: StageEnd) -> tuple[CachedStage, StoredStage] | None:
+        """Describe the current stage for the cache; None if it is not to be stored."""
+        cached = self._cached.get(self.number)
+        plan = self._spec.cache
+        if cached is None or plan is None or cached.stored is not None:
+            return None
+        before = self._ends[-1].progress if self._ends else Progress()
+        stored = cached_stages.describe_end(cached, end, before, self._earlier_tally, plan.tokens)
+        return None if stored is None else (cached, stored)
+
+    def job_end(self, ending: JobEnd) -> JobEnd:
+        """Return the end of the job, if the current stage is its last or has failed."""
+        if not self._stages:
+            return ending
+        if self._saved_items and ending.progress.phase == "done":
+            from map_reduce.scheduling.jobs.saved_parts import merge_saved_parts
+
+            contents = map(self._contents, filter(self._is_needed, self._current.inputs))
+            parts = tuple(merge_saved_parts(chain.from_iterable(contents), ending.parts))
+            ending = replace(ending, parts=parts)
+        return replace(
+            ending,
+            parts=ending.parts[::-1] if self._current.reverses else ending.parts,
+            progress=self.progress(ending.progress, ending),
+            figures=self.figures(ending.figures),
+        )
+
+    def progress(self, current: Progress, ending: JobEnd | None = None) -> Progress:
+        """Return the job's progress, from that of its current stage and the job's end."""
+        if not self._stages:
+            return current
+        summary = stage_totals.summarize(self._current, current, ending)
+        expected = label_stages((stage.inputs for stage in self._stages), self._not_broadcast)
+        stages = (
+            *(end.summary for end in self._ends),
+            summary,
+            *(
+                StageProgress(one.name, has_calls=one.calls is not None, is_spare=n not in expected)
+                for n, one in enumerate(self._stages[self.number :], self.number + 1)
+            ),
+        )
+        earlier = self._ends[-1].progress if self._ends else Progress()
+        total = stage_totals.add_progress(
+            earlier, current, self._stored_input, self._spec.input_bytes
+        )
+        is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
+        phase = "map" if is_between and ending is None else current.phase
+        if self._is_hidden:
+            return self._as_ordinary_job(replace(total, phase=phase), stages)
+        return replace(total, phase=phase, stages=stages)
+
+    def _as_ordinary_job(self, total: Progress, stages: tuple[StageProgress, ...]) -> Progress:
+        """Count a record as mapped when its call has ended, and not when it was read."""
+        reading, calling, _ = stages
+        is_done = calling.phase in ("done", "skipped")
+        return replace(
+            total,
+            records=reading.records if is_done else calling.records,
+            input_bytes_done=int(total.input_bytes_total * (1 if is_done else calling.fraction)),
+            left=total.left if reading.phase in ("done", "skipped") else None,
+        )
+
+    def figures(self, current: Figures) -> Figures:
+        """Return the job's metrics, from those of its current stage."""
+        if not self._ends:
+            return current
+        if (limits := self._current.calls) is not None and limits.cache_key:
+            needed = self._stored_input.records
+            reused = current.records_reused
+            if self._reused is not None:
+                needed = self._reused.summary.records
+                reused = needed
+                items = self._batched_items
+                current = replace(current, items_reused=needed if items is None else items)
+            current = replace(current, calls_needed=needed, calls_reused=reused)
+        earlier = self._ends[-1].figures
+        total = stage_totals.add_figures(earlier, current, self._stored_input)
+        if self._is_hidden:
+            calling = earlier if limits is None else current
+            return replace(total, split_bytes=earlier.split_bytes, map_s=calling.map_s)
+        return total
+
+    def obsolete_data(self, *, has_ended: bool = False) -> DeleteStageData | None:
+        """Return the message that deletes all data that no remaining stage reads, if there is any.
+
+        It also names the data of earlier messages, in case a node has missed one.
+        """
+        if not self._ends:
+            return None
+        needed = set() if has_ended else _list_read_stages(self._stages[len(self._ends) :])
+        if self._can_restart and not has_ended:
+            checkpoint = self._checkpoint
+            needed |= {n for n in _list_read_stages(self._stages[checkpoint:]) if n <= checkpoint}
+        done = tuple(range(1, self.number))
+        outputs = tuple(number for number in done if number not in needed)
+        return DeleteStageData(self._spec.job_id, done, outputs)
+
+
+def _list_read_stages(readers: Iterable[Stage]) -> set[int]:
+    """Return the numbers of the stages whose outputs or samples these stages can read."""
+    numbers: set[int] = set()
+    for stage in readers:
+        numbers.update(stage.samples)
+        for read in stage.inputs:
+            numbers.update((read.stage, *read.broadcasts))
+    return numbers
+
+
+def _thin_out(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
+    """Keep about ``SAMPLES_MAX`` samples, and the first one that has each column."""
+    interval = -(-len(samples) // SAMPLES_MAX)  # rounded up
+    kept = []
+    columns = set[tuple[str, str]]()
+    for number, sample in enumerate(samples):
+        if number % interval == 0 or not columns.issuperset(sample.columns):
+            kept.append(sample)
+            columns.update(sample.columns)
+    return tuple(kept)
+
+
+def _fits_every_worker(ending: JobEnd, ledger: Ledger) -> bool:
+    """Whether a stage's output is small enough to be broadcast, judged by the workers that have
+    written it."""
+    size_bytes = sum(part.size_bytes for part in ending.parts)
+    items = sum(part.records for part in ending.parts)
+    table_bytes = TABLE_BYTES_PER_BYTE * size_bytes + TABLE_BYTES_PER_ITEM * items
+    memories = (ledger.counts_of(task).memory_bytes_max for task in ledger.map_tasks())
+    fits = all(table_bytes <= BROADCAST_MEMORY_SHARE * memory for memory in memories)
+    return fits and size_bytes <= BROADCAST_BYTES_MAX

@@ -1,0 +1,79 @@
+"""Fails a job that has waited too long for nodes or for its input: rule 7 of the scheduler."""
+
+from __future__ import annotations
+
+from map_reduce.messages import Failure, JobSpec, get_split_path
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX
+from map_reduce.scheduling.jobs import job_failures
+from map_reduce.scheduling.jobs.placement import NodeTable
+from map_reduce.scheduling.jobs.task_queue import TaskQueue
+
+GPU_WAIT_S = 3.0
+"""How long a new job waits for a node with enough GPUs: its master may not know all nodes yet."""
+
+
+class StallTimeout:
+    """Notes when a node last worked for the job, and when its input could last be read.
+
+    Args:
+        no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
+        elapsed_s: how long the job has run.
+
+    Attributes:
+        had_gpus: whether the job needs GPUs and has had a node with enough of them, even in an
+            earlier stage or under an earlier master. If so, it waits for that node to restart.
+    """
+
+    def __init__(
+        self, spec: JobSpec, no_node_s_max: float, now_s: float, elapsed_s: float, had_gpus: bool
+    ) -> None:
+        self.had_gpus = had_gpus
+        self._spec = spec
+        self._is_new = elapsed_s < GPU_WAIT_S  # and no node has served it
+        self._no_node_s_max = no_node_s_max
+        self._served_s = now_s
+        self._readable_s = now_s
+        self._last_refusal: tuple[Member, str] | None = None
+
+    def served(self, now_s: float) -> None:
+        """Start the wait again: a node accepted, ran or ended an attempt, or was busy, or new nodes
+        came."""
+        self._served_s, self._is_new = now_s, False
+
+    def note_nodes(self, nodes: NodeTable) -> None:
+        """Record whether the job has a node with the GPUs that it needs."""
+        if self._spec.rules.gpus_per_worker and nodes.slots_total:
+            self.had_gpus = True
+
+    def refused(self, node: Member, reason: str) -> None:
+        self._last_refusal = node, reason
+
+    def check(
+        self, now_s: float, nodes: NodeTable, queue: TaskQueue, at_work: bool
+    ) -> Failure | None:
+        """The failure of a job that has waited too long for its input or for nodes, else None."""
+        bound_s, slots = self._no_node_s_max, nodes.slots_total
+        gpus = self._spec.rules.gpus_per_worker
+        if self.had_gpus and not slots:
+            bound_s = CUT_OFF_S_MAX
+        elif gpus and not slots and self._is_new:
+            bound_s = min(bound_s, GPU_WAIT_S)
+        unreadable = None if nodes.has_readers else queue.first_needing_reader()
+        failure: Failure | None = None
+        if unreadable is None:
+            self._readable_s = now_s
+        elif slots and now_s - self._readable_s > bound_s:
+            path = get_split_path(self._spec.splits[unreadable.index])
+            failure = job_failures.no_reader(bound_s, path, self._spec.readers)
+        if (slots and unreadable is not None) or at_work:
+            self._served_s = now_s
+        elif now_s - self._served_s > bound_s:
+            if slots:
+                return job_failures.all_nodes_refused(bound_s, self._last_refusal)
+            if self.had_gpus:
+                return job_failures.gpus_did_not_return(gpus, bound_s)
+            if any(node.member in self._spec.rules.avoided_nodes for node in nodes):
+                return job_failures.no_node_with_packages(bound_s)
+            return job_failures.no_gpus(gpus) if gpus else job_failures.no_node(bound_s)
+        return failure

@@ -1,0 +1,128 @@
+"""Describes the tasks of a running job for users, with the reasons why some are slow.
+
+Nothing here changes the state of the job.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+
+from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, get_split_path
+from map_reduce.scheduling.jobs.scheduler import JobScheduler
+from map_reduce.scheduling.jobs.tasks import Attempt, ReduceTask
+from map_reduce.scheduling.jobs.time_left import reduced_share
+
+QUIET_SHARE = 1 / 3
+"""A node's silence is mentioned after this share of the time after which it counts as lost."""
+
+STILL_S = 2.0
+"""An attempt that has read nothing for this long is mentioned."""
+
+LARGE = 2.0
+"""A task is called large or long from this many times the usual value on."""
+
+
+def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
+    """Describe the tasks of a job. Takes time in proportion to the running attempts."""
+    now_s = scheduler.awake_time_s(now_s)
+    ledger, timeline = scheduler.ledger, scheduler.timeline
+    in_flight = list(scheduler.attempts.values())
+    slowest = heapq.nsmallest(
+        SLOW_TASKS_MAX, in_flight, key=lambda other: (other.is_queued, other.since_s)
+    )
+    waiting = 0 if scheduler.ending else len(scheduler.map_queue) + len(scheduler.final_queue)
+    bars, per_bar = _bars(ledger.partition_bytes)
+    return JobTasks(
+        job_id=scheduler.spec.job_id,
+        epoch=scheduler.epoch,
+        now_ms=round(1000 * (now_s - timeline.began_s)),
+        timeline=timeline.snapshot([other for other in in_flight if not other.is_queued], now_s),
+        slow=tuple(_slow(scheduler, attempt, now_s) for attempt in slowest),
+        waiting=waiting,
+        waits_for=_waits_for(scheduler) if waiting else "",
+        partitions=bars,
+        per_bar=per_bar,
+        reduced=reduced_share(ledger),
+    )
+
+
+def _bars(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
+    """Sums of neighbouring sizes, at most ``BARS_MAX`` of them, and how many sizes are in each."""
+    per_bar = max(1, -(-len(sizes) // BARS_MAX))
+    return tuple(sum(sizes[at : at + per_bar]) for at in range(0, len(sizes), per_bar)), per_bar
+
+
+def _waits_for(scheduler: JobScheduler) -> str:
+    """Why waiting tasks are not given to a node."""
+    nodes, ledger = scheduler.nodes, scheduler.ledger
+    if scheduler.awaits_gpus:
+        return "no node has enough GPUs"
+    if not nodes.slots_total:
+        return "no node has worker processes"
+    queue = scheduler.map_queue or scheduler.final_queue
+    task = None if nodes.has_readers else queue.first_needing_reader()
+    if task is not None:
+        path = get_split_path(scheduler.spec.splits[task.index])
+        return f"none of the nodes that can read {path} is in the ring"
+    if ledger.maps_missing and not scheduler.map_queue:
+        return f"{ledger.maps_missing:,} map tasks must finish first"
+    return "all slots are busy"
+
+
+def _slow(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> SlowTask:
+    index, first = attempt.task.place
+    size_bytes = attempt.size_bytes
+    return SlowTask(
+        phase=attempt.task.phase,
+        task=index,
+        first=first,
+        node=attempt.node.member.address,
+        for_s=now_s - attempt.since_s,
+        expected_s=scheduler.backups.expected_s(attempt),
+        done=min(1.0, attempt.bytes_done / size_bytes) if size_bytes else None,
+        why=_why(scheduler, attempt, now_s),
+    )
+
+
+def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
+    """Why an attempt has not ended yet: the first reason that applies."""
+    task, node = attempt.task, attempt.node
+    for_s = now_s - attempt.since_s
+    quiet_s = now_s - node.heard_s
+    if quiet_s > QUIET_SHARE * scheduler.limits.node_silence_s_max:
+        return f"its node has not answered for {quiet_s:.0f} s"
+    if attempt.waits:
+        return "waiting for a free slot on its node"
+    if attempt.behind_others_s:
+        return "waiting for a slot that another job is using on its node"
+    if not attempt.taken and for_s > STILL_S:
+        return "its node has not confirmed that it started"
+    if others := [other.node.member for other in task.attempts if other is not attempt]:
+        return f"also runs on {others[0]}, because it is slow; the first result counts"
+    if task.endings:
+        return f"started again: {len(task.endings)} failed before, the last with {_last(attempt)}"
+    if task.losses:
+        return "started again: a node or an output was lost"
+    expected_s = scheduler.backups.expected_s(attempt)
+    usual_bytes = _usual_bytes(scheduler, attempt)
+    if usual_bytes and attempt.size_bytes > LARGE * usual_bytes:
+        return f"reads {attempt.size_bytes / usual_bytes:.1f} times as much as an average task"
+    still_s = now_s - max(attempt.since_s, attempt.progressed_s)
+    if not isinstance(task, ReduceTask) and attempt.bytes_done and still_s > STILL_S:
+        return f"has processed at most a few records in {still_s:.0f} s"
+    if expected_s and for_s > LARGE * expected_s:
+        return f"takes {for_s / expected_s:.1f} times as long as others of its size"
+    return "runs"
+
+
+def _last(attempt: Attempt) -> str:
+    return attempt.task.endings[-1].kind
+
+
+def _usual_bytes(scheduler: JobScheduler, attempt: Attempt) -> float:
+    """How many bytes a task of this phase reads on average; 0 if unknown."""
+    ledger = scheduler.ledger
+    if isinstance(attempt.task, ReduceTask):
+        return sum(ledger.partition_bytes) / max(1, len(ledger.finals))
+    return scheduler.spec.input_bytes / max(1, ledger.maps_total)

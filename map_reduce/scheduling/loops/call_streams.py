@@ -1,0 +1,538 @@
+"""Schedules the items of a loop that has ``concurrency``, ``rate``, ``retry`` or ``calls_max``.
+
+Each batch holds one item. Items go to *lanes* (``execution/loops/call_stream.py``), which share the
+limits in the same way as the attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
+
+1. While items are waiting, lanes are opened: one per slot, and at most one per concurrent call.
+   Each costs the script time, so a long loop *holds back* all but two, and opens them as its calls
+   take time. Their shares stay free meanwhile, so no more calls meet in one process for that.
+2. Once a lane has started, it gets the items that it can call immediately, plus enough to never
+   wait for the script. The extra items are recalled if another lane is idle. Without a concurrency
+   limit, each slot runs one call, so lanes are opened for the extra items too.
+3. When a lane ends, its unanswered items return to the queue.
+4. A crash cannot be traced to one item while calls run concurrently. An item that was involved in
+   two crashes therefore goes to an *isolated* lane, which runs one item at a time.
+5. If no lane is suitable for the first waiting item, the lanes run out of items and end, which
+   frees their slots.
+6. With the cache, a result that a dead worker left in its journal is sent to the next lane along
+   with its item, and the call is not repeated.
+7. An urgent item (``pending_errors.py``) is never queued behind later ones. If later items fill all
+   lanes, one lane is stopped, unless the loop uses the cache or ``calls_max``, because such calls
+   can cost money.
+8. A lane is notified when the loop has no item for it. Its node then ends it if another job is
+   waiting.
+9. Too many consecutive failures stop the loop (``outages.py``).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping
+from itertools import chain, islice
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import replace
+
+from map_reduce.errors import TaskTimeoutError, WorkerDiedError
+from map_reduce.messages.base import ObjectTokens
+from map_reduce.messages.call_streams import FeedLane, LaneAnswers, LaneItem
+from map_reduce.messages.calls import Allowance, CallLimits, CallProgress, CallStatus, CallWork
+from map_reduce.messages.identifiers import Member
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopEvent
+from map_reduce.messages.orders import AllowCalls
+from map_reduce.messages.tally import Failures, Suspect, Tally
+from map_reduce.messages.work import AttemptId, Counts, Failed, LaneWork, MapOutput
+from map_reduce.scheduling.jobs.call_budget import CallBudget
+from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
+from map_reduce.scheduling.loops.ledger import LoopBatch
+from map_reduce.scheduling.loops.outages import OutageDetector
+from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
+from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
+
+CRASHES_UNTRACED = 2
+
+FIRST_LANES = 2
+
+FEW_ITEMS = 256
+"""A loop with no more items holds back no lane. With slow calls, it would notice the delay."""
+
+LANE_COST_S = 0.05
+"""About the time to open a lane. Whenever the calls have taken this long, another one is due."""
+
+SLOW_ANSWER_S = 0.5
+"""If lanes have work, and none begins or answers for this long, all lanes are due."""
+
+AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
+"""A lane gets enough items to stay busy for this time plus this number of round trips."""
+
+AHEAD_BYTES_MAX = 4 << 20
+"""But these items and their results take no more than about this."""
+
+RECALL_BYTES = 4 * AHEAD_BYTES_MAX
+"""They are recalled if results have grown so much that theirs would take this."""
+
+SIZE_MEMORY = 0.99
+"""The size of a large item or result decays by this factor with each later one."""
+
+FEED_ITEMS_MAX = 256
+"""The maximum number of items in one order."""
+
+PACE_S = 0.5
+"""About the time over which the pace of answers and calls is measured."""
+
+_UNTRACED = (WorkerDiedError.__name__, TaskTimeoutError.__name__)
+
+
+def _follow_size(known_bytes: float, size_bytes: int) -> float:
+    return max(known_bytes * SIZE_MEMORY, size_bytes)
+
+
+class _OpenLane(msgspec.Struct, eq=False):
+    """A lane, as its script knows it.
+
+    Attributes:
+        items: those without an answer, by their numbers.
+        answered: how many answers have come since the last tick.
+        is_withdrawn: whether its node was asked to stop it if it still waits for a slot.
+        is_idle: whether its latest feed has said that the loop has no item for it.
+        started, retried: its calls so far, by its statuses and its answers.
+    """
+
+    attempt: Attempt
+    is_isolated: bool
+    status: CallStatus
+    calls: int  # of its latest allowance
+    items: dict[int, MapTask] = msgspec.field(default_factory=dict)
+    has_begun: bool = False
+    is_withdrawn: bool = False
+    takes_items: bool = False
+    is_idle: bool = False
+    answered: int = 0
+    started: int = 0
+    retried: int = 0
+    answers_per_s: float = 0.0
+    store_s: float = 0.0
+    tokens: ObjectTokens = ()
+
+    @property
+    def load(self) -> float:
+        return len(self.items) / max(1, self.calls)
+
+
+class LaneScheduler(LoopScheduler):
+    """Gives single items to lanes, and divides the limits among these."""
+
+    def __init__(
+        self,
+        settings: LoopSettings,
+        limits: CallLimits,
+        now_s: Callable[[], float],
+        *,
+        has_answers: bool = False,
+    ) -> None:
+        super().__init__(settings, now_s)
+        self._has_answers = has_answers
+        self._limits = limits
+        self._shares = CallShares(limits, 1, settings.lease_s, can_change=True)
+        self._budget = None if limits.calls_max is None else CallBudget(limits)
+        self._lanes: dict[AttemptId, _OpenLane] = {}
+        self._lanes_opened = 0
+        # Calls would wait for the part of a rate or a budget that no lane has.
+        needs_all = limits.rate_per_s or self._budget or (settings.length or math.inf) <= FEW_ITEMS
+        self._lanes_due: float = math.inf if needs_all else FIRST_LANES
+        self._held_back = 0
+        self._heard_s = now_s()  # when a lane last answered, or none had work
+        self._tokens: ObjectTokens = ()
+        self._crashes: Counter[int] = Counter()  # that the items of these batches have met
+        self._rescued: dict[int, bytes] = {}  # for the items of these batches
+        self._item_bytes = self._result_bytes = 0.0
+        self._is_ending = False
+        self._stop_at_s = math.inf  # when a lane is preempted for an urgent item
+        self._outages = OutageDetector(limits.concurrency)
+        self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
+
+    @property
+    def batches_wanted(self) -> int:
+        at_once = self._limits.concurrency or max(1, self.slots)
+        return 2 * at_once + sum(map(self._count_ahead, self._lanes.values()))
+
+    @property
+    def calls(self) -> CallProgress:
+        statuses = [lane.status for lane in self._lanes.values()]
+        return CallProgress(
+            per_s=self._calls_per_s,
+            in_flight=sum(status.in_flight for status in statuses),
+            waiting=sum(status.waiting for status in statuses),
+            started=self.metrics.calls_started,
+            retried=self.metrics.calls_retried,
+        )
+
+    @property
+    def failures(self) -> Failures:
+        return sum((lane.status.failures for lane in self._lanes.values()), super().failures)
+
+    @property
+    def has_cache(self) -> bool:
+        return bool(self._limits.cache_key)
+
+    @property
+    def has_calls_to_await(self) -> bool:
+        return any(lane.items for lane in self._lanes.values())
+
+    def add(self, *batches: LoopBatch) -> None:
+        for index, batch in enumerate(batches, self.ledger.batches_added):
+            self._outages.add(index)
+            self._tokens = batch.tokens
+            self._item_bytes = _follow_size(self._item_bytes, batch.size_bytes)
+        super().add(*batches)
+
+    def end_call_range(self) -> None:
+        self._outages.end_range()
+
+    def note_event(self, member: Member, event: LoopEvent) -> None:
+        assert isinstance(event, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
+        id_ = event.lane if isinstance(event, LaneAnswers | LaneStatus) else event.attempt
+        if (lane := self._lanes.get(id_)) is None:  # it was stopped, or has ended
+            return
+        if isinstance(event, LaneAnswers):
+            self._on_answers(lane, event)
+        elif isinstance(event, BatchEnded):
+            assert isinstance(event.outcome, MapOutput | Failed)
+            self._on_end(lane, event.outcome)
+        elif isinstance(event, BatchWithdrawn):
+            self._on_withdrawal(lane)
+        else:
+            self._on_status(lane, event.status)
+            self._rebalance()
+
+    def tick(self) -> None:
+        now_s, lanes = self._now_s(), self._lanes.values()
+        if (passed_s := now_s - self._ticked_s) > 0:
+            weight, calls = min(1.0, passed_s / PACE_S), self.metrics.calls_started
+            recent_per_s = (calls - self._ticked_calls) / passed_s
+            self._calls_per_s += weight * (recent_per_s - self._calls_per_s)
+            self._ticked_s, self._ticked_calls = now_s, calls
+            for lane in lanes:
+                lately_per_s = lane.answers_per_s * (1 - weight)
+                lane.answers_per_s, lane.answered = max(lately_per_s, lane.answered / passed_s), 0
+        for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
+            self._on_status(lane, lane.status)
+        if all(lane.is_idle for lane in lanes):
+            self._heard_s = now_s
+        elif now_s - self._heard_s > SLOW_ANSWER_S:
+            self._lanes_due = math.inf
+        self._rebalance()
+        self._preempt_if_urgent()
+        if self.ledger.peek() is None and not self._is_ending:
+            if any(lane.takes_items and not lane.items for lane in lanes):
+                self._recall()
+            elif (task := self._find_waiting()) is not None:
+                self._open_lanes(task)
+
+    def _preempt_if_urgent(self) -> None:
+        """A lane that has not begun can be loading a model, or waiting behind the other lanes. It
+        is withdrawn to find that out."""
+        self._errors.forget_settled()
+        if (task := self._find_urgent()) is None:
+            self._stop_at_s = math.inf
+        elif math.isinf(self._stop_at_s):
+            self._stop_at_s = self._now_s() + URGENT_WAIT_S
+        elif self._now_s() >= self._stop_at_s:
+            nodes, lanes = self._choose_nodes(task), [*self._lanes.values()]
+            lanes = [lane for lane in lanes if lane.attempt.node in nodes] or lanes
+            if all(lane.has_begun for lane in lanes):
+                self._stop_one_of(lanes)
+            elif all(self._has_only_later_items(lane) for lane in lanes if lane.has_begun):
+                self._withdraw_behind_others(lanes)
+
+    def _find_urgent(self) -> MapTask | None:
+        """Return the first urgent item, if it waits for a lane and calls can be stopped for it."""
+        if self.has_cache or self._budget is not None:
+            return None
+        task = self._errors.find_first()
+        return task if task is self.ledger.peek() and not self._is_ending else None
+
+    def _withdraw_behind_others(self, lanes: list[_OpenLane]) -> None:
+        busy = [lane.attempt.node for lane in lanes if lane.has_begun]
+        for lane in lanes:
+            if lane.attempt.node in busy and not (lane.has_begun or lane.is_withdrawn):
+                lane.is_withdrawn = True
+                self._stop(lane.attempt, if_waiting=True)
+
+    def _on_withdrawal(self, lane: _OpenLane) -> None:
+        self._close(lane, "", may_run=False)
+        if self._now_s() >= self._stop_at_s and self._find_urgent() is not None:
+            lanes = (self._lanes[id_] for id_ in lane.attempt.node.attempts)
+            self._stop_one_of([other for other in lanes if other.has_begun])
+
+    def _stop_one_of(self, lanes: list[_OpenLane]) -> None:
+        """Stop the lane with the fewest items, if all of them have only later ones."""
+        if lanes and all(map(self._has_only_later_items, lanes)):
+            lane = min(reversed(lanes), key=lambda lane: len(lane.items))
+            self._stop(lane.attempt)
+            self._abandon(lane.attempt)
+            self._stop_at_s = self._shares.settled_s(self._now_s()) + URGENT_WAIT_S
+
+    def _has_only_later_items(self, lane: _OpenLane) -> bool:
+        return bool(lane.items) and not any(map(self._errors.is_urgent, lane.items.values()))
+
+    def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
+        for id_, lane in self._lanes.items():
+            if lane.attempt.node.member == member and (calls := started.get(id_, 0)) is not None:
+                self._count_calls(lane, calls, 0)
+                if self._budget is not None:
+                    self._budget.settle(id_, calls)
+
+    def end_calls(self) -> None:
+        self._is_ending = True
+        for id_, lane in self._lanes.items():
+            self._order(lane.attempt.node, FeedLane(id_, (), ends=True))
+
+    def _assign(self) -> None:
+        feeds: dict[_OpenLane, list[LaneItem]] = {}
+        capacities = {
+            lane: self._count_capacity(lane) for lane in self._lanes.values() if lane.takes_items
+        }
+        while not self._is_ending and (task := self.ledger.peek()) is not None:
+            if task.known_bad:
+                self._skip(task, task.known_bad[0])
+                continue
+            if (lane := self._choose_lane(task, capacities)) is None:
+                self._open_lanes(task)
+                break
+            self.ledger.pop()
+            batch, rescued = self.ledger.batches[task.index], self._rescued.get(task.index, b"")
+            lane.items[batch.split.first_index] = task
+            item = LaneItem(batch.split, len(task.endings), batch.digest, rescued)
+            feeds.setdefault(lane, []).append(item)
+        for lane, items in feeds.items():
+            for first in range(0, len(items), FEED_ITEMS_MAX):
+                some = tuple(items[first : first + FEED_ITEMS_MAX])
+                tokens = None if lane.tokens == self._tokens else self._tokens
+                lane.tokens = self._tokens
+                self._order(lane.attempt.node, FeedLane(lane.attempt.id, some, tokens=tokens))
+        for lane in capacities:
+            if not (lane.items or lane.is_idle or self._is_ending):
+                self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), is_idle=True))
+            lane.is_idle = not lane.items
+
+    def _choose_lane(self, task: MapTask, capacities: Mapping[_OpenLane, int]) -> _OpenLane | None:
+        is_suspect = self._is_suspect(task)
+        lanes = [
+            lane
+            for lane, capacity in capacities.items()
+            if len(lane.items) < capacity and lane.is_isolated == is_suspect
+        ]
+        if task.avoid:
+            nodes = self._choose_nodes(task)
+            lanes = [lane for lane in lanes if lane.attempt.node in nodes]
+        if self._errors.is_urgent(task):
+            lanes = [lane for lane in lanes if not self._would_wait_for_later_items(lane)]
+        return min(lanes, key=attrgetter("load"), default=None)
+
+    def _would_wait_for_later_items(self, lane: _OpenLane) -> bool:
+        is_full = len(lane.items) >= lane.calls
+        return is_full and not all(map(self._errors.is_urgent, lane.items.values()))
+
+    def _is_suspect(self, task: MapTask) -> bool:
+        return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
+
+    def _count_capacity(self, lane: _OpenLane) -> int:
+        is_single = lane.is_isolated or self._settings.is_inline
+        return 1 if is_single else 2 * max(1, lane.calls) + self._count_ahead(lane)
+
+    def _count_ahead(self, lane: _OpenLane) -> int:
+        round_trip_s = self.round_trip_s + lane.store_s
+        in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * round_trip_s)
+        return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))
+
+    def _find_waiting(self) -> MapTask | None:
+        """Return an item that would begin sooner if there was a further lane."""
+        if (task := self.ledger.peek()) is not None:
+            return task
+        if self._limits.concurrency and not self._held_back:
+            return None
+        queues = (islice(lane.items.values(), 1, None) for lane in self._lanes.values())
+        return next(filter(self.ledger.is_open, chain.from_iterable(queues)), None)
+
+    def _count_missing_lanes(self, task: MapTask) -> int:
+        free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
+        items: float = max(len(self.ledger), len(self._lanes) + self._held_back)
+        if not self._lanes_opened:  # the first lane must not get the shares of all
+            items = self._settings.length or math.inf
+        wanted = min(items, self._limits.concurrency or math.inf)
+        return int(max(0, min(free, wanted - len(self._lanes))))
+
+    def _open_lanes(self, task: MapTask) -> None:
+        now_s, budget, is_isolated = self._now_s(), self._budget, self._is_suspect(task)
+        if task.endings or self._crashes:  # it can need an isolated lane, or one on another node
+            self._lanes_due = math.inf
+        for openings in range(self._shares.openings(self._count_missing_lanes(task), now_s), 0, -1):
+            if len(self._lanes) + 1 > self._lanes_due:
+                self._held_back = openings
+                return
+            self._held_back = min(self._held_back, openings - 1)
+            node = min(self._choose_nodes(task), key=attrgetter("load"))
+            id_ = AttemptId(self._settings.job_id, "map", self._lanes_opened, 0)
+            self._lanes_opened += 1
+            self._reserve()
+            total = None if budget is None else budget.begin(id_, openings)
+            allowance = self._shares.begin(id_, openings, now_s, total)
+            work = LaneWork(
+                CallWork(self._limits, allowance, label=self._settings.label), self._has_answers
+            )
+            attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
+            self._lanes[id_] = _OpenLane(
+                attempt, is_isolated, CallStatus(allowance), allowance.calls
+            )
+
+    def _reserve(self) -> None:
+        """Nobody takes a loop over, so a reservation needs no record."""
+        lanes = max(1, min(self.slots, self._limits.concurrency or self.slots))
+        if self._budget is not None and (calls := self._budget.plan_reservation(lanes)):
+            self._budget.reserved = calls
+
+    def _on_status(self, lane: _OpenLane, status: CallStatus) -> None:
+        id_, total = lane.attempt.id, None
+        self._count_calls(lane, status.started, status.retried)
+        lane.status = status
+        if self._budget is not None:
+            self._reserve()
+            total = self._budget.note(id_, status, is_current=self._shares.is_current(id_, status))
+        if (allowance := self._shares.note(id_, status, self._now_s(), total)) is not None:
+            self._allow(lane, allowance)
+
+    def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
+        started, retried = max(started, lane.started), max(retried, lane.retried)
+        self.metrics.calls_started += started - lane.started
+        self.metrics.calls_retried += retried - lane.retried
+        lane.started, lane.retried = started, retried
+        if retried:  # the pauses between tries occupy a lane, too
+            self._lanes_due = math.inf
+
+    def _rebalance(self) -> None:
+        task = self._find_waiting()
+        missing = self._held_back if task is None else self._count_missing_lanes(task)
+        for id_, allowance in self._shares.rebalance(missing, self._now_s()):
+            self._allow(self._lanes[id_], allowance)
+        if self._budget is not None and (failure := self._budget.verdict()) is not None:
+            self.ledger.fail(failure)
+            if self._settings.is_inline:  # the reader, who would end the lane, is inside it
+                self.end_calls()
+
+    def _allow(self, lane: _OpenLane, allowance: Allowance) -> None:
+        lane.calls = allowance.calls
+        self._order(lane.attempt.node, AllowCalls(lane.attempt.id, 1, allowance))
+
+    def _recall(self) -> None:
+        for lane in self._lanes.values():
+            if len(lane.items) > lane.calls:
+                self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
+
+    def _on_answers(self, lane: _OpenLane, event: LaneAnswers) -> None:
+        lane.has_begun, lane.takes_items = True, not event.is_closing
+        lane.store_s = event.store_s
+        lane.answered += len(event.answers)
+        self._heard_s = self._now_s()
+        if event.answers:
+            self._lanes_due += math.inf if event.called_s is None else event.called_s / LANE_COST_S
+        self.ledger.count(event.tally)
+        self.metrics.add_lane_time(event.counts)
+        self._count_calls(lane, event.counts.calls_started, event.counts.calls_retried)
+        for number in event.given_back:
+            self.ledger.put_back(lane.items.pop(number))
+        for rescued in event.rescued:
+            if (task := lane.items.get(rescued.number)) is not None:
+                self._rescued[task.index] = rescued.row
+        for answer in event.answers:
+            task, outcome = lane.items.pop(answer.number), answer.outcome
+            if not self.ledger.is_open(task):
+                continue
+            if isinstance(outcome, Failed):
+                self._on_failure(lane.attempt.node, task, outcome)
+            else:
+                self._complete(task, outcome)
+                if answer.stored_id is not None:
+                    self.ledger.mark_reused(answer.stored_id)
+        ahead = len(lane.items) - self._count_capacity(lane)
+        if event.answers and ahead * self._result_bytes > RECALL_BYTES:
+            self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
+
+    def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
+        self._crashes.pop(task.index, None)
+        self._rescued.pop(task.index, None)
+        self.metrics.count_item()
+        if isinstance(output, bytes):
+            self.ledger.complete_with(task, output)
+        else:
+            self.ledger.complete(task, output)
+        self._result_bytes = _follow_size(self._result_bytes, len(self.ledger.outcomes[-1].results))
+        failed = None if isinstance(output, bytes) else output.streak
+        failure = self._outages.complete(task.index, failed, self.slots, self._now_s())
+        if failure is not None:
+            self.ledger.fail(failure)
+
+    def _skip(self, task: MapTask, suspect: Suspect) -> None:
+        """Skip an item that made earlier attempts fail."""
+        kind = suspect.cause or "Error"
+        bad, number = replace(suspect.bad, kind=kind), self.ledger.number_of(task)
+        tally = Tally(records_skipped=1, skipped=(bad,), errors=((kind, 1),), left_out=(number,))
+        self._complete(task, MapOutput(name="", sizes=(), counts=Counts(records_in=1), tally=tally))
+
+    def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
+        id_ = AttemptId(self._settings.job_id, "map", task.index, len(task.endings))
+        self.metrics.count_attempt(has_failed=True)
+        if (failure := self._judge(Attempt(id_, task, node, self._now_s()), failed)) is None:
+            self._errors.add(task)
+            self.ledger.put_back(task)
+        else:
+            self.ledger.fail(failure, task.place)
+        if self._errors:
+            self._recall()
+
+    def _on_end(self, lane: _OpenLane, outcome: MapOutput | Failed) -> None:
+        started = outcome.calls_started if isinstance(outcome, Failed) else None
+        if isinstance(outcome, MapOutput):
+            started = outcome.counts.calls_started
+            self._count_calls(lane, started, outcome.counts.calls_retried)
+        if self._budget is not None and started is not None:
+            self._budget.settle(lane.attempt.id, started)
+        tasks = self._close(lane, "failed" if isinstance(outcome, Failed) else "map", may_run=False)
+        if isinstance(outcome, Failed):
+            self._blame(lane, tasks, outcome)
+        for task in tasks:
+            self.ledger.put_back(task)
+
+    def _blame(self, lane: _OpenLane, tasks: list[MapTask], outcome: Failed) -> None:
+        """Count the failure of a lane against items. One that is judged is taken from ``tasks``."""
+        if tasks and not lane.is_isolated and outcome.failure.kind in _UNTRACED:
+            self._crashes.update(task.index for task in tasks)
+            self.metrics.count_attempt(has_failed=True)
+            for task in tasks:
+                self._errors.add(task)
+            if self._errors:
+                self._recall()
+        elif tasks:
+            self._on_failure(lane.attempt.node, tasks.pop(0), outcome)
+        elif (first := self.ledger.peek()) is not None:  # such as if the functions do not load
+            self.ledger.pop()
+            self._on_failure(lane.attempt.node, first, replace(outcome, suspect=None))
+
+    def _abandon(self, attempt: Attempt) -> list[MapTask]:
+        tasks = self._close(self._lanes[attempt.id], "stopped", may_run=True)
+        for task in tasks:
+            self.ledger.put_back(task)
+        return tasks
+
+    def _close(self, lane: _OpenLane, kind: str, *, may_run: bool) -> list[MapTask]:
+        """Forget a lane. Returns its open tasks, in order."""
+        id_ = lane.attempt.id
+        del self._lanes[id_]
+        self._end(lane.attempt, kind)
+        self._shares.end(id_, self._now_s(), may_run=may_run)
+        if self._budget is not None:
+            self._budget.forget(id_)
+        return [task for _, task in sorted(lane.items.items()) if self.ledger.is_open(task)]

@@ -1,0 +1,92 @@
+"""Adds up the costs of a loop's attempts, for its report and its timeline."""
+
+from __future__ import annotations
+
+import msgspec
+
+from map_reduce.messages.jobs import Figures, Spread
+from map_reduce.messages.work import Counts
+from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator
+from map_reduce.scheduling.jobs.timeline import TimelineRecorder
+from map_reduce.scheduling.loops.ledger import LoopLedger
+
+SPANS_MAX = 600
+"""The script sends its timeline to a node repeatedly, so it must stay small."""
+
+SAMPLED_TIMES_MAX = 1000
+
+
+class LoopMetrics:
+    """The costs of one loop so far. ``length``: the number of its items, if it is known."""
+
+    def __init__(self, began_s: float, length: int | None) -> None:
+        self.time_left = TimeLeftEstimator(reduces=False)
+        self._length = length
+        self.timeline = TimelineRecorder(began_s, spans_max=SPANS_MAX)
+        self.attempts = self.failed = self.calls_started = self.calls_retried = 0
+        self._sums = dict.fromkeys(Counts.__struct_fields__, 0.0)
+        self._times: list[float] = []  # of every ``_step``-th attempt that counts
+        self._step, self._counted, self._longest_s = 1, 0, 0.0
+
+    def count_attempt(self, *, has_failed: bool) -> None:
+        """Count an attempt at a batch, or at an item of a lane."""
+        self.attempts += 1
+        self.failed += has_failed
+
+    def count_item(self) -> None:
+        """Count an item of a lane that has its outcome."""
+        self.attempts += 1
+        self._counted += 1
+
+    def add_lane_time(self, counts: Counts) -> None:
+        self._sums["user_s"] += counts.user_s
+        self._sums["wall_s"] += counts.wall_s
+
+    def mark(self, now_s: float, ledger: LoopLedger, attempts: int, slots: int) -> None:
+        """Note the loop's progress. Answers from the cache say nothing about its pace."""
+        if self._length is not None and (needed := self._length - ledger.items_reused) > 0:
+            share = (ledger.items_done - ledger.items_reused) / needed
+            self.time_left.note_mapped(min(1.0, share), now_s)
+        if now_s >= self.timeline.next_mark_s:
+            self.timeline.mark(
+                now_s,
+                records=ledger.items_done,
+                input_bytes=int(self._sums["bytes_in"]),
+                tasks=ledger.tasks_done,
+                busy=min(attempts, slots),
+            )
+
+    def add(self, counts: Counts) -> None:
+        """Add the work of an attempt that counts."""
+        for name, value in zip(self._sums, msgspec.structs.astuple(counts), strict=True):
+            self._sums[name] += value
+        if not self._counted % self._step:
+            self._times.append(counts.wall_s)
+        if len(self._times) > SAMPLED_TIMES_MAX:
+            self._times, self._step = self._times[::2], 2 * self._step
+        self._counted += 1
+        self._longest_s = max(self._longest_s, counts.wall_s)
+
+    def summarise(self, nodes: int, slots: int) -> Figures:
+        sums, times = self._sums, sorted(self._times) or [0.0]
+        return Figures(
+            cpu_s=sums["user_s"],
+            watched_s=sums["watched_s"],
+            in_user_code_s=sums["in_user_code_s"],
+            input_bytes=int(sums["bytes_in"]),
+            nodes=nodes,
+            slots=slots,
+            attempts=self.attempts,
+            repeated=self.attempts - self._counted,
+            map_s=Spread(
+                count=self._counted,
+                total=sums["wall_s"],
+                median=times[len(times) // 2],
+                largest=self._longest_s,
+            ),
+            reading_s=sums["reading_s"],
+            grouping_s=sums["grouping_s"],
+            writing_s=sums["writing_s"],
+            calls_started=self.calls_started,
+            calls_retried=self.calls_retried,
+        )

@@ -1,0 +1,289 @@
+"""Decides where the tasks of a loop run. This module has the logic that batches and lanes share.
+
+A scheduler is pure. Its driver passes it items, nodes, the nodes' events and the time, and
+then calls :meth:`LoopScheduler.take_orders`. The events of each node arrive in order, exactly
+once. After :meth:`LoopScheduler.lose`, no more arrive from the attempts that were on that node.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from map_reduce.messages.calls import CallProgress
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.loops import LoopCapacity, LoopEvent, LoopOrder
+from map_reduce.messages.orders import StopAttempt
+from map_reduce.messages.tally import Failures, Skipping
+from map_reduce.messages.timeouts import CUT_OFF_S_MAX, NO_NODE_S_MAX
+from map_reduce.messages.work import AttemptId, Failed, Failure, StartAttempt, TaskRules, Work
+from map_reduce.scheduling.jobs import job_failures
+from map_reduce.scheduling.jobs.retries import RetryPolicy
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
+from map_reduce.scheduling.loops.ledger import LoopBatch, LoopLedger
+from map_reduce.scheduling.loops.metrics import LoopMetrics
+from map_reduce.scheduling.loops.pending_errors import PendingErrors
+
+LOSSES_MAX = 20
+"""How often a task can be lost with its node."""
+
+MEMBERS_GAP_S_MAX = 5.0
+"""A longer time between two lists of members counts only this much towards a stall. The script was
+stopped or cut off, so it knows nothing about the nodes of that time."""
+
+NO_MASTER = Address("a script", 0)
+
+
+class LoopSettings(NamedTuple):
+    """The settings of a loop.
+
+    Attributes:
+        rules: as for a job. The reader of the outcomes checks how many items can be skipped.
+        attempts_max: how many attempts at a task can fail through their own fault.
+        lease_s: of an allowance; infinite if no worker can be cut off from the script.
+        length: the number of items, if it is known.
+        workers_max: how many batches can run at a time on all nodes together; None: no limit.
+        label: names the stored answers for people.
+        untaken_bytes_max: as in :class:`LoopLedger`.
+        is_inline: whether the loop's reader makes the calls. A lane then gets a single item.
+        sends_early_results: whether a slow item's batch sends the results of its earlier items.
+    """
+
+    job_id: str
+    rules: TaskRules
+    attempts_max: int
+    lease_s: float = math.inf
+    length: int | None = None
+    workers_max: int | None = None
+    label: str = ""
+    untaken_bytes_max: float = math.inf
+    is_inline: bool = False
+    sends_early_results: bool = False
+
+
+class LoopScheduler:
+    """Keeps the nodes of a loop and the attempts on them. A subclass starts the attempts.
+
+    Attributes:
+        nodes: those that can run the loop's tasks, with the slots that it can use there.
+        pending_nodes: those that were contacted, but have not reported their capacity yet.
+        round_trip_s: about how long a node takes to answer.
+    """
+
+    def __init__(self, settings: LoopSettings, now_s: Callable[[], float]) -> None:
+        self.ledger = LoopLedger(settings.untaken_bytes_max)
+        self.metrics = LoopMetrics(now_s(), settings.length)
+        self.nodes: dict[Member, NodeState] = {}
+        self.pending_nodes: set[Member] = set()
+        self.attempts: dict[AttemptId, Attempt] = {}
+        self.round_trip_s = 0.0
+        self._settings = settings
+        self._errors = PendingErrors(self.ledger, skips=settings.rules.skips)
+        self._now_s = now_s
+        self._orders: list[tuple[Member, LoopOrder]] = []
+        self._capacities: dict[Member, LoopCapacity] = {}
+        self._refusal: tuple[Member, str] | None = None
+        self._had_gpus = False
+        self._stalled_s = 0.0  # for how long tasks have waited that no node can run
+        self._listed_s = math.inf  # when the members were last noted during that time
+        unlimited = replace(settings.rules, skips_max=-1)
+        self._retries = RetryPolicy(unlimited, settings.attempts_max, self.ledger, self)
+
+    @property
+    def slots(self) -> int:
+        return sum(node.slots for node in self.nodes.values())
+
+    @property
+    def awaits_gpus(self) -> bool:
+        """Whether tasks are waiting because the loop has lost its last GPU node."""
+        return self._had_gpus and self._stalled_s > 0
+
+    @property
+    def batches_wanted(self) -> int:
+        """How many batches without outcomes keep all workers busy."""
+        raise NotImplementedError
+
+    @property
+    def failures(self) -> Failures:
+        return self._retries.failures
+
+    @property
+    def calls(self) -> CallProgress | None:
+        return None
+
+    @property
+    def has_cache(self) -> bool:
+        """Whether the answers are stored."""
+        return False
+
+    @property
+    def has_calls_to_await(self) -> bool:
+        """After :meth:`end_calls`, whether calls can still be in flight."""
+        return False
+
+    def end_call_range(self) -> None:
+        """Record that a cached item follows the items added so far."""
+
+    def end_calls(self) -> None:
+        """Let no further call begin. Only a loop with a cache needs that before it finishes."""
+        raise NotImplementedError
+
+    def able(self, readers_only: bool = False) -> list[NodeState]:
+        return [*self.nodes.values()]
+
+    def add(self, *batches: LoopBatch) -> None:
+        for batch in batches:
+            self.ledger.add(batch)
+
+    def note_capacity(
+        self, member: Member, capacity: LoopCapacity, *, is_cached: bool = False
+    ) -> None:
+        """Record a node's capacity, which also shows that it accepts orders.
+
+        Args:
+            is_cached: whether it was reported before this loop started, so the node may be gone.
+        """
+        rules, self._capacities[member] = self._settings.rules, capacity
+        self.pending_nodes.discard(member)
+        slots = min(capacity.slots, rules.workers_per_node or capacity.slots)
+        if rules.gpus_per_worker:
+            slots = min(slots, capacity.gpus // rules.gpus_per_worker)
+        if slots and member not in rules.avoided_nodes:
+            node = NodeState(member, slots, reader=False, heard_s=0.0)
+            self.nodes.setdefault(member, node).slots = slots
+            if rules.gpus_per_worker and not is_cached:
+                self._had_gpus = True
+
+    def note_event(self, member: Member, event: LoopEvent) -> None:
+        raise NotImplementedError
+
+    def note_members(self, members: Collection[Member]) -> None:
+        """Note the nodes of a cluster that answers. Fail the loop if none will run its tasks."""
+        now_s, rules = self._now_s(), self._settings.rules
+        if self.nodes or not self.ledger:
+            self._stalled_s, self._listed_s = 0.0, math.inf
+            return
+        self._stalled_s += min(max(0.0, now_s - self._listed_s), MEMBERS_GAP_S_MAX)
+        self._listed_s = now_s
+        has_slots = [member for member, capacity in self._capacities.items() if capacity.slots]
+        is_lacking = bool(has_slots) and not {*has_slots} - {*rules.avoided_nodes}
+        if self._had_gpus:
+            if self._stalled_s > CUT_OFF_S_MAX:
+                failure = job_failures.gpus_did_not_return(rules.gpus_per_worker, CUT_OFF_S_MAX)
+                self.ledger.fail(failure)
+        elif has_slots and not is_lacking and self._capacities.keys() >= {*members}:
+            self.ledger.fail(job_failures.no_gpus(rules.gpus_per_worker))
+        elif self._stalled_s > NO_NODE_S_MAX:
+            self.ledger.fail(self._describe_stall(is_lacking))
+
+    def _describe_stall(self, is_lacking: bool) -> Failure:
+        if self._refusal is not None:
+            return job_failures.all_nodes_refused(NO_NODE_S_MAX, self._refusal)
+        describe = job_failures.no_node_with_packages if is_lacking else job_failures.no_node
+        return describe(NO_NODE_S_MAX)
+
+    def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
+        """Before :meth:`lose`, record how many calls each attempt had made when its node stopped
+        it. None means that the number is unknown. An attempt that is not listed never started."""
+
+    def lose(self, member: Member, reason: str) -> None:
+        """Stop using a node, and let its tasks wait for others."""
+        self._capacities.pop(member, None)
+        self.pending_nodes.discard(member)
+        self._refusal = member, reason
+        self._orders = [order for order in self._orders if order[0] != member]
+        if (node := self.nodes.pop(member, None)) is not None:
+            for attempt in [*node.attempts.values()]:
+                for task in self._abandon(attempt):
+                    task.losses += 1
+                    if task.losses > LOSSES_MAX:
+                        why = f"the loop stopped using {member}: {reason}"
+                        self.ledger.fail(job_failures.lost_too_often(task, why), task.place)
+
+    def tick(self) -> None:
+        """Note that time has passed."""
+        raise NotImplementedError
+
+    def take_orders(self) -> list[tuple[Member, LoopOrder]]:
+        """Return what the nodes are to do after all that has happened."""
+        if problem := self.ledger.tally.counter_problem():
+            self.ledger.fail(job_failures.too_many_counters(problem))
+        self._assign()
+        orders, self._orders = self._orders, []
+        return orders
+
+    def finish(self, *, is_done: bool) -> None:
+        """Note the end of the loop, which also ends its attempts."""
+        for attempt in reversed([*self.attempts.values()]):  # so that none gets a slot
+            self._end(attempt, "map" if is_done else "stopped")
+
+    def _assign(self) -> None:
+        """Give waiting tasks to workers."""
+        raise NotImplementedError
+
+    def _abandon(self, attempt: Attempt) -> list[MapTask]:
+        """Forget an attempt that may still run. Returns the tasks that wait again."""
+        raise NotImplementedError
+
+    def _choose_nodes(self, task: MapTask) -> list[NodeState]:
+        """Return the nodes on which a task should run, even if they are full."""
+        nodes, now_s = self.able(), self._now_s()
+        if avoided := self.ledger.batches[task.index].avoided:
+            nodes = [node for node in nodes if node.member not in avoided] or nodes
+        if task.avoid:
+            nodes = [node for node in nodes if node.member not in task.unfit] or nodes
+            nodes = [node for node in nodes if node.member not in task.avoid] or nodes
+        return [node for node in nodes if node.rest_until_s <= now_s] or nodes
+
+    def _begin(
+        self, id_: AttemptId, task: MapTask, node: NodeState, work: Work, *, is_isolated: bool
+    ) -> Attempt:
+        """Order an attempt with the functions of this task."""
+        now_s, waits = self._now_s(), node.queued >= 0
+        slot = 0 if waits else node.free_slot()
+        attempt = Attempt(id_, task, node, now_s, since_s=now_s, waits=waits, slot=slot)
+        node.attempts[id_] = self.attempts[id_] = attempt
+        batch, skipping = self.ledger.batches[task.index], self._skipping(task, node)
+        order = StartAttempt(
+            attempt=id_,
+            epoch=1,
+            master=NO_MASTER,
+            functions=batch.functions,
+            work=work,
+            rules=self._settings.rules,
+            careful=is_isolated,
+            skipping=skipping,
+            side_inputs=batch.side_inputs,
+        )
+        self._order(node, order)
+        return attempt
+
+    def _skipping(self, task: MapTask, node: NodeState) -> Skipping | None:
+        skipping = self._retries.skipping(task, node)
+        return None if skipping is None else replace(skipping, lists_positions=True)
+
+    def _order(self, node: NodeState, order: LoopOrder) -> None:
+        self._orders.append((node.member, order))
+
+    def _stop(self, attempt: Attempt, *, if_waiting: bool = False) -> None:
+        self._order(attempt.node, StopAttempt(attempt.id, 1, if_waiting))
+
+    def _end(self, attempt: Attempt, kind: str) -> None:
+        """Forget an attempt. ``kind``: for its bar in the timeline; "" if it has not run."""
+        node, now_s = attempt.node, self._now_s()
+        del self.attempts[attempt.id], node.attempts[attempt.id]
+        if kind and not attempt.waits:
+            self.metrics.timeline.ended(attempt, kind, now_s)
+        if (successor := node.next_to_run()) is not None:
+            successor.slot = node.free_slot()
+            successor.waits, successor.since_s = False, now_s
+
+    def _judge(self, attempt: Attempt, failed: Failed) -> Failure | None:
+        """Return the failure of an attempt's task, or None if it is to be tried again."""
+        node = attempt.node
+        if failed.is_local and (failed.suspect is None or failed.suspect.position < 0):
+            node.rest_until_s = self._now_s() + node.refused()  # other tasks would fail there too
+        return self._retries.verdict(attempt, failed)

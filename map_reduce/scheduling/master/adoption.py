@@ -1,0 +1,126 @@
+"""Collects what nodes have of a job: for a master that has taken it over, and from nodes that join
+later, since they may have been restarted with map outputs on their disks."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from map_reduce.dht.transport.effects import AskAll
+from map_reduce.messages import (
+    AdoptJob,
+    GetRestoredWork,
+    JobAdopted,
+    Message,
+    OutputKey,
+    RestoredWork,
+)
+from map_reduce.messages.identifiers import Member
+from map_reduce.scheduling.effects import Steps, to_bitmap
+from map_reduce.scheduling.jobs.events import (
+    Event,
+    LedgerContents,
+    NodesKnown,
+    TakenOver,
+    WorkRestored,
+)
+from map_reduce.scheduling.master.context import MasterContext
+from map_reduce.scheduling.master.journal import Journal
+
+ADOPTION_S = 0.5
+"""How long a new master waits for the nodes' answers, unless it runs late itself. Later answers are
+ignored, so the attempts of those nodes run again."""
+
+SILENCES_MAX = 10
+"""A node that has not answered so often is no longer asked for its restored work."""
+
+
+def collect_holdings(
+    context: MasterContext, journal: Journal, written: LedgerContents
+) -> Steps[TakenOver]:
+    """Ask all nodes at once for their attempts and outputs. Returns the scheduler's first event."""
+    nodes = context.nodes()
+    outputs: dict[Member, list[OutputKey]] = {}
+    for win in written.maps:
+        key = OutputKey(win.task, win.number, win.epoch, win.first)
+        outputs.setdefault(win.node, []).append(key)
+    listed = {node.member for node in nodes}
+    # Outputs that are no longer needed, or that were on a lost node, can have been made again
+    # without any node knowing of it.
+    useful = [win for win in written.maps if win.node in listed]
+    maps = to_bitmap(win.task for win in useful if not win.first)
+    parts = tuple((win.task, win.first) for win in useful if win.first)
+    finals = to_bitmap(won.task for won in written.finals)
+    master = context.me.member.address
+    messages = {
+        node.member: AdoptJob(
+            journal.job_id,
+            journal.epoch,
+            master,
+            maps,
+            finals,
+            tuple(outputs.get(node.member, ())),
+            parts,
+            journal.stage,
+        )
+        for node in nodes
+    }
+    replies: dict[Member, Message] = yield AskAll(messages, ADOPTION_S + context.me.allowance_s)
+    holdings = {node: reply for node, reply in replies.items() if isinstance(reply, JobAdopted)}
+    return TakenOver(nodes, written, holdings)
+
+
+class RestoredWorkSearch:
+    """Asks each node once for the work that it has from before its start. Nodes that were there
+    when the job began have none. Safe to use from many threads.
+
+    Args:
+        first: the master's first event.
+        on_event: called with each answer, as an event.
+    """
+
+    def __init__(self, job_id: str, first: Event, on_event: Callable[[Event], object]) -> None:
+        self._job_id = job_id
+        self._on_event = on_event
+        self._lock = threading.Lock()
+        self._is_asking = False
+        self._listed: set[Member] = set()
+        self._silences: dict[Member, int] = {}  # of the nodes that are still to be asked
+        if isinstance(first, NodesKnown):
+            self._listed = {node.member for node in first.nodes}
+        elif isinstance(first, TakenOver):
+            self._listed = {at for at, has in first.holdings.items() if has.restored.is_complete}
+            self.note_nodes(NodesKnown(first.nodes))
+
+    def note_nodes(self, event: NodesKnown) -> None:
+        members = [node.member for node in event.nodes]
+        with self._lock:
+            self._silences = {
+                member: self._silences.get(member, 0)
+                for member in members
+                if member in self._silences or member not in self._listed
+            }
+            self._listed = set(members)
+
+    def next_round(self, stage: int) -> Steps[None] | None:
+        """Return the steps that ask the remaining nodes; None if there are none, or some run."""
+        with self._lock:
+            if self._is_asking or not self._silences:
+                return None
+            self._is_asking = True
+            return self._ask(list(self._silences), stage)
+
+    def _ask(self, members: list[Member], stage: int) -> Steps[None]:
+        question = GetRestoredWork(self._job_id, stage)
+        replies = yield AskAll(dict.fromkeys(members, question), ADOPTION_S)
+        answers = {at: reply for at, reply in replies.items() if isinstance(reply, RestoredWork)}
+        with self._lock:
+            self._is_asking = False
+            for member in self._silences.keys() & members:
+                work = answers.get(member)
+                self._silences[member] += work is None
+                if self._silences[member] >= SILENCES_MAX or (work and work.is_complete):
+                    del self._silences[member]
+        for member, work in answers.items():
+            if work.outputs or work.begun:
+                self._on_event(WorkRestored(member, stage, work))

@@ -1,0 +1,95 @@
+"""Keeps the list of nodes that can be given work.
+
+One loop reads the ring's membership view, and asks each new member for its slots once. In a ring
+that is larger than a view it walks the successor lists. Masters are notified of each change.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+
+from map_reduce.dht.ring.survey import survey
+from map_reduce.dht.transport.peers import Peers, perform
+from map_reduce.errors import ClusterError
+from map_reduce.messages import GetNode, NodeStatus
+from map_reduce.messages.identifiers import Member
+from map_reduce.scheduling.jobs.events import NodeSlots
+
+log = logging.getLogger("map_reduce.jobs.master.directory")
+
+
+class NodeDirectory:
+    """The nodes of the ring, as last seen.
+
+    Args:
+        view: returns all members of the ring if they are known without asking (``Ring.members``).
+        slots: of this node, which is always in the list.
+        changed: called with the new list, from the thread of :meth:`refresh`.
+        gpus: how many this node has.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        view: Callable[[], tuple[Member, ...] | None],
+        slots: int,
+        changed: Callable[[tuple[NodeSlots, ...]], None],
+        gpus: int = 0,
+    ) -> None:
+        self._gpus = gpus
+        self._peers = peers
+        self._view = view
+        self._slots = slots
+        self._changed = changed
+        self._lock = threading.Lock()
+        self._nodes: tuple[NodeSlots, ...] = (self._me,)
+
+    @property
+    def _me(self) -> NodeSlots:
+        return NodeSlots(self._peers.member, self._slots, self._gpus)
+
+    @property
+    def nodes(self) -> tuple[NodeSlots, ...]:
+        with self._lock:
+            return self._nodes
+
+    def resize(self, slots: int) -> None:
+        """Change the slots of this node, which must be the only one."""
+        with self._lock:
+            self._slots = slots
+            old, self._nodes = self._nodes, (self._me,)
+        if old != self.nodes:
+            self._changed(self.nodes)
+
+    def refresh(self) -> None:
+        """Update the list of nodes. If the walk of the ring fails, nothing changes."""
+        try:
+            members = self._view() or perform(survey([self._me.member]), self._peers.ask)
+        except ClusterError as error:
+            log.info("the nodes of the ring could not be listed: %s", error)
+            return
+        known = {node.member: node for node in self.nodes}
+        known[self._me.member] = self._me
+        nodes = []
+        for member in members:
+            node = known.get(member) or self._ask(member)
+            if node is not None:
+                nodes.append(node)
+        if self._me not in nodes:
+            nodes.append(self._me)
+        new = tuple(sorted(nodes, key=lambda node: node.member))
+        with self._lock:
+            if new == self._nodes:
+                return
+            self._nodes = new
+        self._changed(new)
+
+    def _ask(self, member: Member) -> NodeSlots | None:
+        try:
+            node = self._peers.request(member.address, GetNode(), NodeStatus)
+        except ClusterError as error:
+            log.info("node %s did not report its status: %s", member, error)
+            return None
+        return NodeSlots(node.member, node.slots, node.gpus)

@@ -1,0 +1,157 @@
+"""Holds what a master knows of its job, and makes the answers about the job's status from it."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+from map_reduce.messages import (
+    BlockRef,
+    Busy,
+    Figures,
+    GetJob,
+    JobLine,
+    JobStatus,
+    Message,
+    NoJob,
+    OutputPart,
+    Progress,
+    StreamPosition,
+    Tally,
+)
+from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.jobs.scheduler import JobScheduler
+from map_reduce.scheduling.jobs.stages import StageSequence
+from map_reduce.scheduling.jobs.stored_state import JobEnd, parts_from
+from map_reduce.scheduling.jobs.task_report import describe_tasks
+from map_reduce.scheduling.master.context import MasterContext
+from map_reduce.scheduling.master.journal import Journal
+
+COUNTERS_IN_LINE_MAX = 20
+
+
+class MasterState:
+    """The state of one master that other threads can see.
+
+    Only the master changes it, and holds ``lock`` meanwhile. The answers take that lock, so they
+    never show half a change.
+
+    Args:
+        is_takeover: whether the job has had a master before.
+    """
+
+    def __init__(
+        self, context: MasterContext, job_id: str, spec: BlockRef, *, is_takeover: bool
+    ) -> None:
+        self._context = context
+        self._job_id = job_id
+        self._spec_ref = spec
+        self._is_takeover = is_takeover
+        self.lock = threading.Lock()
+        self.name = self.owner = self.title = self.work_key = ""
+        self.submitted_at_s = 0.0  # 0.0: unknown
+        self.journal: Journal | None = None
+        self.stages: StageSequence | None = None  # set before the scheduler
+        self.scheduler: JobScheduler | None = None
+        self.waiting_for: tuple[Address, ...] = ()  # silent members of the job's record
+        self.ending: JobEnd | None = None  # once it is written
+
+    def status(self, message: GetJob) -> JobStatus | Busy:
+        """Answer a client's request for the job's progress and results."""
+        with self.lock:
+            if self.stages is None and self._is_takeover:
+                return Busy()  # without the specification, a pipeline would look like a plain job
+            ending, first_part = self.ending, message.first_part
+            with_details = message.tally or (ending is not None and not first_part)
+            parts = () if ending is None else ending.parts
+            return JobStatus(
+                self._job_id,
+                self.name,
+                self.progress(),
+                parts_from(first_part, parts),
+                len(parts),
+                failure=None if ending is None else ending.failure,
+                master=self._context.me.member,
+                epoch=self._epoch,
+                waiting_for=self.waiting_for,
+                tally=self._tally() if with_details else Tally(),
+                figures=self._figures() if with_details else Figures(),
+                owner=self.owner,
+                title=self.title,
+                spec=self._spec_ref,
+                ready=() if message.position is None else self._ready_after(message.position),
+                awaits_gpus=self.scheduler is not None and self.scheduler.awaits_gpus,
+            )
+
+    def is_ahead_of(self, position: StreamPosition) -> bool:
+        """Whether a client at this position of the job's stream has something to learn."""
+        with self.lock:
+            return self._epoch > position.epoch or bool(self._ready_after(position))
+
+    @property
+    def _epoch(self) -> int:
+        return 0 if self.journal is None else self.journal.epoch
+
+    def _ready_after(self, position: StreamPosition) -> tuple[OutputPart, ...]:
+        scheduler = self.scheduler
+        if scheduler is None or scheduler.stream is None:
+            return ()
+        if scheduler.ending is not None and scheduler.ending.failure is not None:
+            return ()  # they come with the failure, unless the job restarts
+        return scheduler.stream.read(position.parts if position.epoch == self._epoch else 0)
+
+    def tasks(self) -> Message:
+        """The states of the job's tasks, as far as this master knows them."""
+        with self.lock:
+            if self.scheduler is None:
+                return NoJob(self._job_id)
+            return describe_tasks(self.scheduler, self._context.clock.now_s())
+
+    def line(self, counters: bool = True) -> JobLine:
+        """Summarize the job for the node's list of jobs."""
+        with self.lock:
+            tally = self._tally()
+            journal = self.journal if self.ending is None else None
+            return JobLine(
+                self._job_id,
+                self.name,
+                self.progress(),
+                tally.counters[:COUNTERS_IN_LINE_MAX] if counters else (),
+                tally.records_skipped + tally.keys_skipped,
+                self._epoch,
+                self.waiting_for,
+                figures=Figures() if self.ending is None else self.ending.figures,
+                owner=self.owner,
+                title=self.title,
+                unwritten_on=() if journal is None else journal.unwritten_on,
+                work_key=self.work_key,
+            )
+
+    def _tally(self) -> Tally:
+        if self.ending is not None:
+            written = None if self.journal is None else self.journal.state.ending
+            return (written or self.ending).tally  # a long list of blocks is stored apart there
+        return Tally() if self.scheduler is None else self.scheduler.ledger.tally.shown()
+
+    def _figures(self) -> Figures:
+        if self.ending is not None:
+            return self.ending.figures
+        if self.scheduler is None or self.stages is None:
+            return Figures()
+        return self.stages.figures(self.scheduler.figures())
+
+    def progress(self) -> Progress:
+        """The job's progress. The caller holds the lock."""
+        if self.ending is not None:
+            return self.ending.progress
+        if self.stages is None:
+            return Progress("waiting", elapsed_s=self.elapsed_s(self._is_takeover))
+        if self.scheduler is None:
+            elapsed_s = max(0.0, self.elapsed_s(self._is_takeover) - self.stages.elapsed_s)
+            return self.stages.progress(Progress("waiting", elapsed_s=elapsed_s))
+        return self.stages.progress(self.scheduler.progress(self._context.clock.now_s()))
+
+    def elapsed_s(self, is_takeover: bool) -> float:
+        """How long earlier masters have had the job, by the clocks of two machines."""
+        known = is_takeover and self.submitted_at_s
+        return max(0.0, time.time() - self.submitted_at_s) if known else 0.0

@@ -1,0 +1,97 @@
+"""Keeps the journals in which attempts note their calls' outcomes (``docs/internals/calls.md``).
+
+They are temporary blocks of their job, so they outlast a node. A job with a cache also stores their
+successful calls there.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.dht.blocks.disk_store import digest_of_file
+from map_reduce.dht.blocks.service import RingBlocks
+from map_reduce.errors import MapReduceError
+from map_reduce.execution.calls.journal import close_journal
+from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
+from map_reduce.messages.base import NOT_DECODABLE
+from map_reduce.messages.entry_names import journal_records
+from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
+from map_reduce.scheduling.runner.stage_call_cache import StageAnswers
+from map_reduce.system.files import discard_file
+
+log = logging.getLogger("map_reduce.jobs.executor.call_journals")
+
+
+class CallJournals:
+    """The journals of calls, for one node. A journal that is lost only costs its calls again.
+
+    Args:
+        list_blocks: returns the blocks in the ring whose names have a prefix.
+        scratch: a folder for files on their way into the cache.
+    """
+
+    def __init__(
+        self,
+        blocks: RingBlocks,
+        list_blocks: Callable[[str], Iterable[BlockRef]],
+        cache: CacheStore,
+        scratch: Path,
+    ) -> None:
+        self._blocks = blocks
+        self._list_blocks = list_blocks
+        self._cache = cache
+        self._scratch = scratch
+
+    def open_answers(self, job_id: str, calls: CallWork) -> StageAnswers:
+        """Return the cached answers of a stage, without reading any yet."""
+        owner = EntryOwner(job_id, calls.label)
+        return StageAnswers(self._cache, calls.limits.cache_key, owner, self._scratch)
+
+    def put(
+        self,
+        attempt: AttemptId,
+        answers: StageAnswers | None,
+        is_wanted: Callable[[], bool],
+        name: str,
+        path: Path,
+    ) -> None:
+        """Store a journal, and delete its file. If its attempt is stopped, only the cache gets it:
+        the job has probably ended, and nodes would refuse its blocks."""
+        if name == OPEN_JOURNAL_FILE and not (name := _close(path)):
+            discard_file(path)
+            return
+        if answers is not None:  # first, since a ring that is ending keeps a block waiting
+            answers.add_journal(path)
+        try:
+            ref = BlockRef(
+                names.journals(attempt) + name, path.stat().st_size, digest_of_file(path)
+            )
+            if is_wanted():
+                self._blocks.put_copy(ref, path)
+        except (MapReduceError, OSError) as error:
+            log.info("a journal of %s was not stored: %s", attempt, error)
+        discard_file(path)
+
+    def fetch(self, attempt: AttemptId, work: MapWork, folder: Path) -> tuple[Path, ...]:
+        """Fetch the journals that earlier attempts have written about this one's records."""
+        paths = []
+        for ref in {ref.name: ref for ref in self._list_blocks(names.journals(attempt))}.values():
+            name = ref.name.rpartition("/")[2]
+            first, last = journal_records(name)
+            if last > work.first and (work.last is None or first < work.last):
+                try:
+                    paths.append(self._blocks.fetch(ref, folder / name))
+                except MapReduceError as error:
+                    log.info("the journal %s cannot be read: %s", ref.name, error)
+        return tuple(paths)
+
+
+def _close(path: Path) -> str:
+    try:
+        return close_journal(path)
+    except (OSError, *NOT_DECODABLE) as error:
+        log.info("the open journal of a stopped attempt cannot be read: %s", error)
+        return ""

@@ -1,0 +1,388 @@
+"""Fetches an attempt's input into local files before the attempt takes a slot.
+
+For the driver, a fetch is a single step (``scheduling/effects.py``) that keeps its thread. Most of
+a job's bytes come this way, in threads of this module, and resuming a generator for each piece
+would slow it down. The simulator of jobs has its own fetcher.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+from urllib.parse import quote
+
+import msgspec
+
+from map_reduce.dht.blocks.service import RingBlocks
+from map_reduce.dht.blocks.store import BlockStore
+from map_reduce.dht.transport.peers import Peers
+from map_reduce.errors import MapReduceError
+from map_reduce.messages import (
+    AttemptId,
+    BlockRef,
+    CheckWork,
+    CountWork,
+    Failed,
+    Failure,
+    LaneWork,
+    MapWork,
+    ReduceWork,
+    SampleWork,
+    SideInput,
+    Split,
+    StartAttempt,
+    WholeWork,
+    get_split_block,
+    get_split_pieces,
+    names,
+)
+from map_reduce.messages.identifiers import Address, digest_of
+from map_reduce.messages.local_files import (
+    SMALL_BYTES_MAX,
+    LocalEntry,
+    LocalGap,
+    LocalInput,
+    LocalSource,
+)
+from map_reduce.scheduling.effects import Steps, as_steps
+from map_reduce.scheduling.jobs.stored_state import StageEnd
+from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
+from map_reduce.scheduling.runner.shuffle import SOURCES, LostSource, ShuffleClient
+from map_reduce.system.files import discard_file, remove_tree, replace_file
+
+if TYPE_CHECKING:
+    from map_reduce.cache.store import CacheStore
+    from map_reduce.scheduling.runner.call_journals import CallJournals
+
+log = logging.getLogger("map_reduce.jobs.executor.fetch")
+
+PIECE_IN_MEMORY_BYTES_MAX = 16 << 20
+"""A larger block is joined with others by way of a file."""
+
+IsWanted = Callable[[StartAttempt], bool]
+"""Whether an attempt is still wanted."""
+
+
+class InputFetcher(Protocol):
+    """Fetches what attempts need. A node uses :class:`NodeInputFetcher`."""
+
+    def find_functions_file(self, job_id: str) -> Path | None:
+        """Return the file with a job's functions, or None if it was not fetched."""
+
+    def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
+        """Fetch an attempt's input. Raises OSError or MapReduceError, such as LostSource."""
+
+    def share_split(self, order: StartAttempt) -> None:
+        """Keep a running attempt's split for the tasks that take over some of its records."""
+
+    def forget(self, attempt: AttemptId) -> None:
+        """Delete what was fetched for an attempt."""
+
+    def stop(self, attempt: AttemptId) -> None: ...
+
+    def forget_job(self, job_id: str) -> None: ...
+
+    def forget_stages(self, job_id: str, ended: Iterable[int], unread: Iterable[int]) -> None:
+        """Delete the shared splits of ``ended`` stages and the side inputs from ``unread`` ones."""
+
+    def close(self) -> None: ...
+
+
+class NodeInputFetcher:
+    """Fetches for the attempts of one node.
+
+    Args:
+        links: the links for map outputs; their owner closes them.
+        scratch: a folder for fetched files; its owner deletes it.
+        wanted: whether an attempt is still wanted.
+        now_s: monotonic seconds.
+        cache: for jobs that use one.
+        journals: returns those of calls, for jobs that have any.
+        is_remote: if the workers are those of an engine: whether they have the block with a name.
+            Such blocks are not fetched, and neither are map outputs.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        blocks: RingBlocks,
+        store: BlockStore,
+        links: ShuffleLinks,
+        scratch: Path,
+        wanted: IsWanted,
+        now_s: Callable[[], float],
+        *,
+        cache: CacheStore | None = None,
+        journals: Callable[[], CallJournals] | None = None,
+        is_remote: Callable[[str], bool] | None = None,
+    ) -> None:
+        self._cache = cache
+        self._journals = journals
+        self._is_remote = is_remote
+        self._blocks = blocks
+        self._is_wanted = wanted
+        self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
+        self._scratch = scratch
+        self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
+        self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
+        self._shared_locks: dict[str, dict[str, threading.Lock]] = {}  # by job and file name
+
+    def _job_folder(self, job_id: str) -> Path:
+        """The folder for everything that is fetched for a job or a check. It belongs to this node
+        alone, so it can be deleted as a whole."""
+        return self._scratch / f"of-{quote(job_id, safe='')}"
+
+    def folder(self, attempt: AttemptId) -> Path:
+        return self._job_folder(attempt.job_id) / f"{attempt.phase}-{names.attempt_suffix(attempt)}"
+
+    def forget(self, attempt: AttemptId) -> None:
+        """Delete what was fetched for this attempt alone."""
+        if attempt in self._attempts_with_folder:
+            self._attempts_with_folder.discard(attempt)
+            folder = self.folder(attempt)
+            try:
+                discard_file(folder / SOURCES)
+                os.rmdir(folder)
+            except OSError:  # there are other files in it
+                remove_tree(folder)
+
+    def stop(self, attempt: AttemptId) -> None:
+        self._shuffle.stop(lambda other: other == attempt)
+
+    def close(self) -> None:
+        """Stop fetching map outputs, and refuse all later requests."""
+        self._shuffle.close()
+
+    def forget_job(self, job_id: str) -> None:
+        """Stop fetching a job's map outputs, and delete all that was fetched for the job or
+        check."""
+        self._shuffle.stop(lambda attempt: attempt.job_id == job_id)
+        for attempt in [
+            attempt for attempt in tuple(self._attempts_with_folder) if attempt.job_id == job_id
+        ]:
+            self._attempts_with_folder.discard(attempt)
+        self._shared_locks.pop(job_id, None)
+        if job_id in self._jobs_with_folder:
+            self._jobs_with_folder.discard(job_id)
+            remove_tree(self._job_folder(job_id))
+
+    def forget_stages(self, job_id: str, ended: Iterable[int], unread: Iterable[int]) -> None:
+        """Delete the shared splits of ``ended`` stages and the side inputs from ``unread`` ones."""
+        folder = self._job_folder(job_id)
+        prefixes = (*(f"split-{n}-" for n in ended), *(f"side-{n}-" for n in unread))
+        try:
+            paths = [Path(entry) for entry in os.scandir(folder) if entry.name.startswith(prefixes)]
+        except FileNotFoundError:  # nothing was fetched, or the job has just ended
+            return
+        for path in paths:
+            discard_file(path)
+
+    def _make_folder(self, order: StartAttempt) -> Path:
+        self._attempts_with_folder.add(order.attempt)
+        self._jobs_with_folder.add(order.attempt.job_id)
+        folder = self.folder(order.attempt)
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
+
+    def find_functions_file(self, job_id: str) -> Path | None:
+        """The file with a job's functions, or None if it was not fetched."""
+        path = self._functions_path(job_id)
+        return path if path.exists() else None
+
+    def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
+        """Fetch all that an attempt needs into local files.
+
+        Raises:
+            LostSource: a map output can't be fetched.
+            MapReduceError: a block can't be fetched, or the attempt is no longer wanted.
+        """
+        return as_steps(partial(self._fetch, order))
+
+    def _fetch(self, order: StartAttempt) -> LocalInput:
+        side_inputs = tuple(self._fetch_side_input(order, side) for side in order.side_inputs)
+        entries = tuple(self._fetch_entries(order))
+        local = self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+        if self._is_remote is not None:
+            local = local._replace(gaps=tuple(self._find_gaps(order, local)))
+        return self._with_journals(order, local)
+
+    def _find_gaps(self, order: StartAttempt, local: LocalInput) -> Iterator[LocalGap]:
+        """Yield the blocks that :meth:`_join` has left out of an attempt's files."""
+        files = dict(zip(local.side_inputs, map(self._list_pieces, order.side_inputs), strict=True))
+        if isinstance(order.work, MapWork | WholeWork) and local.split is not None:
+            block = get_split_block(order.work.split)
+            files[local.split] = get_split_pieces(order.work.split) if block is None else [block]
+        for path, pieces in files.items():
+            offset = 0
+            for piece in pieces:
+                if isinstance(piece, bytes):
+                    offset += len(piece)
+                elif self._is_needed(piece):
+                    offset += piece.content_bytes
+                else:
+                    yield LocalGap(path, offset, piece.name)
+
+    def _is_needed(self, block: BlockRef) -> bool:
+        return self._is_remote is None or not self._is_remote(block.name)
+
+    def _join(self, pieces: Iterable[bytes | BlockRef], path: Path) -> Path:
+        """Write bytes and blocks to a file, except the blocks that remote workers have."""
+        with open(path, "wb") as file:
+            for piece in pieces:
+                if isinstance(piece, bytes):
+                    file.write(piece)
+                elif self._is_needed(piece) and piece.content_bytes <= PIECE_IN_MEMORY_BYTES_MAX:
+                    file.write(self._blocks.get(piece))
+                elif self._is_needed(piece):
+                    fetched = self._blocks.fetch(piece, path.with_name("piece"))
+                    with open(fetched, "rb") as block_file:
+                        file.writelines(iter(partial(block_file.read, 1 << 20), b""))
+                    discard_file(fetched)
+        return path
+
+    def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
+        """Add the outcomes of calls that earlier attempts have made."""
+        work, attempt = order.work, order.attempt
+        if not isinstance(work, MapWork) or work.calls is None or self._journals is None:
+            return local
+        if not work.calls.is_repeat:
+            return local
+        folder = self._make_folder(order)
+        return local._replace(journals=self._journals().fetch(attempt, work, folder))
+
+    def _fetch_entries(self, order: StartAttempt) -> Iterator[LocalEntry | None]:
+        """Yield each entry of the cache that begins within the attempt's records. Small ones stay
+        in memory, since making and deleting a file takes longer than their task."""
+        work = order.work
+        if not isinstance(work, MapWork) or work.cache is None:
+            return
+        room_bytes = SMALL_BYTES_MAX
+        for number, cached in enumerate(work.cache.split.ranges):
+            if self._cache is None or cached.first < work.first:
+                yield None
+            elif cached.entry.size_bytes <= room_bytes:
+                room_bytes -= cached.entry.size_bytes
+                data = self._cache.read(cached.entry)
+                yield None if data is None else LocalEntry(None, data)
+            else:
+                path = self._make_folder(order) / f"entry-{number}"
+                yield LocalEntry(path) if self._cache.fetch(cached.entry, path) else None
+
+    def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
+        """Join the parts of a side input in one file, which later attempts use too."""
+        path = self._side_input_path(order.attempt.job_id, side)
+        return self._fetch_shared(order, path, lambda new: self._join(self._list_pieces(side), new))
+
+    def _fetch_shared(self, order: StartAttempt, path: Path, write: Callable[[Path], Path]) -> Path:
+        """Fetch a file once for all attempts of a job. Besides saving traffic, this lets workers
+        share large arrays, for which they must map the very same file."""
+        locks = self._shared_locks.setdefault(order.attempt.job_id, {})
+        with locks.setdefault(path.name, threading.Lock()):
+            if not path.exists():
+                replace_file(write(self._make_folder(order) / "shared"), path)
+        return path
+
+    def _list_pieces(self, side: SideInput) -> Sequence[bytes | BlockRef]:
+        end = StageEnd.decode(self._blocks.get(side.end))
+        return [part.ref or part.inline for part in (end.samples if side.is_sample else end.parts)]
+
+    def _side_input_path(self, job_id: str, side: SideInput) -> Path:
+        """The name includes that of the stage's end, since a stage can run again."""
+        kind, end = "sample" if side.is_sample else "output", side.end.name.rpartition("/")[2]
+        return self._job_folder(job_id) / f"side-{side.stage}-{kind}-{end}"
+
+    def _fetch_work(self, order: StartAttempt) -> LocalInput:
+        functions = self._fetch_functions(order)
+        work = order.work
+        if isinstance(work, ReduceWork):
+            if self._is_remote is not None:
+                return LocalInput(functions)
+            sources = self._shuffle.fetch(order, work, lambda: self._make_folder(order))
+            return LocalInput(functions, None, sources)
+        if isinstance(work, CheckWork | CountWork | LaneWork):
+            return LocalInput(functions)
+        if isinstance(work, SampleWork):
+            return LocalInput(functions, None, self._fetch_splits(order, work))
+        if not _is_stored(work.split):
+            return LocalInput(functions)
+        is_range = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
+        if is_range and self._is_remote is None:
+            return LocalInput(functions, self._fetch_shared_split(order, work.split))
+        # An undivided split is deleted with its attempt, so that a node does not accumulate a copy
+        # of the stage's whole input.
+        path = self._make_folder(order) / "split"
+        return LocalInput(functions, self._write_split(work.split, path))
+
+    def _write_split(self, split: Split, path: Path) -> Path:
+        block = get_split_block(split)
+        if block is not None and self._is_needed(block):
+            return self._blocks.fetch(block, path)
+        return self._join(get_split_pieces(split), path)
+
+    def _fetch_shared_split(self, order: StartAttempt, split: Split) -> Path:
+        """Fetch a split once for all tasks that read a range of its records."""
+
+        def write(path: Path) -> Path:
+            if self._is_wanted(order):
+                self._write_split(split, path)
+            # If the job has ended in the meantime, nothing would delete the shared file.
+            if not self._is_wanted(order):
+                raise MapReduceError(f"{order.shown_attempt} is no longer wanted")
+            return path
+
+        return self._fetch_shared(order, self._shared_split_path(order.attempt, split), write)
+
+    def share_split(self, order: StartAttempt) -> None:
+        """Keep a running attempt's split for the tasks that take over some of its records."""
+        work, attempt = order.work, order.attempt
+        if not isinstance(work, MapWork) or not _is_stored(work.split):
+            return
+        try:
+            os.link(self.folder(attempt) / "split", self._shared_split_path(attempt, work.split))
+        except OSError as error:
+            # The split is already shared, the job has ended, or the file system has no hard links.
+            log.debug("the split of %s was not linked: %s", attempt, error)
+
+    def _shared_split_path(self, attempt: AttemptId, split: Split) -> Path:
+        """Return a path that depends on the split's content, since a stage can run again."""
+        content = msgspec.msgpack.encode((get_split_block(split), get_split_pieces(split)))
+        name = f"split-{attempt.stage}-{digest_of(content).hex()}"
+        return self._job_folder(attempt.job_id) / name
+
+    def _fetch_functions(self, order: StartAttempt) -> Path | None:
+        if order.functions.ref is None:
+            return None
+        path = self._functions_path(order.attempt.job_id)
+        return self._fetch_shared(order, path, partial(self._blocks.fetch, order.functions.ref))
+
+    def _functions_path(self, job_id: str) -> Path:
+        return self._job_folder(job_id) / "functions"
+
+    def _fetch_splits(self, order: StartAttempt, work: SampleWork) -> tuple[LocalSource, ...]:
+        """Fetch the blocks of splits. Returns a file for each, with no path if it has no block."""
+        sources = []
+        for number, split in enumerate(work.splits):
+            path = Path()
+            if (block := get_split_block(split)) is not None:
+                path = self._blocks.fetch(block, self._make_folder(order) / f"split-{number}")
+            sources.append(LocalSource(path, 0, 0))
+        return tuple(sources)
+
+
+def _is_stored(split: Split) -> bool:
+    return get_split_block(split) is not None or bool(get_split_pieces(split))
+
+
+def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Failed:
+    """Return the outcome of an attempt that ``node`` could not give to a worker."""
+    if not isinstance(error, MapReduceError | OSError):
+        log.exception("%s could not be started", order.attempt)
+    lost = (error.source,) if isinstance(error, LostSource) else ()
+    kind = "BlockMissingError" if isinstance(error, MapReduceError) else "ClusterError"
+    message = f"node {node} could not fetch what {order.shown_attempt} needs: {error}"
+    return Failed(Failure(kind, message), True, lost, is_local=isinstance(error, OSError))

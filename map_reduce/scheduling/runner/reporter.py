@@ -1,0 +1,245 @@
+"""Reports the state of a node's attempts to their masters.
+
+Reports are sent in batches (``dht/transport/peers.py``): while a master answers one batch, the next
+one collects. Each master also gets regular heartbeats with the progress of its attempts. A report
+that was not accepted is sent again with the next heartbeat.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Hashable, Iterable
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from map_reduce.dht.transport.batching import AnswerCallback
+from map_reduce.dht.transport.effects import Ask
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import (
+    Answer,
+    AttemptId,
+    AttemptReport,
+    AttemptsRunning,
+    Done,
+    GivenBack,
+    JobOver,
+    JobStatus,
+    NoJob,
+    PiecesMade,
+    Rest,
+    Running,
+    StartAttempt,
+)
+from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
+from map_reduce.scheduling.master.context import LocalPeer
+from map_reduce.scheduling.runner.state import ExecutorState
+
+log = logging.getLogger("map_reduce.jobs.executor.reporter")
+
+FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
+"""Ask a job's watchers about it. Returns None if no node knows the job."""
+
+
+class ReportPost(Protocol):
+    """Sends reports in batches, as :class:`~map_reduce.dht.transport.batching.BatchSender` does."""
+
+    def put(
+        self, peer: Address, key: Hashable, item: AttemptReport, on_answer: AnswerCallback
+    ) -> None: ...
+
+    def has(self, peer: Address, key: Hashable) -> bool: ...
+
+    def withdraw(self, peer: Address, key: Hashable) -> bool: ...
+
+    def flush(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class MasterContact(NamedTuple):
+    """How an executor reaches the masters of jobs.
+
+    Attributes:
+        post: sends reports to masters.
+        find_master: asks for the current master of a job whose master is silent.
+        is_over: whether a job is known to have ended.
+    """
+
+    post: ReportPost
+    find_master: FindMaster
+    is_over: Callable[[str], bool]
+
+
+class MasterReporter:
+    """Sends an executor's messages to masters. Safe to use from many threads.
+
+    Args:
+        state: the executor's state, which is used only while ``lock`` is held.
+        end_job: called with a job that has ended or is given up.
+    """
+
+    def __init__(
+        self,
+        me: LocalPeer,
+        driver: Driver,
+        masters: MasterContact,
+        state: ExecutorState,
+        lock: threading.Lock,
+        end_job: Callable[[str], None],
+    ) -> None:
+        self._me = me
+        self._driver = driver
+        self._post = masters.post
+        self._find_master = masters.find_master
+        self._state = state
+        self._lock = lock
+        self._end_job = end_job
+
+    def report_rest(self, order: StartAttempt, rest: Rest) -> None:
+        """Report that an attempt gives input records back, for other attempts."""
+        with self._lock:
+            self._state.note_rest(order, rest)
+        self._send_rests([order])
+
+    def _send_rests(self, orders: Iterable[StartAttempt]) -> None:
+        """Report the input records that attempts gave back. A report that is refused is sent again
+        with the heartbeats and with the attempt's end."""
+        for order in orders:
+            with self._lock:
+                report = self._state.rest_report(order, self._me.member)
+            if report is not None and not self._post.has(*report):
+                master, message = report
+                answered = partial(self._on_rest_answer, message)
+                self._post.put(master, message, message, answered)
+        self._post.flush()
+
+    def _on_rest_answer(self, message: GivenBack, answer: Answer | ClusterError) -> None:
+        if isinstance(answer, Done):
+            with self._lock:
+                self._state.rest_reported(message)
+
+    def report_pieces(self, attempts: Iterable[AttemptId]) -> None:
+        """Report the pieces that masters have not confirmed, in place of reports that still wait.
+        If a master does not accept them, they are sent again with the heartbeats."""
+        for attempt in attempts:
+            with self._lock:
+                report = self._state.piece_report(attempt, self._me.member)
+            if report is not None:
+                master, message = report
+                answered = partial(self._on_pieces_answer, message)
+                self._post.put(master, (PiecesMade, attempt), message, answered)
+        self._post.flush()
+
+    def _on_pieces_answer(self, message: PiecesMade, answer: Answer | ClusterError) -> None:
+        if isinstance(answer, Done):
+            with self._lock:
+                self._state.pieces_reported(message)
+
+    def report_ends(self, orders: Iterable[StartAttempt]) -> None:
+        """Report that attempts have ended. If a master does not accept a report, it is sent
+        again with the heartbeats."""
+        for order in orders:
+            with self._lock:
+                report = self._state.report(order, self._me.member)
+            if report is not None:
+                master, message = report
+                answered = partial(self._on_end_answer, order.attempt, message.epoch)
+                self._post.put(master, order.attempt, message, answered)
+        self._post.flush()
+
+    def _on_end_answer(self, attempt: AttemptId, epoch: int, answer: Answer | ClusterError) -> None:
+        if isinstance(answer, Done):
+            with self._lock:
+                self._state.reported(attempt, epoch)
+            self.invite()
+        elif isinstance(answer, JobOver):
+            # In a thread, since there can be much to delete.
+            ended = partial(self._end_job, attempt.job_id)
+            self._driver.start(ThreadGroup.STORERS, as_steps(ended))
+        else:  # NoJob: the master was restarted or has been superseded
+            log.info("%s could not be reported yet: %s", attempt, answer)
+
+    def invite(self, *, again: bool = False) -> None:
+        """Invite refused masters if there is room. A master that misses this asks again later."""
+        with self._lock:
+            invitations = self._state.invitations(self._me.member, again=again)
+        for master, message in invitations:
+            self._post.put(master, message, message, lambda answer: None)
+        if invitations:
+            self._post.flush()
+
+    def send_heartbeats(self, in_pool: Iterable[Running]) -> Steps[None]:
+        """Send each master the unreported ends and the progress of its attempts here.
+
+        Masters without attempts here get one too: their answer tells the node if the job has ended.
+        """
+        progress = {running.attempt: running for running in in_pool}
+        with self._lock:
+            orders = list(self._state.orders.values())
+            masters = self._state.masters()
+            call_links = dict(self._state.call_links)
+            due = self._state.heartbeats_due()
+            unreported = [o for o in orders if o.attempt in self._state.unreported]
+            with_rests = [o for o in orders if o.attempt in self._state.unreported_rests]
+            with_pieces = list(self._state.pieces)
+        self.report_ends(
+            order
+            for order in unreported
+            if not self._post.has(masters[order.attempt.job_id], order.attempt)
+        )
+        self._send_rests(with_rests)
+        self.report_pieces(with_pieces)
+        self.invite(again=True)
+        silent: dict[Address, ClusterError] = {}  # wait for each master only once in a round
+        by_job: dict[str, list[Running]] = {}
+        for order in orders:
+            running = progress.get(order.attempt, Running(order.attempt, 0, 0))
+            if (link := call_links.get(order.attempt)) is not None:
+                running = replace(running, calls=link.status)
+            by_job.setdefault(order.attempt.job_id, []).append(running)
+        for job_id, master in due.items():
+            if master not in silent:
+                try:
+                    yield from self._send_heartbeat(job_id, master, tuple(by_job.get(job_id, ())))
+                except ClusterError as failure:
+                    silent[master] = failure
+            if (error := silent.get(master)) is not None:
+                is_slow = isinstance(error, Unreachable) and error.is_overdue
+                yield from self._look_up_master(job_id, str(error), is_slow=is_slow)
+
+    def _send_heartbeat(
+        self, job_id: str, master: Address, running: tuple[Running, ...]
+    ) -> Steps[None]:
+        message = AttemptsRunning(job_id, self._me.member, running)
+        reply = yield Ask(master, message, (Done, JobOver, NoJob))
+        if isinstance(reply, JobOver):
+            self._end_job(job_id)
+        elif isinstance(reply, NoJob):
+            yield from self._look_up_master(job_id, f"{master} does not know the job")
+        else:
+            with self._lock:
+                self._state.note_answer(job_id)
+
+    def _look_up_master(self, job_id: str, problem: str, *, is_slow: bool = False) -> Steps[None]:
+        """Ask the watchers for the current master of a job. Give up after a long silence."""
+        with self._lock:
+            if not self._state.is_lookup_due(job_id, is_slow=is_slow):
+                return
+        known = yield from self._find_master(job_id)
+        with self._lock:
+            given_up = self._state.note_lookup(job_id, known, is_slow=is_slow)
+        if given_up:
+            if known is None:
+                log.warning("job %s has no master any more: %s", job_id, problem)
+            self._end_job(job_id)
+
+    def withdraw(self, master: Address, attempt: AttemptId) -> None:
+        """Drop the report of a stopped attempt, unless it has been sent."""
+        self._post.withdraw(master, attempt)
+
+    def close(self) -> None:
+        self._post.close()

@@ -1,0 +1,554 @@
+"""Runs the attempts that masters send to this node.
+
+An attempt goes through these stages::
+
+    StartAttempt ──▶ accepted ──▶ fetching ──▶ queued or running ──▶ storing ──▶ reported
+       handler                    a thread     the worker pool       a thread    the post
+
+*Fetching* copies an attempt's input into local files (``fetch.py``): blocks of the ring, and for a
+reduce task the map outputs of other nodes. It happens before the attempt takes a slot, so slots
+never wait for the network. *Storing* makes the output available (``output_store.py``). Then the
+attempt's end is *reported* to its master (``reporter.py``). ``state.py`` decides which orders are
+accepted and which reports are due.
+
+Slow work is written as steps (``scheduling/effects.py``), so the simulator of jobs can run this
+code too.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from map_reduce.dht.transport import Clock
+from map_reduce.dht.transport.batching import answer_each
+from map_reduce.errors import MapReduceError
+from map_reduce.messages import (
+    AdoptJob,
+    AllowCalls,
+    Answer,
+    AttemptId,
+    CheckFunctions,
+    DeleteStageData,
+    Done,
+    Failed,
+    Failure,
+    GetRestoredWork,
+    JobAdopted,
+    MapOutput,
+    MapWork,
+    Message,
+    No,
+    Order,
+    OrderAttempts,
+    Outcome,
+    Queued,
+    ReduceOutput,
+    Rest,
+    RestoredWork,
+    StartAttempt,
+    StopAttempt,
+    WholeWork,
+    WrittenLine,
+    get_split_block,
+    get_split_pieces,
+    names,
+)
+from map_reduce.messages.base import NOT_DECODABLE
+from map_reduce.messages.local_files import LocalInput
+from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
+from map_reduce.scheduling.master.context import LocalPeer
+from map_reduce.scheduling.runner.checks import FunctionChecker
+from map_reduce.scheduling.runner.fetch import InputFetcher, IsWanted, fetch_failure
+from map_reduce.scheduling.runner.output_store import OutputStore, is_inline
+from map_reduce.scheduling.runner.reporter import MasterContact, MasterReporter
+from map_reduce.scheduling.runner.state import ExecutorState
+from map_reduce.scheduling.runner.task_output import PrintedLines
+from map_reduce.scheduling.runner.work_totals import WorkCounter
+from map_reduce.system.files import discard_file
+from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
+
+if TYPE_CHECKING:
+    from map_reduce.cache.store import CacheStore
+    from map_reduce.scheduling.runner.attempt_files import AttemptFiles, PieceFiles
+    from map_reduce.scheduling.runner.call_journals import CallJournals
+    from map_reduce.scheduling.runner.entry_uploads import EntryUploads
+    from map_reduce.scheduling.runner.restart_state import RestoredJobs
+    from map_reduce.scheduling.runner.stage_call_cache import StageAnswers
+
+log = logging.getLogger("map_reduce.jobs.executor.executor")
+
+JOURNALS_WAIT_S = 3.0
+"""How long a node that closes, or a next attempt, waits for the journals of a stopped attempt."""
+
+
+class ExecutorSettings(NamedTuple):
+    """The settings of an executor.
+
+    Attributes:
+        attempts_max: how many attempts the node accepts at a time; it answers Busy to more.
+        give_up_s: the node gives up a job after no node has known it for this long.
+        alone: whether this node keeps all data itself and will always be alone. Then small work is
+            done without another thread.
+    """
+
+    attempts_max: int
+    give_up_s: float
+    alone: bool = False
+
+
+class ExecutorObservers(msgspec.Struct, frozen=True):
+    """The parts of a node that follow the work of its executor.
+
+    Attributes:
+        printed: keeps the lines that user code prints.
+        totals: adds up the work of attempts.
+        on_verdict: called with a check's id when its verdict is ready.
+    """
+
+    printed: PrintedLines = msgspec.field(default_factory=PrintedLines)
+    totals: WorkCounter = msgspec.field(default_factory=WorkCounter)
+    on_verdict: Callable[[str], None] = lambda check_id: None
+
+
+class Executor:
+    """Runs the attempts of one node. Safe to use from many threads.
+
+    Args:
+        driver: runs slow steps. It is closed with this object, as are the fetcher and the post.
+        fetching: creates the object that fetches inputs.
+        cache: for jobs that use one.
+        journals: returns those of calls, for jobs that have any.
+        restored: keeps work over restarts, if the node has a data folder.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: LocalPeer,
+        clock: Clock,
+        driver: Driver,
+        pool: WorkerPool,
+        fetching: Callable[[IsWanted], InputFetcher],
+        outputs: OutputStore,
+        masters: MasterContact,
+        settings: ExecutorSettings,
+        observers: ExecutorObservers | None = None,
+        cache: CacheStore | None = None,
+        journals: Callable[[], CallJournals] | None = None,
+        restored: RestoredJobs | None = None,
+    ) -> None:
+        self._cache = cache
+        self._journals = journals
+        observers = observers or ExecutorObservers()
+        self._me = me
+        self._driver = driver
+        self._pool = pool
+        self._outputs = outputs
+        self._masters = masters
+        self._restored = restored
+        self._printed = observers.printed
+        self._totals = observers.totals
+        self._alone = settings.alone
+        self._fetcher = fetching(self._is_wanted)
+        self._lock = threading.Lock()  # guards the state, the uploads of journals, and the answers
+        self._answers: dict[tuple[str, int], StageAnswers] = {}  # by job and stage
+        self._uploads: WeakValueDictionary[AttemptId, EntryUploads] = WeakValueDictionary()
+        self._state = ExecutorState(
+            now_s=clock.now_s,
+            attempts_max=settings.attempts_max,
+            give_up_s=settings.give_up_s,
+            is_over=masters.is_over,
+            has_output=outputs.has,
+            slots=pool.slots,
+        )
+        self._reporter = MasterReporter(
+            me, driver, masters, self._state, self._lock, partial(self.end_job, blocks=False)
+        )
+        self._checker = FunctionChecker(
+            me, clock, driver, pool, self._fetcher, observers.printed, observers.on_verdict
+        )
+
+    def handle_orders(self, message: OrderAttempts) -> Message:
+        """Answer a batch of orders from a master."""
+        return answer_each(message.orders, self._handle_order)
+
+    def _handle_order(self, order: Order) -> Answer:
+        if isinstance(order, AllowCalls):
+            return self.allow(order)
+        return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
+
+    def start(self, order: StartAttempt) -> Answer:
+        """Accept an attempt and begin it, or refuse it."""
+        if full := self._outputs.no_room():
+            return No(full)
+        with self._lock:
+            answer, begin = self._state.take(order)
+            if begin and self._state.is_behind_others(order, self._pool.slots):
+                answer = Queued()
+        if begin:
+            if self._restored is not None:
+                self._restored.note_attempt(order.attempt)
+            local = self._local_input(order)
+            if local is not None:
+                self._submit(order, local)
+            elif self._alone:
+                self._driver.finish(self._fetch_and_submit(order))
+            else:
+                self._driver.start(ThreadGroup.FETCHERS, self._fetch_and_submit(order))
+        return answer
+
+    def adopt(self, message: AdoptJob) -> Message:
+        """Continue for a new master. Report again what is not in its ledger."""
+        with self._lock:
+            answer, again = self._state.adopt(message)
+        if again:
+            self._driver.start(
+                ThreadGroup.STORERS, as_steps(partial(self._reporter.report_ends, again))
+            )
+        if isinstance(answer, JobAdopted):
+            return msgspec.structs.replace(answer, restored=self.restored_work(message))
+        return answer
+
+    def restored_work(self, message: GetRestoredWork | AdoptJob) -> RestoredWork:
+        """Return what this node has of a job from before its start."""
+        if self._restored is None:
+            return RestoredWork()
+        return self._restored.describe(message.job_id, message.stage)
+
+    @property
+    def has_jobs(self) -> bool:
+        return self._state.has_jobs or self.has_restored_jobs
+
+    @property
+    def has_restored_jobs(self) -> bool:
+        return self._restored is not None and not self._restored.is_empty
+
+    def look_after_restored(self) -> Steps[None]:
+        """Check the map outputs from before this node's start, and delete those of ended jobs."""
+        if self._restored is not None:
+            yield from self._restored.look_after(self._masters, self._is_served)
+
+    def _is_served(self, job_id: str) -> bool:
+        with self._lock:
+            return job_id in self._state.masters()
+
+    def stop(self, order: StopAttempt) -> Answer:
+        attempt = order.attempt
+        with self._lock:
+            master = self._state.masters().get(attempt.job_id)
+            if (refusal := self._state.check_epoch(order)) is not None:
+                return refusal
+            if order.if_waiting and not self._pool.withdraw(attempt):
+                return No(f"{attempt} does not wait for a slot")
+            self._state.forget(attempt)
+        if master is not None:
+            self._reporter.withdraw(master, attempt)
+        self._reporter.invite()
+        self._fetcher.stop(attempt)
+        self._pool.stop(*msgspec.structs.astuple(attempt))
+        return Done()
+
+    def allow(self, order: AllowCalls) -> Answer:
+        """Pass an allowance on to its attempt, unless that has ended."""
+        with self._lock:
+            refusal = self._state.check_epoch(order)
+            link = self._state.call_links.get(order.attempt)
+            if order.has_idle_slots and refusal is None and order.attempt in self._state.orders:
+                self._state.sharing.add(order.attempt)  # its slot looks after each report
+        if refusal is not None:
+            return refusal
+        if link is not None:
+            link.allow(order.allowance)
+        return Done()
+
+    def end_job(self, job_id: str, *, blocks: bool) -> None:
+        """Stop the job's attempts and delete what this node keeps for it."""
+        with self._lock:
+            self._state.end_job(job_id)
+            ended = [self._answers.pop(key) for key in list(self._answers) if key[0] == job_id]
+        self._pool.stop(job_id)
+        for answers in ended:
+            self._driver.start(ThreadGroup.STORERS, as_steps(answers.close))
+        if self._restored is not None:
+            self._restored.forget(job_id)
+        self._outputs.delete_job(job_id, blocks=blocks)
+        self._fetcher.forget_job(job_id)
+        self._reporter.invite()
+
+    def stop_calls(self) -> None:
+        """Stop all attempts that make calls, and wait until their answers are stored."""
+        with self._lock:
+            attempts = list(self._state.call_links)
+            for attempt in attempts:
+                self._state.forget(attempt)
+        for attempt in attempts:
+            self._pool.stop(*msgspec.structs.astuple(attempt))
+        self._await_journals()
+
+    def _await_journals(self) -> None:
+        """Wait until the last answers of stopped attempts are stored."""
+        with self._lock:
+            running = self._state.call_links
+            stopped = [each for each in self._uploads.items() if each[0] not in running]
+        for attempt, uploads in stopped:
+            if not uploads.wait(JOURNALS_WAIT_S):
+                log.warning(
+                    "the last answers of %s were not stored; calls may be repeated", attempt
+                )
+                return
+
+    def delete_stage_data(self, message: DeleteStageData) -> Message:
+        """Delete what this node keeps of stages that no later stage needs."""
+        prefixes = names.stage_prefixes(message.job_id, message.shuffles, message.outputs)
+        self._pool.forget_outputs(prefixes)
+        self._outputs.delete(prefixes)
+        self._fetcher.forget_stages(message.job_id, message.shuffles, message.outputs)
+        return Done()
+
+    def check(self, message: CheckFunctions) -> Message:
+        """Start a check of a job's functions."""
+        return self._checker.start(message)
+
+    def verdict(self, check_id: str) -> Message:
+        return self._checker.verdict(check_id)
+
+    def has_verdict(self, check_id: str) -> bool:
+        return self._checker.has_verdict(check_id)
+
+    def send_heartbeats(self) -> Steps[None]:
+        """Send one round of heartbeats to the masters that this node works for."""
+        yield from self._reporter.send_heartbeats(self._pool.running())
+
+    def _is_wanted(self, order: StartAttempt) -> bool:
+        with self._lock:
+            return self._state.is_wanted(order)
+
+    def _local_input(self, order: StartAttempt) -> LocalInput | None:
+        """The input of an attempt, or None if something has to be fetched."""
+        work = order.work
+        if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
+            return None
+        if get_split_pieces(work.split):
+            return None
+        if order.side_inputs or (isinstance(work, MapWork) and _reads_earlier_work(work)):
+            return None
+        if order.functions.ref is None:
+            return LocalInput()
+        functions = self._fetcher.find_functions_file(order.attempt.job_id)
+        return None if functions is None else LocalInput(functions)
+
+    def _fetch_and_submit(self, order: StartAttempt) -> Steps[None]:
+        if isinstance(order.work, MapWork) and order.work.calls is not None:
+            self._await_journals()  # of a run that was cancelled a moment ago
+        try:
+            local = yield from self._fetcher.fetch(order)
+            if (answers := self._open_answers(order)) is not None:
+                local = local._replace(has_answers=answers.has_any())
+        except Exception as error:  # noqa: BLE001  # the master must learn of it
+            yield from self._finish(
+                order, fetch_failure(self._me.member.address, order, error), None
+            )
+            return
+        if self._is_wanted(order):
+            self._submit(order, local, answers)
+        else:
+            self._fetcher.forget(order.attempt)
+
+    def _open_answers(self, order: StartAttempt) -> StageAnswers | None:
+        """Return the cached answers of an attempt's stage, if it makes calls and has a cache."""
+        calls = order.work.calls if isinstance(order.work, MapWork) else None
+        if calls is None or not calls.limits.cache_key or self._journals is None:
+            return None
+        journals, stage = self._journals(), (order.attempt.job_id, order.attempt.stage)
+        with self._lock:
+            if stage not in self._answers and self._state.is_wanted(order):
+                self._answers[stage] = journals.open_answers(order.attempt.job_id, calls)
+            return self._answers.get(stage)
+
+    def _submit(
+        self, order: StartAttempt, local: LocalInput, answers: StageAnswers | None = None
+    ) -> None:
+        files: AttemptFiles | None = None
+
+        def ended(outcome: Outcome, output: OutputData) -> None:
+            bad_records = None if files is None else files.bad_records
+            is_small = not isinstance(outcome, MapOutput | ReduceOutput) or is_inline(outcome)
+            if bad_records is not None:
+                steps = self._finish(order, outcome, output, bad_records)
+                self._driver.start(ThreadGroup.STORERS, steps)
+            elif isinstance(output, bytes) or (output is None and (is_small or self._alone)):
+                # No file and no other node is involved, so a thread would cost more than the work.
+                self._driver.finish(self._finish(order, outcome, output))
+            else:
+                self._driver.start(ThreadGroup.STORERS, self._finish(order, outcome, output))
+
+        try:
+            gave_back = partial(self._give_back, order)
+            wrote = partial(self._keep_lines, order)
+            local = local._replace(
+                digests=self._outputs.digests, compresses=self._outputs.compresses
+            )
+            assignment = Assignment(order, local, ended, gave_back, wrote)
+            assignment.has_idle_slots = partial(self._has_idle_slots, order)
+            with self._lock:
+                assignment.calls = self._state.call_links.get(order.attempt)
+            if answers is not None and assignment.calls is not None:
+                look_up = partial(answers.look_up, assignment.calls)
+                assignment.look_up = lambda request: self._driver.start(
+                    ThreadGroup.FETCHERS, as_steps(partial(look_up, request))
+                )
+            put = self._entry_storer(order, answers)
+            if put is not None or order.skipping is not None:
+                from map_reduce.scheduling.runner import attempt_files
+
+                files = attempt_files.AttemptFiles()
+                assignment.made_entry = files.add
+            if put is not None and files is not None:
+                from map_reduce.scheduling.runner import entry_uploads
+
+                uploads = entry_uploads.EntryUploads(self._driver, put)
+                files.take_entry = uploads.add
+                files.take_piece = lambda piece: uploads.start(self._store_piece(order, piece))
+                if assignment.calls is not None:
+                    assignment.supervised = uploads.expecting
+                    with self._lock:
+                        self._uploads[order.attempt] = uploads
+                assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
+            self._pool.submit(assignment)
+        except Exception as error:  # noqa: BLE001  # the master must learn of it
+            failed = fetch_failure(self._me.member.address, order, error)
+            self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
+
+    def _give_back(self, order: StartAttempt, rest: Rest) -> None:
+        """Report the records that an attempt leaves to other tasks, which need its split too."""
+        self._fetcher.share_split(order)
+        self._reporter.report_rest(order, rest)
+
+    def _has_idle_slots(self, order: StartAttempt) -> bool:
+        with self._lock:
+            return order.attempt in self._state.sharing
+
+    def _keep_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
+        """Keep what an attempt has printed, unless it is a probe, which only repeats lines."""
+        if order.skipping is None or not order.skipping.probe:
+            self._printed.add(order.attempt.job_id, lines)
+
+    def _entry_storer(
+        self, order: StartAttempt, answers: StageAnswers | None
+    ) -> Callable[[str, Path], object] | None:
+        """Return what stores the files that an attempt hands over while it runs, if it has any."""
+        work, store = order.work, self._cache
+        if not isinstance(work, MapWork):
+            return None
+        if work.calls is not None:
+            if self._journals is None:
+                return lambda name, path: discard_file(path)
+            return partial(
+                self._journals().put, order.attempt, answers, partial(self._is_wanted, order)
+            )
+        if work.cache is None or store is None:
+            return None
+        from map_reduce.cache import store as cache_store
+
+        owner = cache_store.EntryOwner(order.attempt.job_id, work.cache.label)
+        locate = work.cache.locate
+        return lambda file_name, path: store.put(*locate(file_name), path, owner)
+
+    def _store_piece(self, order: StartAttempt, files: PieceFiles) -> Steps[None]:
+        """Store a piece of a running attempt, and report it. If that fails, the attempt does."""
+        if not self._is_wanted(order):
+            _delete_files(*files)
+            return
+        try:
+            piece = yield from self._store(
+                order, files.read_output(), files.results, files.bad_records
+            )
+        except (OSError, *NOT_DECODABLE) as error:
+            piece = self._storing_failure(error)
+        _delete_files(files.description, files.bad_records)
+        if not isinstance(piece, MapOutput):
+            self._pool.stop(*msgspec.structs.astuple(order.attempt))
+            yield from self._finish(order, piece, files.results)
+            return
+        with self._lock:
+            is_wanted = self._state.note_piece(order, piece)
+        if not is_wanted:
+            self._outputs.discard(piece)
+        self._totals.add_output(order.attempt.phase, piece)
+        self._reporter.report_pieces([order.attempt])
+
+    def _store(
+        self, order: StartAttempt, outcome: Outcome, output: OutputData, bad_records: Path | None
+    ) -> Steps[Outcome]:
+        """Store an output. Returns the outcome with the names of its blocks, or a failure."""
+        try:
+            outcome = yield from self._outputs.put(order, outcome, output)
+            if bad_records is not None:
+                outcome = yield from self._outputs.put_bad_records(
+                    order.attempt, outcome, bad_records
+                )
+        except Exception as error:  # a full disk or a defect: the master must learn of it
+            if not isinstance(error, MapReduceError | OSError):
+                log.exception("the output of %s could not be kept", order.attempt)
+            return self._storing_failure(error)
+        return outcome
+
+    def _storing_failure(self, error: Exception) -> Failed:
+        message = f"node {self._me.member.address} could not store a result: {error}"
+        failure = Failure("ClusterError", message)
+        return Failed(failure, retry=True, is_local=isinstance(error, OSError))
+
+    def _finish(
+        self,
+        order: StartAttempt,
+        outcome: Outcome,
+        output: OutputData,
+        bad_records: Path | None = None,
+    ) -> Steps[None]:
+        """Store the output of an ended attempt, and report its end."""
+        self._fetcher.forget(order.attempt)
+        if not self._is_wanted(order):
+            _delete_files(output, bad_records)
+            return
+        outcome = yield from self._store(order, outcome, output, bad_records)
+        _delete_files(bad_records)
+        if isinstance(outcome, MapOutput | ReduceOutput) and self._printed.has_unseen(
+            order.attempt.job_id
+        ):
+            tally = msgspec.structs.replace(outcome.tally, has_printed=True)
+            outcome = msgspec.structs.replace(outcome, tally=tally)
+        with self._lock:
+            self._state.ended(order, outcome)
+            was_stopped = order.attempt not in self._state.orders
+        if was_stopped:  # the job's blocks may have been deleted just before these came
+            self._outputs.discard(outcome)
+        self._totals.attempt_ended(order.attempt.phase, outcome)
+        self._reporter.report_ends([order])
+
+    def close(self) -> None:
+        with self._lock:
+            self._state.orders.clear()
+        self._fetcher.close()
+        self._driver.close()
+        self._answers.clear()  # the next run merges their small files
+        self._reporter.close()
+
+
+def _delete_files(*outputs: OutputData) -> None:
+    for output in outputs:
+        if isinstance(output, Path):
+            discard_file(output)
+
+
+def _reads_earlier_work(work: MapWork) -> bool:
+    if work.calls is not None:
+        return work.calls.is_repeat or bool(work.calls.limits.cache_key)
+    return work.cache is not None and bool(work.cache.split.ranges)

@@ -1,0 +1,56 @@
+"""Serves this node's map outputs to the nodes that reduce them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from map_reduce.dht.blocks.store import BlockStore
+from map_reduce.errors import BlockMissingError
+from map_reduce.messages import FilePlace, FilePlaces, GetFiles, GetRanges, Message, NoBlock, Ranges
+from map_reduce.messages.identifiers import Address
+
+NOWHERE = FilePlace("", 0, 0, 0)
+
+
+def read_ranges(store: BlockStore, message: GetRanges) -> Message:
+    """Answer a request for parts of map outputs on this node."""
+    chunks = []
+    for name, offset, length_bytes in message.rows:
+        try:
+            data, _ = store.read(message.prefix + name, offset, length_bytes)
+        except BlockMissingError:
+            return NoBlock(message.prefix + name)
+        if len(data) < length_bytes:
+            return NoBlock(message.prefix + name)
+        chunks.append(data)
+    return Ranges(b"".join(chunks))
+
+
+def shuffle_handlers(
+    store: BlockStore, me: Address
+) -> dict[type[Message], Callable[[Any], Message]]:
+    """The handlers for requests from nodes that fetch map outputs from the node at ``me``."""
+    return {GetRanges: partial(read_ranges, store), GetFiles: partial(locate_files, store, me)}
+
+
+def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
+    """Answer a request for the paths of map outputs. Nodes that are not on loopback get none."""
+    if not me.is_loopback:
+        return FilePlaces(())
+    return FilePlaces(tuple(_place(store, message.prefix + name) for name in message.names))
+
+
+def _place(store: BlockStore, name: str) -> FilePlace:
+    if store.bytes_in_memory(name) is not None:  # path_of() would write it to disk
+        return NOWHERE
+    path = store.path_of(name)
+    try:
+        file_stat = None if path is None else os.stat(path)
+    except OSError:
+        file_stat = None  # deleted just now
+    if file_stat is None:
+        return NOWHERE
+    return FilePlace(str(path), file_stat.st_dev, file_stat.st_ino, file_stat.st_size)

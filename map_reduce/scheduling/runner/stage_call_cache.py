@@ -1,0 +1,40 @@
+"""Reads and stores the cached answers of one call stage, for all workers of a node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from map_reduce.cache.call_results.reader import AnswerReader
+from map_reduce.cache.call_results.writer import AnswerWriter
+from map_reduce.cache.store import CacheStore, EntryOwner
+from map_reduce.execution.calls.lookup_channel import build_reply
+from map_reduce.workers.call_channel import CallLink
+
+
+class StageAnswers:
+    """The answers under the key of a stage. Safe to use from many threads.
+
+    Workers find the answers that were stored before the node's first attempt at the stage. If
+    they found the stage's own answers too, equal items would share these.
+    """
+
+    def __init__(self, store: CacheStore, key: str, owner: EntryOwner, scratch: Path) -> None:
+        self._reader = AnswerReader(store, key)
+        self._writer = AnswerWriter(store, key, owner, scratch)
+
+    def has_any(self) -> bool:
+        """Whether there is anything to look up. Call this before each attempt begins."""
+        return not self._reader.is_empty
+
+    def look_up(self, link: CallLink, request: bytes) -> None:
+        """Send an attempt the answers that it has asked for."""
+        link.reply(build_reply(self._reader.find, request))
+
+    def add_journal(self, path: Path) -> None:
+        """Store the successful calls in a journal."""
+        self._writer.add_journal(path)
+
+    def close(self) -> None:
+        """Free the index, and merge the small files that the stage has written."""
+        self._reader.close()
+        self._writer.close()

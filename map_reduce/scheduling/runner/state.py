@@ -1,0 +1,417 @@
+"""Keeps track of the attempts on a node, by job.
+
+The node keeps an attempt from the master's order until the master has accepted its report::
+
+    accepted ─▶ runs ─▶ ended, to be reported ─▶ reported ─▶ kept for another master
+                             ▲                                   │
+                             └── adopted: not in the ledger ─────┘
+
+- **One master at a time.** The node works for the master with the highest epoch that it knows, and
+  refuses messages with a lower one.
+- **Adoption.** A new master sends what its ledger contains. Running attempts continue and report to
+  it; ended attempts that are not in the ledger are reported again. The answer lists both: the new
+  master waits for no others.
+- **A report counts only for the master that accepted it.** If another master takes over while a
+  report is under way, the old master's answer counts for nothing, and the report is sent again.
+- **Room.** If many jobs have work for a node, it refuses most of them. They need not keep
+  asking: as attempts end, the node invites as many masters as it has room for. The longest wait
+  comes first; twice the priority counts as twice the wait. New jobs also need a seat
+  (``admission.py``).
+- **Returned input records** (``jobs/task_sizer.py``). The node reports them until the master
+  confirms. A new master learns the input record before which the attempt ends.
+- **Pieces** (``execution/calls/partial_outputs.py``). The node reports them until the master
+  confirms, and reports all of them again to a new master.
+- **Silence.** If a master does not answer or does not know the job, the node asks the job's
+  watchers. It gives a job up only if no node has known it for a long time.
+- **The end** of a job is announced only by nodes that know it from the job's record. It is
+  never concluded from silence.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from map_reduce.messages import (
+    AdoptJob,
+    AllowCalls,
+    Answer,
+    AttemptEnded,
+    AttemptId,
+    Busy,
+    Done,
+    GivenBack,
+    JobAdopted,
+    JobOver,
+    JobStatus,
+    MapOutput,
+    MapWork,
+    Message,
+    No,
+    Outcome,
+    PiecesMade,
+    ReduceOutput,
+    Rest,
+    RoomAgain,
+    StartAttempt,
+    StopAttempt,
+    names,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import INQUIRE_S, SLOW_S_MAX, TASKS_SILENT_S
+from map_reduce.scheduling.runner.admission import Admission
+from map_reduce.scheduling.runner.retained_outcomes import KeptOutcomes
+
+if TYPE_CHECKING:
+    from map_reduce.scheduling.runner import retained_outputs
+    from map_reduce.workers import call_channel
+
+HEARTBEATS_AT_ONCE_MAX = 50
+
+
+HEARTBEATS_PER_S_MAX = 200
+"""If a node works for more jobs than that, it sends each master fewer heartbeats."""
+
+
+HEARTBEAT_PAUSE_S_MAX = TASKS_SILENT_S / 4
+"""A master still gets several heartbeats before it considers the node dead."""
+
+
+class _ServedJob(msgspec.Struct):
+    """A job that this node works for."""
+
+    epoch: int
+    master: Address
+    known_s: float  # when the master last answered, or another node knew the job
+    looked_up_s: float
+    heartbeat_s: float = -math.inf  # when the last heartbeat was sent
+
+
+class _RefusedJob(NamedTuple):
+    since_s: float
+    priority: float
+
+    def weighted_wait_s(self, now_s: float) -> float:
+        return self.priority * (now_s - self.since_s)
+
+
+class ExecutorState:
+    """The state of the jobs that this node works for. Attributes are for reading. Not thread-safe:
+    its owner holds one lock around each call.
+
+    Args:
+        now_s: monotonic seconds.
+        attempts_max: how many attempts the node accepts at a time; it answers Busy to more.
+        give_up_s: the node gives up a job after no node has known it for this long.
+        is_over: whether a job is known to have ended.
+        has_output: whether this node has the map output with a given name.
+        slots: with fewer attempts than this, the node admits any job.
+    """
+
+    def __init__(
+        self,
+        *,
+        now_s: Callable[[], float],
+        attempts_max: int,
+        give_up_s: float,
+        is_over: Callable[[str], bool],
+        has_output: Callable[[str], bool],
+        slots: int,
+    ) -> None:
+        self.orders: dict[AttemptId, StartAttempt] = {}
+        self.unreported: dict[AttemptId, Outcome] = {}
+        self.unreported_rests: dict[AttemptId, Rest] = {}  # input records to report as returned
+        self.sharing: set[AttemptId] = set()  # whose masters have reported idle slots
+        self.call_links: dict[AttemptId, call_channel.CallLink] = {}
+        self.pieces: dict[AttemptId, retained_outputs.KeptPieces] = {}
+        self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
+        self._jobs: dict[str, _ServedJob] = {}
+        self._refused: dict[str, _RefusedJob] = {}  # jobs that were refused for lack of room
+        self._invited: set[str] = set()  # jobs invited lately; orders are on their way
+        self._kept = KeptOutcomes()
+        self._admission = Admission()
+        self._slots = slots
+        self._now_s = now_s
+        self._attempts_max = attempts_max
+        self._give_up_s = give_up_s
+        self._is_over = is_over
+        self._has_output = has_output
+
+    def take(self, order: StartAttempt) -> tuple[Answer, bool]:
+        """Return the answer to an order, and whether to begin the attempt now."""
+        refusal = self._serve(order.attempt.job_id, order.epoch, order.master)
+        if refusal is not None:
+            return refusal, False
+        if order.attempt in self.orders or order.attempt in self._kept:
+            return Done(), False  # the order was sent twice
+        self._invited.discard(order.attempt.job_id)
+        is_full = len(self.orders) >= self._attempts_max and self._has_its_share(order)
+        if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
+            refused = _RefusedJob(self._now_s(), order.rules.priority)
+            self._refused.setdefault(order.attempt.job_id, refused)
+            return Busy(), False
+        self._admission.admit(order.attempt.job_id, self._now_s())
+        self.orders[order.attempt] = order
+        if isinstance(order.work, MapWork) and (calls := order.work.calls) is not None:
+            from map_reduce.workers import call_channel
+
+            self.call_links[order.attempt] = call_channel.CallLink(calls.allowance, self._now_s)
+        return Done(), True
+
+    def _free_seats(self) -> float:
+        """How many more jobs can be admitted, besides those that were invited."""
+        active = {attempt.job_id for attempt in self.orders}
+        seats = self._admission.free_seats(active, self._now_s())
+        invited = sum(job_id not in self._admission for job_id in self._invited)
+        return max(seats, self._slots - len(self.orders)) - invited
+
+    def is_behind_others(self, order: StartAttempt, slots: int) -> bool:
+        """Whether an attempt has to wait because attempts of other jobs use the slots."""
+        if len(self.orders) <= slots or len(self._jobs) == 1:
+            return False
+        jobs = [attempt.job_id for attempt in self.orders if attempt not in self.unreported]
+        return len(jobs) > slots and any(job_id != order.attempt.job_id for job_id in jobs)
+
+    def _has_its_share(self, order: StartAttempt) -> bool:
+        """Whether the order's job has its fair share of attempts here already."""
+        jobs = Counter(attempt.job_id for attempt in self.orders)
+        job_id = order.attempt.job_id
+        if not jobs[job_id] and self._admission.is_new(job_id):
+            return False  # however many long jobs there are; the seats limit the new ones
+        share = self._attempts_max // len(jobs.keys() | {job_id})
+        return jobs[job_id] >= share or len(self.orders) >= 2 * self._attempts_max
+
+    def _serve(self, job_id: str, epoch: int, master: Address) -> No | None:
+        """Work for this master from now on, unless there is a later one."""
+        if self._is_over(job_id):
+            return No(f"job {job_id} has ended")
+        now_s = self._now_s()
+        job = self._jobs.setdefault(job_id, _ServedJob(epoch, master, now_s, now_s))
+        if epoch < job.epoch:
+            return No(
+                f"{job.master} has taken over job {job_id} with the newer epoch "
+                f"{job.epoch}; this request has epoch {epoch}"
+            )
+        job.epoch, job.master = epoch, master
+        job.known_s = job.looked_up_s = now_s
+        return None
+
+    def adopt(self, message: AdoptJob) -> tuple[Message, list[StartAttempt]]:
+        """Return the answer to a new master, and the attempts whose ends must be reported again."""
+        refusal = self._serve(message.job_id, message.epoch, message.master)
+        if refusal is not None:
+            return refusal, []
+        running = [attempt for attempt in self.orders if attempt.job_id == message.job_id]
+        job_id, stage = message.job_id, message.stage
+        to_report = []
+        for order, end, outcome in self._kept.take(message.job_id):
+            attempt = order.attempt
+            mapped = attempt.phase == "map"
+            bits = message.committed_maps if mapped else message.committed_finals
+            done = (
+                (attempt.task, attempt.first) in message.committed_parts
+                if attempt.first
+                else _has_bit(bits, attempt.task)
+            )
+            if attempt.stage == stage and not done and self._is_available(outcome):
+                self.orders[attempt] = order
+                self.unreported[attempt] = outcome
+                if end is not None:
+                    self._ends[attempt] = end
+                to_report.append(order)
+        lost = []
+        for key in message.outputs:
+            attempt = AttemptId(job_id, "map", key.task, key.number, key.epoch, key.first, stage)
+            if not self._has_output(names.map_output(attempt)):
+                lost.append(key)
+        named = (*running, *(order.attempt for order in to_report))
+        ends = tuple(map(self._end_of, named))
+        return JobAdopted(named, tuple(lost), ends if any(ends) else ()), to_report
+
+    def _end_of(self, attempt: AttemptId) -> int | None:
+        """The input record before which an attempt ends, or None if it goes to its split's end."""
+        work = self.orders[attempt].work
+        return self._ends.get(attempt, work.last if isinstance(work, MapWork) else None)
+
+    def _is_available(self, outcome: Outcome) -> bool:
+        """Whether the outcome's data is still available. Failures are not worth reporting twice."""
+        if isinstance(outcome, MapOutput):
+            return outcome.kept is not None or self._has_output(outcome.name)
+        return isinstance(outcome, ReduceOutput)
+
+    def check_epoch(self, message: StopAttempt | AllowCalls) -> No | None:
+        """Return a refusal if the order is from an earlier master."""
+        job = self._jobs.get(message.attempt.job_id)
+        if job is not None and message.epoch < job.epoch:
+            return No(f"{job.master} has taken over job {message.attempt.job_id}")
+        return None
+
+    def forget(self, attempt: AttemptId) -> None:
+        """Forget an attempt, which is then no longer wanted."""
+        for known in (self.orders, self.unreported, self.unreported_rests, self._ends):
+            known.pop(attempt, None)
+        self.call_links.pop(attempt, None)
+        self.sharing.discard(attempt)
+        self.pieces.pop(attempt, None)
+
+    def end_job(self, job_id: str) -> None:
+        for attempt in [attempt for attempt in self.orders if attempt.job_id == job_id]:
+            self.forget(attempt)
+        self._jobs.pop(job_id, None)
+        self._refused.pop(job_id, None)
+        self._invited.discard(job_id)
+        self._kept.forget(job_id)
+        self._admission.forget(job_id)
+
+    def is_wanted(self, order: StartAttempt) -> bool:
+        return self.orders.get(order.attempt) is order
+
+    def note_rest(self, order: StartAttempt, rest: Rest) -> None:
+        if self.is_wanted(order):
+            self.unreported_rests[order.attempt] = rest
+            left_s = rest.record_s * max(1, rest.known - rest.first)
+            self._admission.add_work(order.attempt.job_id, left_s, self._now_s())
+            if rest.first:
+                self._ends[order.attempt] = rest.first
+
+    def rest_report(self, order: StartAttempt, me: Member) -> tuple[Address, GivenBack] | None:
+        """Return the master and the report about returned input records; None if none is due."""
+        job = self._jobs.get(order.attempt.job_id)
+        rest = self.unreported_rests.get(order.attempt)
+        if job is None or rest is None or not self.is_wanted(order):
+            return None
+        return job.master, GivenBack(order.attempt, job.epoch, me, rest)
+
+    def rest_reported(self, message: GivenBack) -> None:
+        """Note that a master knows of the returned input records."""
+        job = self._jobs.get(message.attempt.job_id)
+        known = self.unreported_rests.get(message.attempt) == message.rest
+        if job is not None and job.epoch == message.epoch and known:
+            del self.unreported_rests[message.attempt]
+
+    def note_piece(self, order: StartAttempt, piece: MapOutput) -> bool:
+        """Keep a stored piece. Returns False if its attempt is no longer wanted."""
+        from map_reduce.scheduling.runner import retained_outputs
+
+        if is_wanted := self.is_wanted(order):
+            new = retained_outputs.KeptPieces(order.attempt.first)
+            self.pieces.setdefault(order.attempt, new).add(piece)
+        return is_wanted
+
+    def piece_report(self, attempt: AttemptId, me: Member) -> tuple[Address, PiecesMade] | None:
+        """Return the master and the report about an attempt's pieces; None if none is due."""
+        job, kept = self._jobs.get(attempt.job_id), self.pieces.get(attempt)
+        if job is None or kept is None or not (pieces := kept.unconfirmed(job.epoch)):
+            return None
+        return job.master, PiecesMade(attempt, job.epoch, me, pieces)
+
+    def pieces_reported(self, message: PiecesMade) -> None:
+        if (kept := self.pieces.get(message.attempt)) is not None:
+            kept.confirm(message.epoch, message.pieces[-1])
+
+    def ended(self, order: StartAttempt, outcome: Outcome) -> None:
+        if self.is_wanted(order):
+            self.unreported[order.attempt] = outcome
+            work_s = math.inf  # a job with failures is unlikely to end soon
+            if isinstance(outcome, MapOutput | ReduceOutput):
+                work_s = outcome.counts.wall_s
+            self._admission.add_work(order.attempt.job_id, work_s, self._now_s())
+
+    def report(self, order: StartAttempt, me: Member) -> tuple[Address, AttemptEnded] | None:
+        """Return the master and the report about an attempt's end; None if none is due."""
+        job = self._jobs.get(order.attempt.job_id)
+        outcome = self.unreported.get(order.attempt)
+        if job is None or outcome is None or not self.is_wanted(order):
+            return None
+        kept = self.pieces.get(order.attempt)
+        pieces = () if kept is None else tuple(kept.in_order)
+        return job.master, AttemptEnded(order.attempt, job.epoch, me, outcome, pieces)
+
+    def reported(self, attempt: AttemptId, epoch: int) -> None:
+        """Note that the master of an epoch accepted a report, unless there is another by now."""
+        job = self._jobs.get(attempt.job_id)
+        order, outcome = self.orders.get(attempt), self.unreported.get(attempt)
+        if job is None or order is None or outcome is None or job.epoch != epoch:
+            return
+        end = self._end_of(attempt)
+        self.forget(attempt)
+        self._kept.keep(order, end, outcome)
+
+    def invitations(self, me: Member, *, again: bool = False) -> list[tuple[Address, RoomAgain]]:
+        """Return the masters to invite. ``again``: earlier invitations have had their time."""
+        if again:
+            self._invited.clear()
+        invitations = []
+        now_s = self._now_s()
+        room = self._attempts_max - len(self.orders) - len(self._invited)
+        for _ in range(min(room, len(self._refused))):
+            has_seat = self._free_seats() > 0
+            waiting = [job for job in self._refused if has_seat or job in self._admission]
+            if not waiting:
+                break
+            job_id = max(waiting, key=lambda job_id: self._refused[job_id].weighted_wait_s(now_s))
+            del self._refused[job_id]
+            self._invited.add(job_id)
+            invitations.append((self._jobs[job_id].master, RoomAgain(job_id, me)))
+        return invitations
+
+    def heartbeats_due(self) -> dict[str, Address]:
+        """The masters that get a heartbeat now, by job. If there are many, only those that have
+        waited long enough."""
+        now_s = self._now_s()
+        beyond = max(0, len(self._jobs) - HEARTBEATS_AT_ONCE_MAX)
+        pause_s = min(HEARTBEAT_PAUSE_S_MAX, beyond / HEARTBEATS_PER_S_MAX)
+        due = {}
+        for job_id, job in self._jobs.items():
+            if now_s - job.heartbeat_s >= pause_s:
+                job.heartbeat_s = now_s
+                due[job_id] = job.master
+        return due
+
+    @property
+    def has_jobs(self) -> bool:
+        return bool(self._jobs)
+
+    def masters(self) -> dict[str, Address]:
+        """The master of each job that this node works for, with attempts or not."""
+        return {job_id: job.master for job_id, job in self._jobs.items()}
+
+    def note_answer(self, job_id: str) -> None:
+        """Note that the master has answered."""
+        if (job := self._jobs.get(job_id)) is not None:
+            job.known_s = job.looked_up_s = self._now_s()
+
+    def is_lookup_due(self, job_id: str, *, is_slow: bool = False) -> bool:
+        """Whether to ask the watchers now for the current master of a job. If the master is only
+        slow they are asked seldom, because they must answer its writes."""
+        job, pause_s = self._jobs.get(job_id), TASKS_SILENT_S if is_slow else INQUIRE_S
+        if job is None or self._now_s() - job.looked_up_s < pause_s:
+            return False
+        job.looked_up_s = self._now_s()
+        return True
+
+    def note_lookup(
+        self, job_id: str, known: JobStatus | JobOver | None, *, is_slow: bool = False
+    ) -> bool:
+        """Note the watchers' answer. Returns whether the job is over or must be given up.
+
+        ``is_slow``: its master accepts connections, so it probably still has the job.
+        """
+        job = self._jobs.get(job_id)
+        if job is None or isinstance(known, JobOver):
+            return job is not None
+        if known is None:
+            return self._now_s() - job.known_s >= (SLOW_S_MAX if is_slow else self._give_up_s)
+        job.known_s = self._now_s()
+        if known.master is not None and known.epoch > job.epoch:
+            job.epoch, job.master = known.epoch, known.master.address
+        return False
+
+
+def _has_bit(bits: bytes, number: int) -> bool:
+    byte = number // 8
+    return byte < len(bits) and bool(bits[byte] >> number % 8 & 1)

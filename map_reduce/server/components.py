@@ -1,0 +1,486 @@
+"""Makes the parts of a node, and connects them. Nothing runs or answers yet: see ``node.py``.
+
+Parts are made from the outside in, and each gets those that were made before it. A few also call a
+later part. They reach it through a function, which they call only when the node runs.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
+from map_reduce.dht.blocks.service import BlockBalancer, RingBlocks
+from map_reduce.dht.blocks.store import BlockStore, list_blocks
+from map_reduce.dht.records.parallel import ParallelRequester
+from map_reduce.dht.records.replica import LocalReplica
+from map_reduce.dht.records.service import Records
+from map_reduce.dht.transport import Handler, Transport
+from map_reduce.dht.transport.batching import BatchSender
+from map_reduce.dht.transport.clock import MonotonicClock
+from map_reduce.dht.transport.deadlines import LoadAllowance
+from map_reduce.dht.transport.peers import Peers
+from map_reduce.dht.transport.threads import PeriodicThread
+from map_reduce.messages import (
+    EndedJob,
+    EndJob,
+    HealthProblem,
+    OrderAttempts,
+    ReportAttempts,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import (
+    ALLOWANCE_LEASE_S,
+    JOB_UNKNOWN_S,
+)
+from map_reduce.scheduling.jobs.events import NodeSlots
+from map_reduce.scheduling.jobs.scheduler import SchedulerLimits
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.context import MasterContext
+from map_reduce.scheduling.master.leases import LeasePolicy
+from map_reduce.scheduling.master.lookup import find_master
+from map_reduce.scheduling.master.node_directory import NodeDirectory
+from map_reduce.scheduling.master.registry import MasterRegistry
+from map_reduce.scheduling.master.retention import Retention
+from map_reduce.scheduling.runner.fetch import NodeInputFetcher
+from map_reduce.scheduling.runner.output_store import OutputStore
+from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
+from map_reduce.scheduling.runner.reporter import MasterContact
+from map_reduce.scheduling.runner.runner import Executor, ExecutorObservers, ExecutorSettings
+from map_reduce.scheduling.runner.task_output import PrintedLines
+from map_reduce.scheduling.runner.work_totals import WorkCounter
+from map_reduce.server.cache import (
+    LazyCache,
+    lazy_journals,
+    open_folder_cache,
+    open_ring_cache,
+    store_stage,
+)
+from map_reduce.server.configs import ClusterConfig, DefaultSeconds, NodeConfig
+from map_reduce.server.driver import ThreadDriver
+from map_reduce.server.job_handlers import JobHandlers
+from map_reduce.server.job_outcomes import final_value, record_unreported_end
+from map_reduce.server.lending import LendingParts, RingHooks, open_lending
+from map_reduce.server.stores import (
+    open_blocks,
+    open_kept_parts,
+    open_records,
+    open_restored_jobs,
+)
+from map_reduce.server.worker_pool import NodeWorkers, RemoteWorkers, open_pool, start_workers_early
+from map_reduce.system.machine import find_gpus
+from map_reduce.util import compression
+from map_reduce.util.scratch import ScratchFolder
+
+if TYPE_CHECKING:  # a node imports what it needs of these: see ``build_parts``
+    from map_reduce.cache.ring_service import CacheService
+    from map_reduce.cache.store import CacheStore
+    from map_reduce.dht.blocks.repair import BlockRepair
+    from map_reduce.dht.blocks.upload_cache import KeptParts
+    from map_reduce.dht.ring.service import RingService
+    from map_reduce.scheduling.runner.call_journals import CallJournals
+    from map_reduce.server.clustered import ClusterServices
+    from map_reduce.server.standalone import StandaloneRecords, StandaloneRepair, StandaloneRing
+    from map_reduce.workers.interface import NodePool
+
+ATTEMPTS_PER_SLOT_MAX = 8
+REMOTE_ATTEMPTS_MAX = 1 << 16
+"""Workers on another cluster can become many more while the node runs."""
+
+
+class NodeBase(NamedTuple):
+    """The settings of a node, and what it has before its parts are made.
+
+    Attributes:
+        is_embedded: whether no other node can ever join, as in a user's own process.
+        closers: gets the function that closes each part.
+        loops: will have the node's threads, whose health is checked.
+        expires_at_s: see :class:`Node`.
+    """
+
+    config: NodeConfig
+    cluster: ClusterConfig
+    is_embedded: bool
+    clock: MonotonicClock
+    lateness: LoadAllowance
+    changes: ChangeListeners
+    links: ShuffleLinks
+    closers: ExitStack
+    loops: list[PeriodicThread]
+    expires_at_s: Callable[[], float | None]
+
+    @property
+    def is_standalone(self) -> bool:
+        """Whether the node does without the parts that deal with other nodes. It then imports only
+        the few lines that replace them."""
+        return self.is_embedded and self.config.data_folder is None
+
+
+class NodeResources(NamedTuple):
+    """What a node has on its machine: its port, its local stores and its workers."""
+
+    peers: Peers
+    scratch: ScratchFolder
+    pool: NodePool
+    remote_workers: RemoteWorkers | None
+    store: BlockStore
+    lending: LendingParts
+    replica: LocalReplica
+    room: DiskSpaceMonitor
+    kept: KeptParts | None
+
+
+class RingParts(NamedTuple):
+    """A node's place in the ring, its list of all nodes, and its access to the ring's data."""
+
+    service: RingService | StandaloneRing
+    directory: NodeDirectory
+    gpus: int
+    blocks: RingBlocks
+    records: Records
+
+
+class CacheParts(NamedTuple):
+    """A node's access to the cache. Only a node of a ring has a ``service``."""
+
+    store: LazyCache
+    journals: Callable[[], CallJournals]
+    service: CacheService | None
+
+
+class ExecutorParts(NamedTuple):
+    """The part that runs attempts on a node, and what it collects about them."""
+
+    attempts: Executor
+    driver: ThreadDriver
+    printed: PrintedLines
+    done: WorkCounter
+
+
+class RepairParts(NamedTuple):
+    """The parts that repair or delete stored data, and that notice problems. A standalone node has
+    ``lone_records``, and all others have ``services``."""
+
+    blocks: BlockRepair | StandaloneRepair
+    problems: Callable[[], tuple[HealthProblem, ...]]
+    services: ClusterServices | None = None
+    lone_records: StandaloneRecords | None = None
+
+
+class NodeParts(NamedTuple):
+    """All parts of a node."""
+
+    local: NodeResources
+    ring: RingParts
+    cache: CacheParts
+    executor: ExecutorParts
+    repair: RepairParts
+    masters: MasterRegistry
+    jobs: JobHandlers
+
+
+def build_parts(
+    base: NodeBase,
+    transport: Transport,
+    handler: Handler,
+    workers: NodeWorkers | None,
+    lending: LendingParts | None,
+) -> NodeParts:
+    """Make all parts of a node.
+
+    Args:
+        handler: answers the requests that the node sends to itself.
+        workers: already started for the node; None: they are started here.
+        lending: made already for these workers, by a script that closes them.
+    """
+
+    def forget_job(job_id: str, blocks: bool) -> None:
+        jobs.end(job_id, blocks)
+        local.lending.lender.end(job_id)
+        if blocks:
+            if not base.is_embedded:
+                record_unreported_end(local.lending.history, local.replica, job_id)
+            ring.records.bury_job(job_id)
+
+    def block_changed(name: str) -> None:
+        masters.watcher.changed(name)
+        if cache.service is not None:
+            cache.service.changed(name)
+
+    def announce(job_id: str, past: bytes) -> None:
+        masters.broadcast(EndJob(job_id, blocks=True, past=past))
+
+    local = _open_resources(
+        base, transport, handler, workers, lending, announce, lambda: cache.store
+    )
+    ring = _build_ring(base, local, lambda nodes: masters.nodes_changed(nodes))
+    cache: CacheParts = _build_cache(base, local, ring, lambda group: repair.blocks.ended(group))
+    executor = _build_executor(
+        base, local, ring, cache, lambda job_id: repair.blocks.deletions.is_over(job_id)
+    )
+    repair: RepairParts = _build_repair(base, local, ring, forget_job, block_changed)
+    masters: MasterRegistry = _build_masters(base, local, ring, cache, executor.done)
+    jobs = JobHandlers(masters, executor.attempts)
+    return NodeParts(local, ring, cache, executor, repair, masters, jobs)
+
+
+def _open_resources(
+    base: NodeBase,
+    transport: Transport,
+    handler: Handler,
+    workers: NodeWorkers | None,
+    lending: LendingParts | None,
+    announce: Callable[[str, bytes], None],
+    get_cache: Callable[[], CacheStore],
+) -> NodeResources:
+    config, closers = base.config, base.closers
+    address = transport.listen(Address(config.host, config.port))
+    record_store = open_records(config.data_folder)
+    closers.callback(record_store.close)
+    peers = Peers(
+        transport,
+        timeout_s=base.cluster.request_timeout_s,
+        me=Member(address, record_store.incarnation),
+        handler=handler,
+        deadlines=base.lateness,
+    )
+    scratch, pool, remote_workers, _ = workers = workers or _start_workers(base, address)
+    if lending is None:
+        closers.callback(workers.close)
+    store = open_blocks(config, scratch, alone=base.is_embedded)
+    closers.callback(store.close)
+    replica = LocalReplica(address, record_store)
+    folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
+    room = DiskSpaceMonitor(folders, config.disk_keep_mb, restore=scratch.restore)
+    kept = None
+    if not base.is_standalone:
+        kept = open_kept_parts(config.data_folder or scratch.path, room, base.clock.now_s)
+        closers.callback(kept.store.close)
+    if lending is None:
+        take_kept = None if kept is None else kept.take
+        ring = None if base.is_embedded else RingHooks(room.refusal, announce, take_kept)
+        lending = open_lending(config, workers, base.changes, ring, get_cache)
+        closers.callback(lending.history.close)
+    return NodeResources(peers, scratch, pool, remote_workers, store, lending, replica, room, kept)
+
+
+def _start_workers(base: NodeBase, address: Address) -> NodeWorkers:
+    starting = start_workers_early(str(address), base.cluster, base.config)
+    try:
+        return open_pool(starting, base.config)
+    except BaseException:
+        starting.close()
+        raise
+
+
+def _build_ring(
+    base: NodeBase, local: NodeResources, nodes_changed: Callable[[tuple[NodeSlots, ...]], None]
+) -> RingParts:
+    cluster, peers = base.cluster, local.peers
+    service: RingService | StandaloneRing
+    if base.is_standalone:
+        from map_reduce.server.standalone import StandaloneRing
+
+        service = StandaloneRing(peers, base.clock, cluster)
+    else:
+        from map_reduce.server.clustered import build_ring
+
+        service = build_ring(peers, base.clock, cluster)
+    gpus = len(find_gpus(base.config.gpus))
+    directory = NodeDirectory(peers, service.members, base.config.slots, nodes_changed, gpus)
+    blocks = RingBlocks(
+        peers,
+        service.locate,
+        replicas=cluster.replicas,
+        store=local.store,
+        balancer=BlockBalancer(partial(_list_members, directory)),
+        alone=base.is_standalone,
+    )
+    records = Records(
+        peers=peers,
+        clock=base.clock,
+        me=peers.member,
+        locate=service.locate,
+        own=local.replica,
+        members_max=cluster.replicas,
+        timeout_s=cluster.request_timeout_s,
+        rng=random.Random(),
+        ring_members=partial(_list_members, directory),
+        alone=base.is_standalone,
+    )
+    base.closers.callback(records.close)
+    return RingParts(service, directory, gpus, blocks, records)
+
+
+def _list_members(directory: NodeDirectory) -> list[Member]:
+    return [node.member for node in directory.nodes]
+
+
+def _build_cache(
+    base: NodeBase, local: NodeResources, ring: RingParts, delete: Callable[[EndedJob], None]
+) -> CacheParts:
+    """A script's node uses its user's folder, and all others the ring or a shared folder."""
+    config, scratch = base.config, local.scratch.path
+    if base.is_embedded:
+        cache = LazyCache(partial(open_folder_cache, config))
+        journals = lazy_journals(ring.blocks, partial(list_blocks, local.store), cache, scratch)
+        return CacheParts(cache, journals, None)
+    from map_reduce.cache.ring_requests import CacheRequests  # late: not for a script's node
+    from map_reduce.cache.ring_service import CacheService
+
+    requests = CacheRequests(local.peers, partial(_list_members, ring.directory))
+    base.closers.callback(requests.close)
+    service = CacheService(
+        local.store,
+        requests,
+        delete=delete,
+        shortage=local.room.shortage,
+        limit_mb=config.cache_mb_max,
+        data_folder=config.data_folder,
+    )
+    reach = requests, local.peers, ring.service.locate, ring.blocks
+    replicas, limit_mb = base.cluster.replicas, config.cache_mb_max
+    if folder := base.cluster.shared_cache_folder:
+        cache = LazyCache(partial(open_folder_cache, config, folder))
+    else:
+        cache = LazyCache(lambda: open_ring_cache(*reach, replicas=replicas, limit_mb=limit_mb))
+    journals = lazy_journals(ring.blocks, requests.find_journals, cache, scratch)
+    return CacheParts(cache, journals, service)
+
+
+def _build_executor(
+    base: NodeBase,
+    local: NodeResources,
+    ring: RingParts,
+    cache: CacheParts,
+    is_over: Callable[[str], bool],
+) -> ExecutorParts:
+    config, peers = base.config, local.peers
+    printed, done = local.lending.printed, local.lending.done
+    fetched = local.scratch.path / "fetched"  # made when it is needed
+    driver = ThreadDriver(peers, ring.records, ring.blocks)
+    is_local = base.is_standalone or peers.member.address.is_loopback
+    attempts = Executor(
+        me=peers,
+        driver=driver,
+        fetching=lambda wanted: NodeInputFetcher(
+            peers,
+            ring.blocks,
+            local.store,
+            base.links,
+            fetched,
+            wanted,
+            base.clock.now_s,
+            cache=cache.store,
+            journals=cache.journals,
+            is_remote=None if local.remote_workers is None else local.remote_workers.has,
+        ),
+        pool=local.pool,
+        clock=base.clock,
+        outputs=OutputStore(
+            local.store,
+            ring.blocks.choose,
+            digests=not base.is_standalone,
+            compresses=compression.is_wanted(config.compression, is_local=is_local),
+            no_room=(lambda: "") if base.is_embedded else local.room.refusal,
+        ),
+        masters=MasterContact(
+            post=BatchSender(peers, ReportAttempts, "map-reduce-reports"),
+            find_master=partial(find_master, base.cluster.replicas),
+            is_over=is_over,
+        ),
+        settings=ExecutorSettings(
+            attempts_max=REMOTE_ATTEMPTS_MAX
+            if local.remote_workers
+            else ATTEMPTS_PER_SLOT_MAX * config.slots,
+            give_up_s=JOB_UNKNOWN_S,
+            alone=base.is_embedded,
+        ),
+        observers=ExecutorObservers(printed=printed, totals=done, on_verdict=base.changes.note),
+        cache=cache.store,
+        journals=cache.journals,
+        restored=open_restored_jobs(config.data_folder, local.store, base.clock.now_s),
+    )
+    base.closers.callback(attempts.close)
+    base.closers.callback(ring.blocks.close)
+    return ExecutorParts(attempts, driver, printed, done)
+
+
+def _build_repair(
+    base: NodeBase,
+    local: NodeResources,
+    ring: RingParts,
+    forget_job: Callable[[str, bool], None],
+    changed: Callable[[str], None],
+) -> RepairParts:
+    config = base.config
+    if base.is_standalone:
+        from map_reduce.server.standalone import StandaloneRecords, StandaloneRepair
+
+        repair = StandaloneRepair(
+            local.peers.member, local.store, base.clock, config, forget_job, changed, local.room
+        )
+        lone_records = StandaloneRecords(local.replica, config)
+        return RepairParts(repair, repair.problems, lone_records=lone_records)
+    from map_reduce.server.clustered import ClusterServices
+
+    services = ClusterServices(
+        cast("RingService", ring.service),
+        local.peers,
+        base.clock,
+        base.cluster,
+        config,
+        store=local.store,
+        end_job=forget_job,
+        changed=changed,
+        room=local.room,
+        own=local.replica,
+        records=ring.records,
+        directory=ring.directory,
+        expires_at_s=base.expires_at_s,
+        loops=base.loops,
+        alone=base.is_embedded,
+    )
+    return RepairParts(services.repair, services.health.problems, services)
+
+
+def _build_masters(
+    base: NodeBase, local: NodeResources, ring: RingParts, cache: CacheParts, done: WorkCounter
+) -> MasterRegistry:
+    cluster, peers = base.cluster, local.peers
+    here = peers.member.address
+    requester = ParallelRequester(peers, "map-reduce-master-ask", threads_max=32, here=here)
+    context = MasterContext(
+        me=peers,
+        clock=base.clock,
+        nodes=lambda: ring.directory.nodes,
+        alone=base.is_standalone,
+        orders=BatchSender(peers, OrderAttempts, "map-reduce-orders"),
+        driver=ThreadDriver(peers, ring.records, ring.blocks, requester),
+        lease_s=cluster.lease_s,
+        leases=LeasePolicy(cluster.lease_s, lambda: base.lateness.allowance_s),
+        limits=SchedulerLimits(
+            attempts_max=cluster.attempts_max,
+            timeout_s=cluster.task_timeout_s_max,
+            backups=bool(cluster.backups),
+            allowance_lease_s=math.inf if base.is_embedded else ALLOWANCE_LEASE_S,
+            reaches_attempts=local.remote_workers is None,
+            replicas=cluster.replicas,
+        ),
+        changes=base.changes,
+        note_past=local.lending.history.note,
+        final_value=partial(final_value, local.lending.history, local.replica),
+        ended=done.job_ended,
+        has_free_slot=lambda: local.pool.busy() < local.pool.slots,
+        store_stage=partial(store_stage, cache.store, ring.blocks, local.scratch.path),
+        has_engine=local.remote_workers is not None,
+    )
+    ttl_s = base.config.result_ttl_s
+    retention = Retention(ttl_s, is_default=isinstance(ttl_s, DefaultSeconds))
+    masters = MasterRegistry(context, local.store, retention=retention)
+    base.closers.callback(masters.close)
+    return masters

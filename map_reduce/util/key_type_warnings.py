@@ -1,0 +1,281 @@
+"""Warns of keys that are most probably not of the type that the user has in mind.
+
+The cells of a CSV file are text until ``types=`` says otherwise. So they match no numbers, empty
+ones match each other, and "9" ranks above "100". These checks look at samples of keys, and change
+no answer.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import date, datetime
+from itertools import pairwise
+from numbers import Number
+from typing import Any
+
+from map_reduce.errors import shown
+from map_reduce.util.number_parsing import UNKNOWN_VALUE, read_both_ways
+from map_reduce.util.user_warnings import Warnings, warn
+
+KEYS_MAX = 256
+"""A check looks at about this many keys."""
+
+GROUP_KEYS_MAX = 4 * KEYS_MAX
+
+_TEXT = "text"
+
+_MIXED = "text among numbers"
+"""One subject for ``concat`` and the groups after it, since they have the same cause."""
+
+_SHORT_NUMERAL = r"-?[0-9]{1,15}(\.[0-9]{1,6})?"
+
+_WHOLE_AND_FLOAT = ([{""}, {"0"}], [{"0"}, {""}])
+"""The digits after the point on two sides, if one has 1 and the other 1.0."""
+
+_WRITTEN_VALUES = {
+    "numbers": (("int", "float", "Decimal"), r"\s*[-+]?\d+([.,]\d+)?\s*"),
+    "dates": (("date", "datetime"), r"\d{4}-\d\d-\d\d([T ]\d.*)?"),
+    "bools": (("bool",), "(?i)true|false"),
+}
+"""For each kind of value, the names of its classes, and a pattern for it as text."""
+
+_TYPES_FOR_KINDS = {
+    "numbers": "int",
+    "dates": "date",
+    "timestamps without a time zone": "datetime",
+    "timestamps with a time zone": "datetime",
+}
+
+_EMPTY = frozenset(("",))
+
+_NUMERAL = r"\s*[-+]?(?!0\d)[\d.,]*\d([eE][-+]?\d+)?\s*"
+"""A code with a leading zero, such as 007, is no numeral."""
+
+_ID_PAIR = r"\d+,\d+"
+"""Programs join two ids to such a key. Only in a named column does it count as a numeral."""
+
+_CURRENCY = r"[^-+\d\s.,()'eE]"
+"""What distinguishes an amount from a code or a telephone number."""
+
+
+def tell(warnings: Warnings) -> None:
+    """Warn of what one of the checks has found."""
+    for subject, text in warnings:
+        warn(text, subject=subject)
+
+
+def spread(values: Sequence[Any]) -> Sequence[Any]:
+    """Return some of the values, from the first to the last."""
+    return values[:: len(values) // KEYS_MAX + 1]
+
+
+def check_join_keys(
+    lefts: Iterable[Any], rights: Iterable[Any], keys: Sequence[Any], where: str
+) -> Warnings:
+    """Return a warning if the keys of the two sides, or a column of them, cannot be equal.
+
+    Args:
+        keys: the keys of the sides, as the user has given them.
+        where: names the step.
+    """
+    for at, sides in enumerate(zip(_as_columns(lefts), _as_columns(rights), strict=False)):
+        left, right = kinds = [_find_kinds(values) for values in sides]
+        if left and right and left.keys().isdisjoint(right) and "" not in left | right:
+            (one, one_key), (other, other_key) = (next(iter(side.items())) for side in kinds)
+            changed = 0 if one == _TEXT or (other != _TEXT and one != "dates") else 1
+            name = _name_column(keys[changed], at)
+            argument = f"types={{{name}: {_TYPES_FOR_KINDS[(other, one)[changed]]}}}"
+            text = (
+                f"{where}: the left side has {one} in its key, such as {shown(one_key)}, and the "
+                f"right side has {other}, such as {shown(other_key)}. These never match. Give both "
+                f"the same type, with Csv(…, {argument}) or with assign()"
+            )
+            return ((f"types of keys in {where}", text),)
+        if left.keys() == right.keys() == {_TEXT} and (pair := _find_other_notation(*sides)):
+            names = dict.fromkeys(_name_column(key, at) for key in keys)
+            kind = "int" if float(pair[0]).is_integer() else "float"
+            argument = " and ".join(f"types={{{name}: {kind}}}" for name in names)
+            text = (
+                f"{where}: the keys are text, and the two sides write numbers differently, such as "
+                f"{pair[0]!r} and {pair[1]!r}. These never match. Read both as numbers, with "
+                f"Csv(…, {argument}), or convert them with assign()"
+            )
+            return ((f"types of keys in {where}", text),)
+    return ()
+
+
+def _find_other_notation(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[str, str] | None:
+    """Return a numeral of each side, if the sides share none because of their notations."""
+    left, right = sides = [dict.fromkeys(filter(None, side)) for side in (lefts, rights)]
+    if not left.keys().isdisjoint(right):
+        return None
+    if not all(re.fullmatch(_SHORT_NUMERAL, text) for side in sides for text in side):
+        return None
+    numerals = {float(text): text for text in right}
+    for text in left:
+        if float(text) in numerals:
+            return text, numerals[float(text)]
+    fractions = [{text.partition(".")[2] for text in side} for side in sides]
+    return (next(iter(left)), next(iter(right))) if fractions in _WHOLE_AND_FLOAT else None
+
+
+class GroupKeys:
+    """Collects some keys of the groups of a reduce task, to find text among numbers.
+
+    Args:
+        key: the key, as the user has given it.
+        where: names the step.
+    """
+
+    def __init__(self, key: Any, where: str) -> None:
+        self._key, self._where = key, where
+        self._keys: list[Any] = []
+
+    @property
+    def has_room(self) -> bool:
+        """Whether it looks at further keys."""
+        return len(self._keys) < GROUP_KEYS_MAX
+
+    def add(self, keys: Sequence[Any]) -> None:
+        """Keep some of these keys."""
+        if self.has_room:
+            self._keys += spread(keys)
+
+    def check(self) -> Warnings:
+        """Return a warning if a column of the keys has values both as such and as text."""
+        rows = [key if type(key) is tuple else (key,) for key in self._keys]
+        for at, cells in enumerate(zip(*rows, strict=False)):
+            if str not in (types := {*map(type, cells)}) or types <= {str, type(None)}:
+                continue
+            for kind, (classes, pattern) in _WRITTEN_VALUES.items():
+                values = [row for row in rows if type(row[at]).__name__ in classes]
+                texts = [row for row in rows if type(row[at]) is str] if values else []
+                texts = [row for row in texts if re.fullmatch(pattern, row[at])]
+                if texts and _can_meet(texts, values, at):
+                    return self._describe(kind, [row[at] for row in texts], values[0][at], at)
+        return ()
+
+    def _describe(self, kind: str, texts: list[str], value: Any, at: int) -> Warnings:
+        written = str(value) if str(value) in texts else texts[0]
+        text = (
+            f"{self._where}: some keys are text, such as {shown(written)}, and others are {kind}, "
+            f"such as {shown(value)}. These are never in the same group. Give them all the same "
+            f"type, with Csv(…, types={{{_name_column(self._key, at)}: str}}) or with assign()"
+        )
+        return ((_MIXED, text),)
+
+
+def _can_meet(texts: list[Any], values: list[Any], mixed: int) -> bool:
+    """Whether no other column keeps these keys apart, as in ("zip", "10115") and ("year", 2026)."""
+    columns = zip(zip(*texts, strict=False), zip(*values, strict=False), strict=False)
+    return all(
+        at == mixed or {*map(type, one)} != {*map(type, other)} or not {*one}.isdisjoint(other)
+        for at, (one, other) in enumerate(columns)
+    )
+
+
+def describe_mixed_column(name: str, kind: str, where: str) -> Warnings:
+    """Return the warning for a column that is text in one input of ``concat``, and has the type
+    ``kind`` in another."""
+    text = (
+        f"{where}: the column {name!r} is text in one input and {kind} in another, and text never "
+        f"equals numbers or dates. Give it the same type in all, with "
+        f'Csv(…, types={{"{name}": str}}) or with assign()'
+    )
+    return ((_MIXED, text),)
+
+
+def _as_columns(keys: Iterable[Any]) -> Iterator[Sequence[Any]]:
+    rows = (key if isinstance(key, tuple | list) else (key,) for key in keys if key is not None)
+    return zip(*rows, strict=False)
+
+
+def _find_kinds(values: Iterable[Any]) -> dict[str, Any]:
+    """Return the first value of each kind. Values of different kinds are unequal, except for those
+    of the kind "", about which nothing is known."""
+    kinds: dict[str, Any] = {}
+    for value in values:
+        if value is not None and not (type(value) is str and not value):
+            kinds.setdefault(_name_kind(value), value)
+    return kinds
+
+
+def _name_kind(value: Any) -> str:
+    if isinstance(value, datetime):
+        return f"timestamps {'without' if value.tzinfo is None else 'with'} a time zone"
+    if isinstance(value, date):
+        return "dates"
+    return _TEXT if isinstance(value, str) else "numbers" if isinstance(value, Number) else ""
+
+
+def _name_column(key: Any, at: int) -> str:
+    name = key[at] if isinstance(key, tuple) and at < len(key) else key
+    return f'"{name}"' if isinstance(name, str) else '"column"'
+
+
+def has_empty_cell(key: Any) -> bool:
+    """Whether a key, which has a hash, is the empty text or a tuple with it."""
+    return not _EMPTY.isdisjoint(key) if type(key) is tuple else key in _EMPTY
+
+
+def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
+    """Return the warning for a ``value`` of the key, on both sides, with an empty cell."""
+    cells = value if type(value) is tuple else (value,)
+    name = _name_column(key, next(at for at, cell in enumerate(cells) if cell in _EMPTY))
+    text = (
+        f"{where}: both sides have empty cells in their keys, and these match each other. If they "
+        f"stand for missing values, read them as None, which matches nothing: "
+        f"Csv(…, types={{{name}: str}})"
+    )
+    return ((f"empty keys in {where}", text),)
+
+
+def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
+    """Return a warning if the values of a key, or a column of them, are numerals whose order as
+    text differs from that of their numbers."""
+    from map_reduce.util.mirror_images import as_given  # late: only sorts need it
+
+    if key is str or key is repr:
+        return ()
+    for at, cells in enumerate(_as_columns(map(as_given, values))):
+        numbers = _read_numerals(cells)
+        if not isinstance(key, str | tuple) and all(re.fullmatch(_ID_PAIR, one) for one in numbers):
+            continue
+        for lower, higher in pairwise(sorted(numbers)):
+            if numbers[lower] > numbers[higher]:
+                is_whole = all(type(number) is int for number in numbers.values())
+                argument = f"types={{{_name_column(key, at)}: {'int' if is_whole else 'float'}}}"
+                text = (
+                    f"{where}: numerals are compared as text, so {higher!r} ranks above {lower!r}. "
+                    f"Read them as numbers, with Csv(…, {argument}), or convert them first"
+                )
+                return ((f"numerals in {where}", text),)
+    return ()
+
+
+def check_best(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
+    """Warn as :func:`check_ranking` does, for the (key, item) pairs of ``top``."""
+    tell(check_ranking([pair[0] for pair in spread(pairs)], key, where))
+
+
+def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:
+    """Return the number of each cell, if all that are not missing are numerals."""
+    readings: dict[str, dict[str, float]] = {}
+    for cell in cells:
+        if type(cell) is not str:
+            if cell is not None:
+                return {}
+        elif re.fullmatch(_NUMERAL, cell):
+            if "," in cell or cell.count(".") < 2:  # not a version or an address
+                readings[cell] = read_both_ways(cell)
+        elif re.search(_CURRENCY, cell) and (amounts := read_both_ways(cell)):
+            readings[cell] = amounts
+        elif not re.fullmatch(UNKNOWN_VALUE, cell):
+            return {}
+    mark = "." if all("." in values for values in readings.values() if values) else ","
+    return {
+        cell: values.get(mark, next(iter(values.values())))
+        for cell, values in readings.items()
+        if values
+    }
