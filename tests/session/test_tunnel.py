@@ -1,6 +1,6 @@
 """How a tunnel chooses its way, and what its failures look like, with a stand-in for ssh.
 
-``ssh_setup/test_tunnel_over_ssh.py`` has real ssh servers.
+``cli/ssh_setup/test_tunnel_over_ssh.py`` has real ssh servers.
 """
 
 import contextlib

@@ -16,7 +16,7 @@ HAS = {"posix": sys.platform != "win32", "linux": sys.platform == "linux"}
 
 NEEDS = {
     "posix": (
-        "client/test_screen.py",
+        "client/reporting/test_screen.py",
         "workers/test_worker_user.py",
     ),
     "linux": (

@@ -45,7 +45,7 @@ pytestmark = [
     ),
 ]
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 NODES = ("a", "b", "c")
 JUMPS = {**dict.fromkeys((*NODES, "strict"), JUMP_HOST), "inner": "strict"}
 LAPTOP_ADDRESSES = (f"{SUBNET}.1", f"{SUBNET}.200")
