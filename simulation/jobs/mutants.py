@@ -148,7 +148,7 @@ STAGE_MUTANTS: dict[str, JobMutant] = {
         journal.Journal, "read_stage_ends", _without_stage_ends
     ),
 }
-"""Mutants that only pipelines show; ``tests/pipeline`` runs them."""
+"""Mutants that only pipelines show; ``tests/client/pipeline`` runs them."""
 
 STREAM_MUTANTS: dict[str, JobMutant] = {
     "a-part-is-listed-before-it-is-written": JobMutant(

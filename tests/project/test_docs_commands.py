@@ -26,7 +26,7 @@ CACHE = "docs/guides/resume-and-reuse.md"
 
 TESTED_ELSEWHERE = {"run", "slurm-script", "up", "down"}
 """``run`` by ``test_docs.py``, and ``slurm-script`` by ``test_slurm.py``. The others need hosts,
-which ``tests/ssh_setup`` has."""
+which ``tests/cli/ssh_setup`` has."""
 
 
 def read(page):

@@ -31,44 +31,71 @@ TEXTS = sorted(
     if path.is_file() and "__pycache__" not in path.parts
 ) + sorted(ROOT.glob("*.md"))
 
-LAYERS = [
-    {"_legacy", "_version", "errors"},
-    {"system"},
-    {"util"},
-    {"calls", "messages", "writers", "files", "reducers"},
-    {"counters"},
-    {"job", "maps", "pickling"},
-    {"readers", "transport"},
-    {"ring", "shipping"},
-    {"fingerprints"},
-    {"execution"},
-    {"blocks", "records", "workers"},
-    {"cache"},
-    {"jobs"},
-    {"loops"},
-    {"server"},
-    {"session"},
-    {"engines"},
-    {"client"},
-    {"ssh_setup", "mrjob", "testing"},
-    {"cli", "simulation"},
-    {"__init__", "__main__"},
-]
-"""A package can import only from the layers before its own. ``simulation`` is not installed."""
+LAYERS = {
+    "": [
+        {"_legacy", "_version", "errors"},
+        {"system"},
+        {"util"},
+        {"calls", "messages", "writers", "files", "reducers"},
+        {"counters"},
+        {"job", "maps", "pickling"},
+        {"readers", "dht"},
+        {"shipping"},
+        {"fingerprints"},
+        {"execution"},
+        {"workers"},
+        {"cache"},
+        {"scheduling"},
+        {"server"},
+        {"session"},
+        {"engines"},
+        {"client"},
+        {"mrjob", "testing"},
+        {"cli", "simulation"},
+        {"__init__", "__main__"},
+    ],
+    "dht/": [{"__init__"}, {"transport"}, {"ring"}, {"blocks", "records"}],
+    "scheduling/": [
+        {"__init__"},
+        {"effects", "jobs"},
+        {"history", "loops"},
+        {"master"},
+        {"runner"},
+    ],
+    "client/": [
+        {"__init__"},
+        {"progress"},
+        {"reporting"},
+        {"explain"},
+        {"cluster"},
+        {"checks", "history"},
+        {"inputs"},
+        {"cache", "results"},
+        {"jobs"},
+        {"pipeline"},
+        {"loops"},
+        {"executors"},
+        {"bootstrap", "dashboard", "signatures"},
+        {"server_interface"},
+        {"pool"},
+    ],
+}
+"""The layers of each folder, from the bottom up. A part can import only from lower layers.
+``simulation`` is not installed."""
 
 PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
 
-PURE = ("messages", "ring", "blocks", "records", "jobs", "loops")
+PURE = ("messages/", "dht/ring/", "dht/blocks/", "dht/records/", "scheduling/")
 DRIVERS = (
     *(
         "dht/blocks/client_transfer.py",
         "dht/blocks/repair.py",
         "dht/blocks/service.py",
-        "blocks/store",
+        "dht/blocks/store",
     ),
-    *("blocks/disk_", "dht/blocks/deletion_log.py", "dht/blocks/tiered_store.py"),
+    *("dht/blocks/disk_", "dht/blocks/deletion_log.py", "dht/blocks/tiered_store.py"),
     *("dht/blocks/assembly.py", "dht/blocks/upload_cache.py"),
-    *("jobs/executor/", "jobs/history", "jobs/master/"),
+    *("scheduling/runner/", "scheduling/history/", "scheduling/master/"),
     *(
         "scheduling/loops/job_listing.py",
         "scheduling/loops/journals.py",
@@ -177,15 +204,20 @@ def test_only_public_modules_are_at_the_top():
     assert names == PUBLIC_MODULES
 
 
-def test_packages_import_only_from_lower_layers():
-    height = {package: number for number, layer in enumerate(LAYERS) for package in layer}
+@pytest.mark.parametrize("folder", LAYERS)
+def test_parts_import_only_from_lower_layers(folder):
+    height = {part: number for number, layer in enumerate(LAYERS[folder]) for part in layer}
+    parts = {
+        module_of(path): name_of(path).removeprefix(folder).partition("/")[0].removesuffix(".py")
+        for path in MODULES
+        if name_of(path).startswith(folder)
+    }
+    assert set(parts.values()) == set(height)
     wrong = []
     for path in MODULES:
-        own = layer_of(path)
-        for name in set(all_imports(path)) & KNOWN:
-            root, *below = name.split(".")
-            target = [*below, "__init__"][0] if root == "map_reduce" else root
-            if target != own and height[target] >= height[own]:
+        own = parts.get(module_of(path))
+        for name in set(all_imports(path)) & set(parts):
+            if own not in (None, parts[name]) and height[parts[name]] >= height[own]:
                 wrong.append(f"{name_of(path)} imports {name}")
     assert not wrong, "\n".join(wrong)
 
@@ -193,7 +225,7 @@ def test_packages_import_only_from_lower_layers():
 def test_pure_modules_use_no_clocks_threads_or_files():
     wrong = []
     for path in MODULES:
-        if layer_of(path) in PURE and not name_of(path).startswith(DRIVERS):
+        if name_of(path).startswith(PURE) and not name_of(path).startswith(DRIVERS):
             found = {name.split(".")[0] for name in all_imports(path)} & IMPURE
             found |= called_names(path) & IMPURE_CALLS
             wrong += [f"{name_of(path)} uses {name}" for name in sorted(found)]
@@ -215,12 +247,12 @@ def called_names(path: Path) -> set[str]:
 
 def test_pyro4_is_known_to_the_transport_alone():
     users = {
-        layer_of(path)
+        path.parent
         for path in MODULES
         for name in all_imports(path)
         if name.split(".")[0] in ("Pyro4", "serpent")
     }
-    assert users <= {"transport"}
+    assert users == {PACKAGE / "dht" / "transport"}
 
 
 def test_one_module_reads_bytecode():
@@ -253,9 +285,9 @@ def test_a_path_goes_one_way():
         name.removeprefix(inputs).partition(".")[0]
         for path in MODULES
         for name in all_imports(path)
-        if module_of(path).startswith(f"{inputs}finding") and name.startswith(inputs)
+        if module_of(path).startswith(f"{inputs}discovery") and name.startswith(inputs)
     }
-    assert used == {"finding", "kinds"}
+    assert used == {"discovery", "kinds"}
 
 
 def test_no_modules_import_each_other():

@@ -22,7 +22,7 @@ SEEDS_MAX = 100
 """So many seeds must be enough to find a broken block layer."""
 
 RARE = {"mark-nothing", "take-after-hand-over"}
-"""Mutants that 3,000 seeds did not show: ``tests/blocks`` has tests of their rules."""
+"""Mutants that 3,000 seeds did not show: ``tests/dht/blocks`` has tests of their rules."""
 
 LATE = {"leave-without-hand-over", "keep-unchecked"}
 """Found, but not within a few seeds."""

@@ -28,7 +28,7 @@ FOUND_BY = {
 """A seed that finds each."""
 
 RARE = {"any-master-may-take-a-report"}
-"""Mutants that thousands of seeds did not show: ``tests/jobs`` has tests of their rules."""
+"""Mutants that thousands of seeds did not show: ``tests/scheduling`` has tests of their rules."""
 
 
 def test_jobs_are_right_whoever_dies():

@@ -24,7 +24,7 @@ from map_reduce.cli.ssh_setup.planning import HostPlatform
 from map_reduce.cli.ssh_setup.requirements import OWN_NAME, fetch_wheels, installed_versions
 from map_reduce.cli.ssh_setup.state import PackageScope
 
-PACKAGE = Path(__file__).parents[1]
+PACKAGE = Path(__file__).parents[2]
 
 PREFIX_FROM_PACKAGES = "../../../"
 

@@ -2,11 +2,11 @@
 
 A path goes one way::
 
-    describe ──▶ finding/ ──▶ recognition/ ──▶ splitter ──▶ files/ ──▶ splits, for ``readers``
+    describe ──▶ discovery/ ─▶ inference/  ──▶ splitter ──▶ files/ ──▶ splits, for ``readers``
     files or     which        how are they     one job's    where are
     items?       files?       to be read?      inputs       they cut?
 
-If a job asks for columns by name, ``recognition/`` first turns bare paths into a table, such as
+If a job asks for columns by name, ``inference/`` first turns bare paths into a table, such as
 ``Csv(…)``. That table then goes the same way.
 
 - ``kinds`` has the descriptions that these steps pass on, and ``dataset`` the inputs in the ring.

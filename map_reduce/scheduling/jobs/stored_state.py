@@ -165,7 +165,7 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
 
     For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. A failed
     job has parts only if it streams. The fields after the metrics are for the job's history
-    (``jobs/history``).
+    (``scheduling/history/``).
     """
 
     progress: Progress

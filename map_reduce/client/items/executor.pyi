@@ -1,0 +1,1 @@
+from map_reduce.client.executors.executor import *  # noqa: F403

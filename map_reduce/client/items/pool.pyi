@@ -1,0 +1,1 @@
+from map_reduce.client.executors.pool import *  # noqa: F403
