@@ -1,6 +1,6 @@
 """Pipelines: steps such as filter, join and group, with the same meaning as on a list.
 
-    pipeline.py ──▶ steps.py ──▶ planning/planner.py ──▶ a plan ──▶ runner.py ──▶ one job with stages
+    pipeline.py ──▶ steps.py ──▶ planning/ ──▶ a plan ──▶ runner.py ──▶ one job with stages
     the methods       a graph      fuses and cuts   frozen     submits
 
 The plan, and the code that executes it in worker processes, are in ``execution/pipeline/``.

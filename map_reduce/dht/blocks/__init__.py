@@ -40,7 +40,7 @@ Read in this order::
     effects.py, transfer.py          how one block is stored, read and copied
     service.py                       the same for a client or a node, over real connections
     store.py                         where a node keeps blocks; also disk_store.py, tiered_store.py
-    upload_plan.py                     how a script sends each byte once; also assembly.py, upload_cache.py
+    upload_plan.py                   how a script uploads; also assembly.py, upload_cache.py
     inventory.py, anti_entropy.py    the first rule: how two members find their differences
     handoff.py                       the second and the third rule
     repair_plan.py                   when one member applies the rules

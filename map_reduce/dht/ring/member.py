@@ -52,7 +52,8 @@ the successor::
               members; while the successor is suspected, the next ones of the list, so that all
               deaths of a mass failure are found together
     gossip    with one member of the view in turn, with more while there is fresh news (``view.py``)
-    inquire   ask the members behind each suspect when they last heard from it (``failure_detector.py``)
+    inquire   ask the members behind each suspect when they last heard from it
+              (``failure_detector.py``)
 
 All members ask the same witnesses about one suspect. So only a few ping it, and they soon have
 evidence. They are asked as long as the suspicion lasts.

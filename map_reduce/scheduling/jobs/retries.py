@@ -8,7 +8,8 @@ The task is tried again, perhaps without an input record, or it fails::
     with an exception at a record, the first time         is tried again, elsewhere, with tracing
     with the same exception at the same record again      fails: it would happen again
     for a reason that can be the node (a missing package) goes to every other node first
-    with doubtful records, if records can be skipped      is probed or tried again (``bad_record_evidence.py``)
+    with doubtful records, if records can be skipped      is probed or tried again
+                                                          (``bad_record_evidence.py``)
     with a transient error (OSError, MemoryError)         is tried again, up to attempts_max
     with its process, killed or broken                    is tried again, up to attempts_max
     out of time                                           is tried again once
