@@ -47,7 +47,8 @@ def label(reviews: Pipeline[str], ask: Callable[[str], str], calls_max: int) -> 
 
 
 def show_round(server: ServerInterface, url: str) -> None:
-    reviews, ask = server.read(REVIEWS, options=Options(cache=True)), partial(classify, url)
+    reviews = server.read(REVIEWS, options=Options(cache=True))
+    ask = partial(classify, url)
     print("The bill:", label(reviews, ask, 100).estimate())
 
     try:

@@ -18,7 +18,8 @@ from map_reduce import JsonLines, Options, ServerInterface, counter, reducers
 
 SHARDS = sys.argv[1] if len(sys.argv) > 1 else "examples/sample_corpus/*.jsonl"
 SHINGLE_WORDS = 5
-BANDS, BAND_HASHES = 14, 8
+BANDS = 14
+BAND_HASHES = 8
 SEED = 1
 TEST_SHARE = 0.2
 SHARD_ROWS = 4  # for the sample; a real corpus has many thousands in each shard

@@ -167,7 +167,9 @@ def parse_rate(rate: object) -> float:
     if rate is None:
         return 0.0
     if isinstance(rate, str) and (match := _RATE.fullmatch(rate.strip().lower())):
-        calls, units, unit = float(match[1]), float(match[2] or 1), match[3]
+        calls = float(match[1])
+        units = float(match[2] or 1)
+        unit = match[3]
         if calls and units and unit != "ms":
             seconds = _SECONDS.get(unit) or _SECONDS.get(unit.removesuffix("s"))
             if seconds is not None:

@@ -57,7 +57,8 @@ if TYPE_CHECKING:
         empty_rows: Literal["skip", "keep"] | None
         columns: Sequence[str] | None
 else:
-    _Key, _Record = TypeVar("_Key"), TypeVar("_Record")
+    _Key = TypeVar("_Key")
+    _Record = TypeVar("_Record")
 
 _SEPARATOR = r"[\0-\x09\x0b\x0c\x0e-\x7f]|\n([^\r\n]*\n)"
 

@@ -27,11 +27,14 @@ MapFunction = Callable[[Any, Any], Any]
 ReduceFunction = Callable[[Any, list[Any]], Any]
 """``reduce(key, values)`` -> the key's result. Values are in the order of a sequential run."""
 
-TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 7 * 86400.0
-MEMORY_MB_MIN, MEMORY_MB_MAX = 128, 1 << 20
+TIMEOUT_S_MIN = 0.1
+TIMEOUT_S_MAX = 7 * 86400.0
+MEMORY_MB_MIN = 128
+MEMORY_MB_MAX = 1 << 20
 PER_NODE_MAX = 1024
 TTL_S_MAX = 365 * 86400.0
-PRIORITY_MIN, PRIORITY_MAX = 0.01, 100.0
+PRIORITY_MIN = 0.01
+PRIORITY_MAX = 100.0
 
 
 class Skip(msgspec.Struct, frozen=True):
@@ -245,7 +248,8 @@ class Options(_KeywordOptions, frozen=True):
             )
         if isinstance(self.on_bad_record, str):
             force_setattr(self, "on_bad_record", Skip.parse(self.on_bad_record) or "fail")
-        timeout_s, memory_mb = self.timeout_s, self.memory_mb_max
+        timeout_s = self.timeout_s
+        memory_mb = self.memory_mb_max
         if timeout_s not in (None, math.inf) and not (
             _is_number(timeout_s) and TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX
         ):
@@ -270,7 +274,8 @@ class Options(_KeywordOptions, frozen=True):
             raise ConfigError(
                 f"result_ttl_s must be between 1 and {TTL_S_MAX:g} seconds, got {ttl_s!r}"
             )
-        workers, gpus = self.workers_per_node, self.gpus_per_worker
+        workers = self.workers_per_node
+        gpus = self.gpus_per_worker
         if workers is not None and not (type(workers) is int and 1 <= workers <= PER_NODE_MAX):
             raise ConfigError(
                 f"workers_per_node must be a whole number from 1 to {PER_NODE_MAX}, got {workers!r}"

@@ -224,7 +224,8 @@ class MatchedGroups(_ConfiguredMap):
             raise FunctionError(f"{self!r}: pass value or number, not both")
         self.value = value if number is None else number
         self._is_number = number is not None
-        count, names = self.pattern.groups, self.pattern.groupindex
+        count = self.pattern.groups
+        names = self.pattern.groupindex
         if key is None:
             if self.value is None and count > 1:
                 self.value = count

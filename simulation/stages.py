@@ -187,7 +187,8 @@ class LossRun(WholeRun):
 
     def _lose_nodes(self) -> VirtualProcess[None]:
         """Lose holders of one block again and again, while no task reads it."""
-        plan, world = self._losses, self.world
+        plan = self._losses
+        world = self.world
         while (name := self._find_target()) is None:
             yield Sleep(0.005)
         self._staged.is_held = True
@@ -201,7 +202,8 @@ class LossRun(WholeRun):
 
     def _find_target(self) -> str | None:
         """Return the last stored part of the plan's stage, if the moment has come."""
-        plan, histories = self._losses, self.world.blocks.histories
+        plan = self._losses
+        histories = self.world.blocks.histories
         stored = [name for name, history in histories.items() if history.acknowledged]
         if not stored:
             return None

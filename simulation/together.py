@@ -101,7 +101,8 @@ def draw_plan(seed: int) -> BlockPlan:
     acts: list[PlanEvent] = []
     at_us = draws.within(SECOND_US, 4 * SECOND_US)
     for _ in range(draws.within(0, 3)):
-        kind, node = draws.one_of(WEIGHTED_FAULTS), draws.below(nodes)
+        kind = draws.one_of(WEIGHTED_FAULTS)
+        node = draws.below(nodes)
         duration_us = draws.heavy_tailed(SECOND_US // 5, 12 * SECOND_US)
         parties = {RingActKind.DEAFEN: (node, (node + 1) % nodes), RingActKind.STORM: ()}
         node_ends = kind in (RingActKind.CRASH, RingActKind.LEAVE, BlockKind.LOSE)
@@ -124,7 +125,8 @@ class WholeNode(BlockProcess):
 
     def __init__(self, world: WholeWorld, number: int, incarnation: int) -> None:
         super().__init__(world, number, incarnation)
-        me, draws = self.ring.me, RandomStream(world.settings.seed, f"whole {number}.{incarnation}")
+        me = self.ring.me
+        draws = RandomStream(world.settings.seed, f"whole {number}.{incarnation}")
         self.disk.identity = self.disk.identity or incarnation
         self.replica = Replica(me.address, self.disk.identity)
         self._acceptor = Acceptor(self.replica, self.disk.records.values())
@@ -256,7 +258,9 @@ class WholeRun(BlockRun):
 
     def __init__(self, plan: BlockPlan, readable: bool, work: SimulatedWork | None = None) -> None:
         draws = RandomStream(plan.seed, "one job")
-        splits, heavy, mixed = draws.within(1, 20), draws.chance(0.5), draws.chance(0.25)
+        splits = draws.within(1, 20)
+        heavy = draws.chance(0.5)
+        mixed = draws.chance(0.25)
         self._job = JobPlan(
             plan.seed, False, plan.nodes, SLOTS, splits, True, 0.0, 0.0, (), mixed, heavy
         )
@@ -331,7 +335,8 @@ class WholeRun(BlockRun):
 
     def _release(self, node: WholeNode) -> None:
         """Let the client release the job, and check that nothing is left of it."""
-        world, job_id = self.world, self._cluster.spec.job_id
+        world = self.world
+        job_id = self._cluster.spec.job_id
         node.handle(ReleaseJob(job_id), None)
         world.run_until(world.now_us + RELEASE_S_MAX * SECOND_US)
         for each in world.whole_nodes():
@@ -343,7 +348,8 @@ class WholeRun(BlockRun):
 
     def _is_over(self) -> bool:
         """Return whether all nodes that know the job know that it has ended."""
-        spec, nodes = self._cluster.spec, self.world.whole_nodes()
+        spec = self._cluster.spec
+        nodes = self.world.whole_nodes()
         return bool(self._cluster.problems) or (
             spec is not None
             and any(node.jobs.over for node in nodes)

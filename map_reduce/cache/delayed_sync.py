@@ -34,7 +34,8 @@ class DelayedSync:
     def _start_timer(self) -> None:
         if self._waiting and not self._has_timer:
             timer = threading.Timer(DELAY_S, self._sync)
-            timer.name, timer.daemon = "map-reduce-cache-sync", True
+            timer.name = "map-reduce-cache-sync"
+            timer.daemon = True
             try:
                 timer.start()
                 self._has_timer = True
@@ -43,7 +44,8 @@ class DelayedSync:
 
     def _sync(self) -> None:
         with self._lock:
-            paths, self._waiting = self._waiting, {}
+            paths = self._waiting
+            self._waiting = {}
         for path in paths:
             try:
                 sync_path(path)

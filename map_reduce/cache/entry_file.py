@@ -27,7 +27,8 @@ def write_entry(key: str, name: str, label: str, source: BinaryIO, file: BinaryI
 
 def read_entry(key: str, name: str, file: BinaryIO, target: BinaryIO) -> bool:
     """Copy the entry's bytes to ``target``, and return whether they are intact."""
-    checksum, padded = file.read(DIGEST_BYTES), file.read(LABEL_BYTES_MAX)
+    checksum = file.read(DIGEST_BYTES)
+    padded = file.read(LABEL_BYTES_MAX)
     return _copy(key, name, padded, file, target) == checksum
 
 

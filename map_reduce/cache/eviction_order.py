@@ -44,7 +44,9 @@ class EvictionOrder(Generic[Target]):
         """Return the units with their kinds and sizes, beginning with the first to be deleted."""
         has_answers = any(usage.kind == "answers" for usage, _ in self._units)
         notes_room = NOTES_SHARE_MAX * used_bytes if has_answers else 0.0
-        others, answers_in_use, notes = [], [], []
+        others = []
+        answers_in_use = []
+        notes = []
         latest_first = sorted(self._units, key=lambda unit: (unit[0].used_at_s, unit[0].age))[::-1]
         for usage, target in latest_first:
             unit = target, usage.kind, usage.size_bytes

@@ -240,7 +240,8 @@ class FolderStore:
 
     def _replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> None:
         self._prepare()
-        key, paths = parts[0].key, [*map(self._path_of, parts)]
+        key = parts[0].key
+        paths = [*map(self._path_of, parts)]
         target = Path(self._path_of(CacheEntry(key, name, 0)))
         with open(paths[0], "rb", opener=DELETABLE) as file:
             label = read_label(file)

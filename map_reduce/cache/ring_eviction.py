@@ -34,7 +34,8 @@ def list_units(
     order = EvictionOrder[str]()
     kinds: defaultdict[str, set[EntryKind]] = defaultdict(set)
     for ref, entry in entries:
-        id, kind = names.job_of(ref.name), entry_kind(entry.name)
+        id = names.job_of(ref.name)
+        kind = entry_kind(entry.name)
         kinds[id].add(kind)
         if kind == "answers":
             with_answers.add(id)

@@ -105,7 +105,8 @@ class CacheIndex:
         with self._lock:
             while self._changed:
                 name = self._changed.popleft()
-                known, stored = self._refs.get(name), self._store.ref_of(name)
+                known = self._refs.get(name)
+                stored = self._store.ref_of(name)
                 if known is not None and known != stored:
                     self._remove(known)
                 if stored is not None and known != stored:

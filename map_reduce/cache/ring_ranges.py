@@ -68,7 +68,9 @@ def _make_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
                 is_full = len(rows) >= CACHE_ROWS_MAX or len(places) >= NAMES_MAX
                 if is_full or size_bytes + piece_bytes > PIECE_BYTES_MAX:
                     yield ReadCached(tuple(places), tuple(rows))
-                    places, rows, size_bytes = {}, [], 0
+                    places = {}
+                    rows = []
+                    size_bytes = 0
                 rows.append((places.setdefault(name, len(places)), offset + start, piece_bytes))
                 size_bytes += piece_bytes
     if rows:

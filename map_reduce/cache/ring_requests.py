@@ -106,7 +106,8 @@ class CacheRequests:
         skips = dict.fromkeys(members, 0)
         while skips:
             replies = self.ask({member: request(skip) for member, skip in skips.items()})
-            asked, skips = skips, {}
+            asked = skips
+            skips = {}
             for member, reply in replies.items():
                 if isinstance(reply, kind):
                     pages.setdefault(member, []).append(reply)

@@ -133,9 +133,11 @@ class CacheService:
         answers = self._requests.groups().values()
         elsewhere = [group for pages in answers for page in pages for group in page.rows]
         counts = [state.answer_evictions for state in self._requests.states().values()]
-        next_count, now_s = max([self._answer_evictions, *counts]) + 1, time.time()
+        next_count = max([self._answer_evictions, *counts]) + 1
+        now_s = time.time()
         units = list_units(self._index.groups(), self._index.entries(), elsewhere, now_s)
-        groups, blocks = [], []
+        groups = []
+        blocks = []
         for name, kind, _ in units.sort(now_s, self._index.size_bytes()):
             if self._index.size_bytes() <= SHARE_AFTER_EVICTION * (self._limit_mb << 20):
                 break

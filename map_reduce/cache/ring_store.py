@@ -79,7 +79,8 @@ class RingStore:
     ) -> None:
         self._requests = requests
         self._locate = locate
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._replicas = replicas
         self._place = place
         self._group_bytes_max = group_bytes_max
@@ -156,7 +157,8 @@ class RingStore:
             return {}
 
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
-        key, blocks = parts[0].key, [part.ref.name for part in parts if part.ref is not None]
+        key = parts[0].key
+        blocks = [part.ref.name for part in parts if part.ref is not None]
         try:
             if len(self._read_blocks({block: [(0, 0)] for block in blocks})) < len(parts):
                 return False
@@ -209,7 +211,8 @@ class RingStore:
                 self._store(key, name, path, owner)
         except (MapReduceError, OSError) as error:
             self._paused_until_s = time.monotonic() + PAUSE_S
-            warned, self._warned_job_id = self._warned_job_id, owner.job_id
+            warned = self._warned_job_id
+            self._warned_job_id = owner.job_id
             if warned != owner.job_id:
                 log.warning(
                     "cannot store work of job %s in the cache: %s. The job continues, but its work "

@@ -31,7 +31,8 @@ from map_reduce.util.secret_values import conceal_file, reveal
 
 log = logging.getLogger(__name__)
 
-MANIFEST, SAMPLE = "manifest", "sample"
+MANIFEST = "manifest"
+SAMPLE = "sample"
 
 
 class StageStore:
@@ -101,7 +102,8 @@ class StageStore:
         """Return the entries with what a stage has skipped; None if one is missing."""
         if not stored.tally.skipped:
             return []
-        names, entries = _bad_record_names(stored), self._entries(stored.edition)
+        names = _bad_record_names(stored)
+        entries = self._entries(stored.edition)
         return [entries[name] for name in names] if names and entries.keys() >= set(names) else None
 
     def read(self, entry: CacheEntry) -> bytes | None:

@@ -70,7 +70,8 @@ class CheckResult(NamedTuple):
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
     """Return the text to print and the exit status: the lowest of all problems, or 0."""
-    machine, cluster = [*_check_machine(certs or certs_in_use())], [*_check_cluster(address, certs)]
+    machine = [*_check_machine(certs or certs_in_use())]
+    cluster = [*_check_cluster(address, certs)]
     sections = {"the cluster": cluster, "this machine": machine}
     lines = []
     for heading, results in sorted(sections.items(), key=lambda item: _all_pass(item[1])):

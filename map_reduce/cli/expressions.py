@@ -107,7 +107,8 @@ class Inline:
         self.parameters = given = parameters
         self.corrected_in = ""
         if isinstance(whole, ast.Lambda):
-            self.tree, given = whole.body, ()
+            self.tree = whole.body
+            given = ()
             self.parameters = tuple(argument.arg for argument in whole.args.args)
             source = ast.unparse(_with_checks(whole, flag))
         elif parameters:

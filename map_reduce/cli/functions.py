@@ -118,7 +118,8 @@ def split_reducers(text: str) -> list[str]:
     """Return the reducers in a text such as ``count,top(3)``."""
     if is_lambda(text) or ("," in text and os.path.isfile(text.rpartition(":")[0])):
         return [text]
-    parts, depth = [""], 0
+    parts = [""]
+    depth = 0
     for piece in re.findall(r"""'[^']*'|"[^"]*"|.""", text, re.DOTALL):
         depth += (piece in "([{") - (piece in ")]}")
         if piece == "," and not depth:

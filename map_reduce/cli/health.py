@@ -66,7 +66,8 @@ def ring(
         raise ConfigError(f"--nodes must be at least 1, got {nodes}")
     until_s = time.monotonic() + wait_s
     pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-    announced, report = "", None
+    announced = ""
+    report = None
     while True:
         left_s = until_s - time.monotonic()
         try:
@@ -74,7 +75,8 @@ def ring(
         except NoNodeError as error:
             if left_s <= 0:
                 raise
-            obstacle, report = str(error), None
+            obstacle = str(error)
+            report = None
         else:
             health = ClusterHealth.of_ring(report, nodes, complete=wait_s > 0)
             if health.healthy or left_s <= 0:
@@ -127,7 +129,8 @@ def ping(
     except ClusterError as error:
         if not as_json:
             raise
-        text, findings = "", [Finding("ring", address, str(error))]
+        text = ""
+        findings = [Finding("ring", address, str(error))]
     health = ClusterHealth(tuple(findings))
     if as_json:
         return json.dumps({"address": address} | health.as_dict(), indent=1), health.status

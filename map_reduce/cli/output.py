@@ -46,7 +46,10 @@ def prepare_output(options: argparse.Namespace) -> None:
             for files was given without a folder.
         OutputError: the folder is not empty, or cannot be made.
     """
-    folder, format, top, header = options.output, options.format, options.top, options.write_header
+    folder = options.output
+    format = options.format
+    top = options.top
+    header = options.write_header
     if top is not None and top < 1:
         raise ConfigError(f"--top must be at least 1, got {top}")
     if top is not None and folder is not None:
@@ -148,7 +151,9 @@ class Printer:
 
     def print(self, results: Iterable[Any]) -> None:
         """Print the results. Raises OutputError if they cannot be ranked or written."""
-        out, layout, style = sys.stdout, self.layout, self.style
+        out = sys.stdout
+        layout = self.layout
+        style = self.style
         if self.top is not None:
             results = self._rank(map(_as_pair, results), self.top)
         results = islice(results, self.head)

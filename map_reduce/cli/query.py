@@ -251,7 +251,8 @@ class Query:
 
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
         """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
-        combine, are_texts = self.functions.get("combine"), self._has_values_as_text
+        combine = self.functions.get("combine")
+        are_texts = self._has_values_as_text
         counts = (self._map or self._value) and any(r in _COUNTING for r in self._reducers.values())
         if combine or not (are_texts and (self._convert or counts)):  # aggregate takes no combiner
             pairs = self._read_values(pairs) if are_texts and self._convert else pairs

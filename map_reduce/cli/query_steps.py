@@ -214,7 +214,8 @@ class RankingOfTexts(Reducer):
 
     def __init__(self, ranking: Reducer, checks: TextChecks) -> None:
         super().__init__(ranking.name)
-        self._ranking, self._checks = ranking, checks
+        self._ranking = ranking
+        self._checks = checks
 
     def __reduce__(self) -> Any:
         return RankingOfTexts, (self._ranking, self._checks)

@@ -139,7 +139,8 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
             f"{short_id(job.job_id):<10}{printable(job.name[:19]):<20}{format_phase(line['phase']):<11}{tasks:>10}"
             f"{line['records']:>12,}"
         )
-        progress, counted = JobProgress.of(job.progress), []
+        progress = JobProgress.of(job.progress)
+        counted = []
         if progress.phase in WORKING:
             counted.append(
                 format_share_done(progress.fraction, progress.remaining_s, progress.stages)
@@ -177,6 +178,7 @@ def _up_text(seconds: float) -> str:
 def show_status(options: argparse.Namespace) -> int:
     """Print the nodes of a cluster and their jobs."""
     with open_cluster(options.address, options.certs_folder) as session, explaining_outage(session):
-        status, health = collect_status(session), check_health(session)
+        status = collect_status(session)
+        health = check_health(session)
     print(status_json(status, health) if options.json else status_text(status, health))
     return 0

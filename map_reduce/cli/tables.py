@@ -87,7 +87,8 @@ def _split_named(value: Any, side: str, name: str, names: tuple[str, ...]) -> Re
     if (fields := fields_of(value)) is None:
         cells = _flatten(value)
     else:  # unlike a file, a printed table accepts fields with the same text, such as 1 and "1"
-        names, cells = tuple(map(str, fields)), [*fields.values()]
+        names = tuple(map(str, fields))
+        cells = [*fields.values()]
     if len(cells) == len(names):
         return _given(side, names), cells
     return split(cells[0] if len(cells) == 1 else tuple(cells), side, name)

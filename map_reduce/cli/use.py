@@ -41,7 +41,8 @@ def choose_cluster(options: argparse.Namespace) -> int:
     elif not options.addresses:
         raise ConfigError("specify the address of at least one node, or --forget")
     else:
-        route, certs = _read_route(options), options.certs_folder
+        route = _read_route(options)
+        certs = options.certs_folder
         print(_remember(options.addresses, certs, route, options.nodes, options.source))
     return 0
 

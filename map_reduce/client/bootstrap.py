@@ -39,7 +39,8 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
         return open_engine(address)
     if asks_for(INLINE, address):
         return _start_inline(), "inline: this process calls the functions itself, one at a time"
-    found, ignored = _discover(address), ""
+    found = _discover(address)
+    ignored = ""
     if found is not None:
         from map_reduce.errors import ConfigError, NoNodeError
 

@@ -106,7 +106,8 @@ class JobReport(msgspec.Struct, frozen=True):
         cls, job: JobStatus | JobLine | PastJob, *, replicas: int, time_s: float | None = None
     ) -> JobReport:
         """``replicas``: how many copies of a block the cluster keeps if it has enough nodes."""
-        progress, figures = job.progress, job.figures
+        progress = job.progress
+        figures = job.figures
         time_s = progress.elapsed_s if time_s is None else time_s
         tasks_s = figures.map_s.total + figures.reduce_s.total
         return cls(
@@ -169,7 +170,8 @@ class JobReport(msgspec.Struct, frozen=True):
 
 def describe_cache(figures: Figures) -> str:
     """Say what a job has reused from the cache; "" if it has no cache."""
-    text, needed = figures.cache, figures.calls_needed
+    text = figures.cache
+    needed = figures.calls_needed
     if needed:
         calls = f"reused {figures.calls_reused:,} of {needed:,} call{'' if needed == 1 else 's'}"
         text = f"{calls}. {text}" if text else calls
@@ -273,7 +275,8 @@ def _profile_lines(functions: Sequence[FunctionTime]) -> Iterator[str]:
     yield "  in your functions: own time, total time"
     for function in functions[:PROFILE_LINES_MAX]:
         name = "".join(letter if letter.isprintable() else "?" for letter in function.name)
-        own, total = format_duration(function.own_s), format_duration(function.total_s)
+        own = format_duration(function.own_s)
+        total = format_duration(function.total_s)
         yield f"    {own:>8} {total:>8}  {name}"
 
 

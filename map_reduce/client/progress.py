@@ -99,7 +99,8 @@ def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
 
 def format_position(stages: Sequence[StageInfo]) -> str:
     """Return "stage 2 of 4", or "4 stages" if none has begun or all are done; "" without any."""
-    stage, stages = current_stage(stages), list_shown(stages)
+    stage = current_stage(stages)
+    stages = list_shown(stages)
     if stage is None:
         return ""
     if stage.state in ("done", "skipped") or stages[0].state == "waiting":
@@ -228,7 +229,8 @@ class JobProgress(NamedTuple):
 
     @classmethod
     def of(cls, progress: Progress) -> JobProgress:
-        fraction, stages = progress.fraction, list_stages(progress)
+        fraction = progress.fraction
+        stages = list_stages(progress)
         # The pace of one stage says nothing about the next.
         remaining_s = stages[-1].remaining_s if stages else _remaining_s(progress)
         snapshot = cls(
@@ -258,7 +260,8 @@ class _PipelineProgress(JobProgress):
         cls, snapshot: JobProgress, stages: tuple[StageInfo, ...], calls: CallProgress | None
     ) -> JobProgress:
         progress = cls(*snapshot)
-        progress._stages, progress._calls = stages, calls
+        progress._stages = stages
+        progress._calls = calls
         return progress
 
     @property

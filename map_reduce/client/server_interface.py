@@ -153,7 +153,8 @@ class ServerInterface:
         self._started: weakref.WeakSet[JobControl] = weakref.WeakSet()
         self._page: DashboardServer | None = None
         self._pipeline_inputs: weakref.WeakSet[StoredInput] = weakref.WeakSet()
-        self._quiet, self._prints = quiet, prints
+        self._quiet = quiet
+        self._prints = prints
         self._opening = threading.Lock()
         self._open_later: Callable[[], tuple[Session, str]] | None = None
         # Workers import the user's modules, and seldom use a server that these make.
@@ -188,7 +189,8 @@ class ServerInterface:
         # closed in a new thread.
         self._finalizer = weakref.finalize(self, _close_in_a_thread, session, self._at_exit)
         self._finalizer.atexit = False
-        self._session, self.where = session, where
+        self._session = session
+        self.where = where
         self._open_later = None
 
     if not TYPE_CHECKING:  # type checkers would accept any name

@@ -170,7 +170,8 @@ class AttemptHost:
             except BaseException:  # stopped, here or by the engine
                 workers.pool.stop(*msgspec.structs.astuple(order.attempt))
                 raise
-            output, bad_records = _take(produced), _take(files.get(BAD_RECORDS_FILE))
+            output = _take(produced)
+            bad_records = _take(files.get(BAD_RECORDS_FILE))
         told = HostedOutcome(outcome, tuple(lines), None, site(), bad_records)
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             return replace(told, checksums=running_checksums(output, outcome.sizes)), output
@@ -341,7 +342,8 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
             path.write_bytes(data)
             sources.append(LocalSource(path, 0, 0))
     else:
-        path, offset = folder / "sources", 0
+        path = folder / "sources"
+        offset = 0
         with open(path, "wb") as file:
             for data in rest:
                 file.write(data)
@@ -352,7 +354,8 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
 
 def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> None:
     """Write the data to a file, with each part at its offset in the data."""
-    view, written = memoryview(data), 0
+    view = memoryview(data)
+    written = 0
     with open(path, "wb") as file:
         for offset, part in parts:
             file.writelines([view[written:offset], part])

@@ -97,7 +97,8 @@ class DaskEngine:
         return [self._start(call) for call in calls]
 
     def _start(self, call: EngineCall) -> Future[Returned]:
-        ranges, needed = [], {}
+        ranges = []
+        needed = {}
         for kept, first, last in call.slices:
             ranges.append((kept.keys, first, last))
             # A task that reads one result runs where that is, so no more than its part travels.
@@ -174,7 +175,8 @@ class DaskFuture(Future[Returned]):
         self._reply.add_done_callback(self._ended)
 
     def _ended(self, reply: Any) -> None:
-        results, self._results = self._results, None
+        results = self._results
+        self._results = None
         if not self.set_running_or_notify_cancel():
             return
         try:

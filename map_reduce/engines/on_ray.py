@@ -132,7 +132,8 @@ class RayFuture(Future[Returned]):
         reply.future().add_done_callback(self._ended)
 
     def _ended(self, reply: Future[tuple[bytes, str]]) -> None:
-        kept, self._kept = self._kept, None
+        kept = self._kept
+        self._kept = None
         if not self.set_running_or_notify_cancel():
             return
         if (error := reply.exception()) is not None:

@@ -208,7 +208,8 @@ class SparkBatch:
             for future in self.futures:
                 future.end(error)
         finally:  # the futures refer to this batch, which must not keep their data in Spark
-            self._calls, self.futures = (), []
+            self._calls = ()
+            self.futures = []
 
     def _cache(self, rows: Any) -> Any:
         if not self._calls[0].is_replicated or self._engine.context._jsc.sc().isLocal():
@@ -231,7 +232,8 @@ class SparkBatch:
         return told
 
     def _rows(self) -> Any:
-        context, calls = self._engine.context, self._calls
+        context = self._engine.context
+        calls = self._calls
         step = self._engine.argument_bytes_max
         numbered = [(n, (call.function, call.argument[:step])) for n, call in enumerate(calls)]
         further = [

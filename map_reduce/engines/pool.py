@@ -187,7 +187,8 @@ class EnginePool:
             RuntimeError: the engine or a callback has blocked the pool's thread for 10 s.
         """
         with self._lock:
-            first, self._closed = not self._closed, True
+            first = not self._closed
+            self._closed = True
             left = {task: future for task, future in self._tasks.items() if future is not None}
             self._tasks.clear()
         if not first:
@@ -237,7 +238,8 @@ class EnginePool:
 
     def _send_batch(self) -> None:
         """Send the collected attempts to the engine."""
-        tasks, calls = [], []
+        tasks = []
+        calls = []
         batch, self._batch[:] = [*self._batch], []
         for task in batch:
             if task.stopped:
@@ -286,9 +288,13 @@ class EnginePool:
 
     def _build_call(self, task: Assignment) -> EngineCall:
         """Build the call for a task. Raises UploadNeeded."""
-        order, local, work = task.order, task.local, task.order.work
+        order = task.order
+        local = task.local
+        work = task.order.work
         slices: list[Slice] = []
-        files, gaps, checksums = [*local.side_inputs, local.split], [], []
+        files = [*local.side_inputs, local.split]
+        gaps = []
+        checksums = []
         for gap in local.gaps:
             part = self._kept[gap.name]
             slices.append(whole := part.slice())
@@ -331,10 +337,8 @@ class EnginePool:
         )
         stop = partial(host.stop, order.attempt)
         is_shuffled = isinstance(work, MapWork) and work.partitions > 1
-        argument, is_replicated = (
-            msgspec.msgpack.encode(hosted),
-            hosted.keeps_part and not is_shuffled,
-        )
+        argument = msgspec.msgpack.encode(hosted)
+        is_replicated = hosted.keeps_part and not is_shuffled
         return EngineCall(host.attempt, argument, tuple(slices), stop, is_replicated)
 
     def _uploaded_slice(self, name: str, path: Path) -> Slice:

@@ -20,9 +20,12 @@ from map_reduce.engines import Engine, EngineCall, Slice
 
 def running_checksums(output: bytes, sizes: Sequence[int]) -> tuple[int, ...]:
     """The CRC-32 of a map's output up to the end of each partition."""
-    view, checksum, checksums = memoryview(output), 0, []
+    view = memoryview(output)
+    checksum = 0
+    checksums = []
     for size in sizes:
-        checksum, view = zlib.crc32(view[:size], checksum), view[size:]
+        checksum = zlib.crc32(view[:size], checksum)
+        view = view[size:]
         checksums.append(checksum)
     return tuple(checksums)
 

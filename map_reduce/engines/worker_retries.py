@@ -51,7 +51,8 @@ class Sites:
     def current(self) -> set[str]:
         """The sites that have answered lately. Asks the engine's workers from time to time."""
         with self._lock:
-            now_s, changed_s = time.monotonic(), self._changed_s
+            now_s = time.monotonic()
+            changed_s = self._changed_s
             if self._surveyed_s < max(now_s - SURVEY_VALID_S, changed_s):
                 self._survey()
                 self._surveyed_s = now_s

@@ -344,7 +344,8 @@ class _Attempt:
         return calls.add_to(output), path
 
     def _map_once(self) -> tuple[MapOutput, Path | None]:
-        skipping, self._caution = self._skipping, Caution.ALL
+        skipping = self._skipping
+        self._caution = Caution.ALL
         output, path = self._run_filtered(skipping, pickling=True) if skipping else self._run()
         assert isinstance(output, MapOutput)
         return output, path
@@ -375,7 +376,8 @@ class _Attempt:
             piece = self._finish(calls.add_to(replace(output, counts=counts)), path)
             self._bad_file.hand_over(tracker.on_entry, f"-{first}")
             hand_over_piece(piece, self._output, path is not None, tracker.on_entry)
-            first, bytes_in = end, bytes_in + counts.bytes_in
+            first = end
+            bytes_in = bytes_in + counts.bytes_in
             self._work = replace(self._work, first=first)
             self._counters.clear()
             tracker.on_piece(first)
@@ -386,7 +388,8 @@ class _Attempt:
         from map_reduce.execution.cache import attempt as cached_attempt
 
         assert isinstance(self._work, MapWork)
-        small, self._buffer = self._buffer, None
+        small = self._buffer
+        self._buffer = None
         files = self._local, self._output, small
         output, path = cached_attempt.CachedAttempt(
             self._work, *files, self._tracker, self._functions, self._map_piece, self._bad_file
@@ -404,7 +407,9 @@ class _Attempt:
         if self._reader is None or work.split is not self._work.split:
             self._reader = cached_reader.ResumingReader()
         self._local = self._local._replace(split=block)
-        self._work, self._functions, self._output = work, functions, output
+        self._work = work
+        self._functions = functions
+        self._output = output
         self._counters.clear()
         if self._tracker.steps is not None:
             self._tracker.steps.keep_counts()
@@ -417,7 +422,8 @@ class _Attempt:
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
         """Run the work. Start over with more caution if a bad record has been found too late."""
-        skipping, pickling = self._skipping, False
+        skipping = self._skipping
+        pickling = False
         if skipping is None:
             return self._run()
         while True:
@@ -494,7 +500,8 @@ class _Attempt:
         self._tracker.origin = lambda: record_origin(split, batch, index)
 
     def _map(self, work: MapWork) -> tuple[MapOutput, Path | None]:
-        functions, ranges = self._functions, None
+        functions = self._functions
+        ranges = None
         if functions.open_writer is not None:
             return self._map_only(work, functions.open_writer(self._output, self._local.digests))
         if functions.bounds is not None:
@@ -509,7 +516,8 @@ class _Attempt:
             mapped = self._map_phase(work, spiller).write(writer)
             kept = KeptOutput(writer.finish(), writer.sample())
         counts = self._counts(mapped.records, mapped.bytes_in, writer.records, writer.bytes, 0)
-        sizes, rest = (0,) * work.partitions, self._tracker.window.rest
+        sizes = (0,) * work.partitions
+        rest = self._tracker.window.rest
         output = MapOutput("", sizes, counts, self._tally(), rest, kept)
         return output, self._output if kept.part.ref else None
 

@@ -74,7 +74,8 @@ def record_key(split: Split, batch: Batch, index: int) -> Any:
 
     If map does not use it, it may not have received this one (:func:`lines_before`).
     """
-    key, before = batch.keys[index], None if is_numbered(split) else _lines_before(split)
+    key = batch.keys[index]
+    before = None if is_numbered(split) else _lines_before(split)
     return key if before is None else key + before
 
 
@@ -88,7 +89,8 @@ def describe_record(
     Args:
         without_reading: do not read the file to find the true line number.
     """
-    key, path = batch.keys[index], batch.path
+    key = batch.keys[index]
+    path = batch.path
     if path:
         if not batch.unit:
             return path

@@ -237,7 +237,8 @@ def _replaces(error: BaseException, handled: BaseException) -> bool:
     statement, or ended the program."""
     from map_reduce.util.bytecode import is_raise  # late: few errors have a context
 
-    last, caught = _innermost(error.__traceback__), handled.__traceback__
+    last = _innermost(error.__traceback__)
+    caught = handled.__traceback__
     if isinstance(error, SystemExit) or last is None or caught is None:
         return True
     return last.tb_frame is caught.tb_frame and is_raise(last.tb_frame.f_code, last.tb_lasti)

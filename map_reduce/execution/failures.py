@@ -184,7 +184,8 @@ class UserCodeFailure(Exception):
         """Return the outcome of the attempt, which says whether and where to try again."""
         if isinstance(self.original, SetUpAborted):
             return describe_set_up_failure(attempt, node, self.original.text, is_local=False)
-        suspect, fault = None, self.fault
+        suspect = None
+        fault = self.fault
         if self.location is not None:
             cause = "" if fault.is_temporary else type(self.original).__qualname__
             position = -1 if fault is Fault.NODE else self.location.position
@@ -229,7 +230,8 @@ class ItemsEscaped(Exception):
 def _list_explanations(error: BaseException | None) -> list[str]:
     """Return what can explain an error: the warnings, which a failed job does not raise, and in
     what this process differs from the script."""
-    texts, explanation = [text for _, text in warnings_so_far()], PROCESS.explain(error)
+    texts = [text for _, text in warnings_so_far()]
+    explanation = PROCESS.explain(error)
     return texts if any(explanation in text for text in texts) else [explanation, *texts]
 
 
@@ -277,7 +279,8 @@ def to_failed_outcome(error: MapReduceError, attempt: AttemptId, node: str) -> F
 
 def classify_library_error(error: MapReduceError) -> Fault:
     """Classify an error of reading input or of loading functions."""
-    fault, cause = classify(error), error.__cause__
+    fault = classify(error)
+    cause = error.__cause__
     if fault is Fault.NODE or isinstance(error, CredentialsError):
         return Fault.NODE
     if isinstance(cause, OSError) and cause.errno is not None:

@@ -211,7 +211,10 @@ def reducers_show_borders(reduce: Any, combine: Any) -> bool:
 
 
 def _add_combiner(given: JobFunctions) -> LoadedFunctions:
-    map, reduce, combine, sorts = given.map, given.reduce, given.combine, given.sort
+    map = given.map
+    reduce = given.reduce
+    combine = given.combine
+    sorts = given.sort
     is_builtin = isinstance(reduce, reducers.Reducer) and combine in (None, reduce)
     if is_builtin and reduce is reducers.count:
         return LoadedFunctions(CountingMap(map), reducers.sum, reducers.sum.combine, sorts)

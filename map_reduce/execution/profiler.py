@@ -136,7 +136,8 @@ class TimeSampler:
         """
         if self._sampled_s is None or now_s <= self._sampled_s:
             return
-        elapsed_s, self._sampled_s = now_s - self._sampled_s, now_s
+        elapsed_s = now_s - self._sampled_s
+        self._sampled_s = now_s
         if self.profile is not None and (frames := running_user_frames(frame)):
             self.profile.add(frames, elapsed_s)
         frames = _list_frames(frame)

@@ -150,7 +150,8 @@ class ProgressTracker:
     def begin_piece(self, records: int, bytes_in: int) -> None:
         """Count the following batches in addition to ``records`` and ``bytes_in``."""
         self._earlier_failures = self.failures
-        self._batch, self._earlier = _NO_BATCH, (records, bytes_in)
+        self._batch = _NO_BATCH
+        self._earlier = (records, bytes_in)
 
     def allow(self, allowance: Allowance) -> None:
         """Take a new or renewed allowance, unless a later one has come already."""
@@ -202,7 +203,8 @@ class ProgressTracker:
     @property
     def bytes_in(self) -> int:
         """About how many input bytes were started. Records of a batch count as equally long."""
-        batch, earlier = self._batch, self._earlier[1]
+        batch = self._batch
+        earlier = self._earlier[1]
         if not batch.length:
             return earlier + batch.bytes_in
         share = (batch.position() + 1) / batch.length

@@ -74,7 +74,9 @@ class _JobGenerators:
 
     def begin_call(self, seed: int, call: str, carried: NamedGenerators) -> None:
         is_first = self.seed is None
-        self.seed, self.call, self.carried = seed, call, carried
+        self.seed = seed
+        self.call = call
+        self.carried = carried
         self.set_seeds(carried | self.common)
         if is_first:  # a function can import NumPy in the middle of a call
             if self._script_job is not None:
@@ -177,7 +179,8 @@ def seeded_set_up(name: str) -> Iterator[list[Any]]:
 @contextmanager
 def _own_numbers(other_call: str) -> Iterator[None]:
     own = _job_generators.get()
-    call, used = own.call, own.carried | own.common
+    call = own.call
+    used = own.carried | own.common
     states = {key: generators.get_state(generator) for key, generator in used.items()}
     own.call = other_call
     own.set_seeds(used)

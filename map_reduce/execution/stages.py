@@ -74,11 +74,15 @@ class StepTracer:
         self.reducing_step: StepLabel | None = None
         self._note = note
         self._phase = phase
-        self._position, self._where, self._record = -1, "", ""
+        self._position = -1
+        self._where = ""
+        self._record = ""
         self._is_in_batch = False
 
     def __call__(self, phase: str, position: int, where: str, record: str) -> None:
-        self._position, self._where, self._record = position, where, record
+        self._position = position
+        self._where = where
+        self._record = record
         self._is_in_batch = phase == BATCH_PHASE
         if phase == "reduce" and self.reducing_step is not None:
             where = f"{where}, in {self.reducing_step.text}"

@@ -43,9 +43,11 @@ class TaskView(RunningTask):
         if part is None:  # a sample, or a member of an archive
             return line, 0
         if isinstance(part, FileText):
-            start, length = part.text_start or part.start, part.end - part.start
+            start = part.text_start or part.start
+            length = part.end - part.start
         else:
-            start, length = part.start, self._block.stat().st_size if self._block else 0
+            start = part.start
+            length = self._block.stat().st_size if self._block else 0
         skipped = 0 if line == part.first_line else self._bytes_before(part, line)
         return start + skipped, max(0, length - skipped)
 
@@ -57,14 +59,16 @@ class TaskView(RunningTask):
         """Measure the lines that the task has left to the one from which it took its records."""
         from map_reduce.execution.text_batches import read_text_chunks
 
-        skipped, lines = 0, line - part.first_line
+        skipped = 0
+        lines = line - part.first_line
         plain = replace(part, format=replace(part.format, errors="strict"))  # nothing is decoded
         for chunk in read_text_chunks(plain, self._block):
             if chunk is None:
                 break
             if lines < chunk.lines:
                 return skipped + len(chunk.data) - len(chunk.data.split(b"\n", lines)[-1])
-            skipped, lines = skipped + len(chunk.data), lines - chunk.lines
+            skipped = skipped + len(chunk.data)
+            lines = lines - chunk.lines
         return skipped + lines  # each has at least its line end
 
 

@@ -168,7 +168,9 @@ def _read_files(
     bytes_before = 0
     for split in splits:
         texts = _open_texts(split, wanted)
-        path, next_line, has_started = split.path, split.first_line, False
+        path = split.path
+        next_line = split.first_line
+        has_started = False
         read = bytes_before
         end = bytes_before + split.end - split.start
         while True:
@@ -198,7 +200,8 @@ def _read_files(
                         f"many records it contains: {error}",
                         subject="the rest of a file",
                     )
-                positions, numbers = range(position, position + 1), range(next_line, next_line + 1)
+                positions = range(position, position + 1)
+                numbers = range(next_line, next_line + 1)
                 rest = UnreadableInput(str(error), max(0, end - read) if path == split.path else 0)
                 unit = get_record_kind(split.format).unit or "line"
                 yield Batch(positions, numbers, [rest], end, path, unit=unit)
@@ -206,7 +209,8 @@ def _read_files(
                 if path == split.path:
                     break
             if path != split.path:  # it was a file in an archive, which can have more
-                path, next_line = split.path, 0
+                path = split.path
+                next_line = 0
         bytes_before = end
 
 

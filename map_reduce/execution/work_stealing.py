@@ -197,7 +197,9 @@ class RecordWindow:
     def make_piece(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
         """Make this the window of one piece of an attempt (``cache/attempt.py``), which ends after
         ``piece_s`` seconds. ``rest`` and ``bytes_before`` are those of the earlier pieces."""
-        self._piece_s, self.rest, self._bytes_before = piece_s, rest, bytes_before
+        self._piece_s = piece_s
+        self.rest = rest
+        self._bytes_before = bytes_before
 
     def begin_next_piece(self, last: int | None) -> None:
         """Move the window to the records after the piece that has ended, up to ``last``."""
@@ -222,7 +224,8 @@ class RecordWindow:
                 return  # one batch late, so that the reader of the batches also sees their end
             buffered = 0 if batch.bytes_in > bytes_in else buffered + len(batch.values)
             read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in, buffered)
-            number, bytes_in = number + read.records, batch.bytes_in
+            number = number + read.records
+            bytes_in = batch.bytes_in
             start = max(0, self._first - read.number)
             end = (
                 read.records if self._last is None else min(read.records, self._last - read.number)
@@ -249,7 +252,9 @@ class RecordWindow:
         if (start, end) == (0, read.records) and not self._first_bytes:
             return batch
         wanted = slice(start, end)
-        positions, keys, values = batch.positions[wanted], batch.keys[wanted], batch.values[wanted]
+        positions = batch.positions[wanted]
+        keys = batch.keys[wanted]
+        values = batch.values[wanted]
         bytes_in = read.bytes_at(end) - self._first_bytes
         source = batch.path, batch.number, batch.unit
         return Batch(positions, keys, values, bytes_in, *source)
@@ -265,9 +270,11 @@ class RecordWindow:
                 return False
             self._since_s = now_s
             if self._part is None:
-                self._start_s, self._spent_s = self._since_s, 0.0
+                self._start_s = self._since_s
+                self._spent_s = 0.0
                 self.seek_s = self._reading_s
-            self._part, self._left = part, left
+            self._part = part
+            self._left = left
             self._last_check = -1, 0.0
             return True
 
@@ -291,7 +298,8 @@ class RecordWindow:
         """End the part. Returns how many of its records were given back, and the bytes read up to
         there."""
         with self._lock:
-            part, given_back = self._part, self._left.given_back
+            part = self._part
+            given_back = self._left.given_back
             assert part is not None
             assert self._since_s is not None
             self._spent_s += time.monotonic() - self._since_s
@@ -303,7 +311,8 @@ class RecordWindow:
     def paused(self) -> Iterator[None]:
         """Inside the ``with`` block, time counts for no record, and nothing is given back."""
         with self._lock:
-            was_mapping, self.paused_until_s = self._since_s is not None, math.inf
+            was_mapping = self._since_s is not None
+            self.paused_until_s = math.inf
             if self._since_s is not None:
                 self._spent_s += time.monotonic() - self._since_s
                 self._since_s = None
@@ -383,7 +392,8 @@ class RecordWindow:
             part = self._part
             if part is None or self._since_s is None:
                 return None
-            read, taken = part.read, part.start + len(part.batch.values) - length_hint(self._left)
+            read = part.read
+            taken = part.start + len(part.batch.values) - length_hint(self._left)
             if read.number + taken < self._kept_before:
                 return None
             started = read.number + taken - self._first
@@ -392,21 +402,21 @@ class RecordWindow:
             expected = read.number + taken + round(left)
             if self._last_check[0] != started:
                 self._last_check = started, now_s
-            spent_s, current_record_s = (
-                self._spent_s + now_s - self._since_s,
-                now_s - self._last_check[1],
-            )
+            spent_s = self._spent_s + now_s - self._since_s
+            current_record_s = now_s - self._last_check[1]
             patience_s = self._patience_s
             if self.has_frames or _is_record_batch(part.batch):
                 patience_s = max(patience_s, HEAVY_RECORD_BATCH_S)
             is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
             if is_preempted and is_cheap and math.isfinite(patience_s):
                 patience_s = 0.0
-            filling, together = -started % self.batch_records, self.batch_records
+            filling = -started % self.batch_records
+            together = self.batch_records
             if filling and spent_s / started * min(filling, left) > FILLING_S_MAX:
                 if spent_s < FILLING_S_MAX:  # the first record can have loaded a model
                     return None
-                filling, together = 0, 1
+                filling = 0
+                together = 1
             left = max(0, left - filling)
             is_due = is_full and started and left and math.isfinite(patience_s)
             is_due = is_due or should_give_back(
@@ -418,7 +428,8 @@ class RecordWindow:
                 is_due or (may_share and is_worth_sharing(spent_s, started, left, self._reading_s))
             ):
                 return None
-            last, taken = self._last, self._take_unbegun(part)
+            last = self._last
+            taken = self._take_unbegun(part)
             taken += (self._first - read.number - taken) % together
             self._last = first = read.number + taken
             if last is not None and first > last:  # the last batch has begun since the check

@@ -89,7 +89,8 @@ def fingerprint_code(
         return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
 
     parts["the version"] = digest_literal(cache.version)
-    common, folder = combine_parts(parts), None
+    common = combine_parts(parts)
+    folder = None
     if is_of_step:
         folder = os.path.realpath(project_folder())
         parts[FOLDER_PART] = digest_literal(folder)

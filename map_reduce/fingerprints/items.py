@@ -129,12 +129,14 @@ class ItemDigester:
         return [self._remembered.get(summary)]
 
     def _forget(self) -> None:
-        self._remembered, self._objects_count = {}, 0
+        self._remembered = {}
+        self._objects_count = 0
 
     def _digest_completely(self, values: list[Any]) -> bytes:
         walk = self._make_walk()
         walk.digest_first_part(ITEMS_PART, values)
-        summary, definitions = walk.summarize(), [*walk.definitions]
+        summary = walk.summarize()
+        definitions = [*walk.definitions]
         known = walk.list_known()
         with walk.watch_lookups() as reached:
             parts = complete_parts(walk) if self.with_code else walk.finish()

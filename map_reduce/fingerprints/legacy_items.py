@@ -37,7 +37,8 @@ class _PassedOnWalk(Walk):
 
     def digest(self, value: Any) -> bytes:
         if type(value) is types.FunctionType and (method := _find_imported_method(value)):
-            value, self._has_imported = method, True
+            value = method
+            self._has_imported = True
         return super().digest(value)
 
     def run(self) -> None:
@@ -70,10 +71,12 @@ def _find_imported_method(function: types.FunctionType) -> types.FunctionType | 
 
 def _has_same_state(function: types.FunctionType, method: types.FunctionType) -> bool:
     """Whether the method reaches all definitions and global values that the function does."""
-    own, imported = Walk(), Walk()
+    own = Walk()
+    imported = Walk()
     own.add_part("", function)
     imported.add_part("", method)
-    own_parts, imported_parts = own.finish(), imported.finish()
+    own_parts = own.finish()
+    imported_parts = imported.finish()
     return own_parts.keys() <= imported_parts.keys() and all(
         own_parts[name] == imported_parts[name] for name in own.variable_parts
     )

@@ -68,10 +68,12 @@ def name_functions(
     """
     places = {} if folder is None else {FOLDER_PART: folder}
     values: dict[str, Any] = {}
-    titles, family = [], [common]
+    titles = []
+    family = [common]
     for role in sorted(functions):
         definition, bound = _find_users_function(functions[role])
-        module, title = str(getattr(definition, "__module__", "builtins")), definition.__qualname__
+        module = str(getattr(definition, "__module__", "builtins"))
+        title = definition.__qualname__
         if folder is None and module.partition(".")[0] in (THIS_LIBRARY, *sys.stdlib_module_names):
             family.append(_digest_value(functions[role]))
             continue

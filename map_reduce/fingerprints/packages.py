@@ -66,9 +66,11 @@ def list_distributions() -> dict[str, str]:
 def find_paths(top: str) -> list[str]:
     """Return the folders of a package or the file of a module, without importing it."""
     if (module := sys.modules.get(top)) is not None:
-        folders, file = package_folders(module), getattr(module, "__file__", None)
+        folders = package_folders(module)
+        file = getattr(module, "__file__", None)
     elif (spec := importlib.util.find_spec(top)) is not None:
-        folders, file = [*(spec.submodule_search_locations or ())], spec.origin
+        folders = [*(spec.submodule_search_locations or ())]
+        file = spec.origin
     else:
         return []
     return [path for path in folders or [file or ""] if os.path.exists(path)]
@@ -125,7 +127,8 @@ def _find_owners(folder: str, name: str, stamp: int) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=1024)
 def _read_distribution(record: str, stamp: int) -> _Distribution:
     """Read the headers that are needed. Importing ``importlib.metadata`` takes much longer."""
-    version, requires = "", []
+    version = ""
+    requires = []
     for line in _iter_lines(record, "METADATA"):
         if line == "\n":
             break

@@ -107,7 +107,8 @@ def _read_django_containers(module: str) -> dict[str, Any] | None:
 def _is_read_from_copy(setting: str, walk: Walk) -> bool:
     """Whether only the script names this setting, through its own global for Django's settings.
     That object is sent by value and is a part of the key already, as it is for stored answers."""
-    main, settings = vars(sys.modules["__main__"]), sys.modules["django.conf"].settings
+    main = vars(sys.modules["__main__"])
+    settings = sys.modules["django.conf"].settings
     copies = {(name, setting) for name, value in [*main.items()] if value is settings}
     reads = [
         namespace is main and any(path[:2] in copies for path in read_code(code).paths)

@@ -47,9 +47,11 @@ class StageDigester(ItemDigester):
         Changes between two attempts do count. They come from another stage or, in inline mode,
         from the script, so ignoring them could give stale answers.
         """
-        before, now = self._after_attempt, self._list_current_objects()
+        before = self._after_attempt
+        now = self._list_current_objects()
         if len(before) != len(now) or any(map(operator.is_not, before, now)):
-            self._first_values, self._oldest = {}, {}
+            self._first_values = {}
+            self._oldest = {}
             super()._forget()
         self._after_attempt = []
         try:

@@ -291,7 +291,8 @@ class Walk(ValueDigester):
         if (dispatched := dispatch_implementations(function)) is not None:
             yield dispatched
             return
-        code, namespace = function.__code__, function.__globals__
+        code = function.__code__
+        namespace = function.__globals__
         cells = read_cells(function)
         yield from (code, function.__name__, function.__defaults__, function.__kwdefaults__, cells)
         yield without_docstring(vars(function))

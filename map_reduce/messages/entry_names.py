@@ -20,7 +20,8 @@ _ANSWER_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3)?")
 _JOURNAL = re.compile(r"\d+-\d+-[0-9a-f]+")
 _MEMBER = re.compile(r"[0-9a-f]{32,}")
 
-LAST_RUN_NOTE, MADE_BY_NOTE = "last-run", "made-by"
+LAST_RUN_NOTE = "last-run"
+MADE_BY_NOTE = "made-by"
 
 EntryKind = Literal["answers", "note", "other"]
 

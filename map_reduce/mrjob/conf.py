@@ -228,7 +228,8 @@ def _merge_jobconf(former: dict[str, Any] | None, later: Any) -> dict[str, Any]:
 
 def _merge_list(former: list[str] | None, later: Any) -> list[str]:
     if isinstance(later, Cleared):
-        former, later = None, later.value
+        former = None
+        later = later.value
     later = [] if later is None else later if isinstance(later, list) else [later]
     return [*(former or []), *map(str, later)]
 

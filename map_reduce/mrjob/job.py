@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from map_reduce.mrjob.runner import MRJobRunner
 
 
-EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+EXIT_INTERRUPTED = 130
 
 
 KeyValuePairs = Iterable[tuple[Any, Any]]
@@ -163,7 +165,8 @@ class MRJob:
             if step.calls(role, number)
         ]
         place = step_num, "mapper" if step_type == "combiner" else step_type
-        is_first, is_last = scripts[:1] == [place], scripts[-1:] == [place]
+        is_first = scripts[:1] == [place]
+        is_last = scripts[-1:] == [place]
         written = self.output_protocol() if is_last else self.internal_protocol()
         if step_type == "combiner":
             if place not in scripts:

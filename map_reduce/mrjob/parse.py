@@ -57,7 +57,8 @@ def parse_mr_job_stderr(
     for line in lines:
         text = line.rstrip(b"\r\n")
         if match := _COUNTER.match(text):
-            group, name = match[1].decode(), match[2].decode()
+            group = match[1].decode()
+            name = match[2].decode()
             group_counters = counted.setdefault(group, {})
             group_counters[name] = group_counters.get(name, 0) + int(match[3])
         elif text.startswith(_STATUS):

@@ -147,7 +147,8 @@ class MRJobRunner:
         self._has_run = True
 
     def _run(self, steps: Sequence[MRStep]) -> None:
-        job, options = self._job, self._options
+        job = self._job
+        options = self._options
         if warning := check_foreign([*job._mrjob.foreign_options, *_foreign_settings(job)]):
             log.warning("%s", warning)
         if self._conf.ignored:
@@ -211,7 +212,9 @@ class MRJobRunner:
 
     def get_opts(self) -> dict[str, Any]:
         """The options that have an effect, from ``mrjob.conf``, the program and its arguments."""
-        job, options, conf = self._job, self._options, self._conf
+        job = self._job
+        options = self._options
+        conf = self._conf
         uploads = {
             f"upload_{kind}": combine_lists(
                 getattr(conf, f"upload_{kind}"),
@@ -232,7 +235,8 @@ class MRJobRunner:
         }
 
     def _server(self) -> ServerInterface:
-        where, options = self._options.runner, self._options
+        where = self._options.runner
+        options = self._options
         details = {"quiet": options.quiet, "slots": options.num_cores or self._conf.num_cores}
         if where in EMBEDDED:
             return ServerInterface("embedded", **details)
@@ -304,7 +308,8 @@ class MRJobRunner:
         )
 
     def _program(self, server: ServerInterface, settings: Mapping[str, Any]) -> Program:
-        job, opts = self._job, self.get_opts()
+        job = self._job
+        opts = self.get_opts()
         setup = SetupCommands(opts["setup"], opts["sh_bin"])
         uploads = UploadedFiles(
             [*opts["upload_files"], *opts["py_files"]],

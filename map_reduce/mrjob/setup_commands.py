@@ -82,7 +82,8 @@ class SetupCommands:
         self._names.add(name)
         kind = self.files
         if path.endswith("/"):
-            kind, unpacked = self.folders, "/"
+            kind = self.folders
+            unpacked = "/"
         elif unpacked:
             kind = self.archives
         kind.append(f"{path}#{name}")

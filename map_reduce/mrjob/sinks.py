@@ -71,7 +71,9 @@ class BundleSink:
                 yield from self.end()
 
     def end(self) -> Iterable[tuple[InputPosition, list[bytes]]]:
-        lines, self._lines, self._bytes = self._lines, [], 0
+        lines = self._lines
+        self._lines = []
+        self._bytes = 0
         return [(self._position, lines)] if lines else ()
 
 
@@ -107,7 +109,10 @@ class CombinerSink:
         self._bytes += len(line)
 
     def _take_groups(self) -> dict[bytes, list[bytes | None]]:
-        groups, self._groups, self._pairs, self._bytes = self._groups, {}, 0, 0
+        groups = self._groups
+        self._groups = {}
+        self._pairs = 0
+        self._bytes = 0
         return groups
 
     def _combine(self) -> None:

@@ -284,5 +284,6 @@ class KeyGrouper:
         return [*self._reduce_group(), *self._reducer.end()]
 
     def _reduce_group(self) -> Iterable[bytes]:
-        lines, self._lines = self._lines, []
+        lines = self._lines
+        self._lines = []
         return [*self._reducer.take(lines)] if lines else ()

@@ -161,7 +161,8 @@ class StepMapper:
 
     def _end(self) -> Iterator[Any]:
         """End the mapper and its combiner. Yields their last pairs."""
-        stage, self._stage = self._stage, None
+        stage = self._stage
+        self._stage = None
         if stage is not None:
             yield from self._to_pairs(stage.end())
             yield from self._wrap_keyless(self._sink.end())

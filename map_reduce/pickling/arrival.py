@@ -232,7 +232,8 @@ def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview]
 
         unfinished = [part for parts in (*unpickler.metastack, unpickler.stack) for part in parts]
         for at in range(len(unfinished) - 1, -1, -1):
-            before, after = unfinished[:at], unfinished[at + 1 :]
+            before = unfinished[:at]
+            after = unfinished[at + 1 :]
             if unfinished[at] is rebuild.fill_function and len(after) > 3:
                 names = global_names(after[0].__code__)
                 return next(

@@ -67,7 +67,8 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
     Args:
         private: whether only the user's own workers on this machine get the result.
     """
-    settings, values = _get_settings(), find_assigned()
+    settings = _get_settings()
+    values = find_assigned()
     if private:  # nothing shows whether a list or a dict was changed in place
         values |= find_containers()
     else:
@@ -121,7 +122,8 @@ def read_containers(module: str) -> dict[str, Any]:
 
 def find_active() -> dict[str, Any]:
     """Return the language and the time zone of this thread, unless they are the default ones."""
-    settings, active = _get_settings(), {}
+    settings = _get_settings()
+    active = {}
     if (translations := sys.modules.get(_TRANSLATIONS)) is not None:
         language = translations.get_language()
         if str(language).lower() != settings.LANGUAGE_CODE.lower():

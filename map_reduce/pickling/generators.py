@@ -65,7 +65,8 @@ def find_generators(root: Any) -> list[Carried]:
     processes. The search passes through the user's code, and through data of any kind."""
     found: list[Carried] = []
     seen: dict[int, Any] = {id(value): value for value in list_global_generators().values()}
-    todo, kinds = [(root, False)], _list_types()
+    todo = [(root, False)]
+    kinds = _list_types()
     while todo:
         value, is_one_of_many = todo.pop()
         if id(value) in seen:
@@ -118,7 +119,8 @@ def _has_dict(kind: Any) -> bool:
 
 def _list_used_globals(function: types.FunctionType) -> list[Any]:
     """Return the globals that a function of the user names, and the modules that it can import."""
-    code, namespace = function.__code__, function.__globals__
+    code = function.__code__
+    namespace = function.__globals__
     owner = owning_module(namespace)
     if owner is not None and not is_user_module(owner):
         return []
@@ -192,7 +194,8 @@ def _has_short_seed(words: Sequence[int]) -> bool:
     Seeding repeats the seed until it fills the state, and a seed from the system is as long as the
     state. So this undoes the draws and the seeding, and looks for a repetition.
     """
-    state, verdict = [*words], False
+    state = [*words]
+    verdict = False
     for _ in range(_TWISTS_MAX):
         if (known := _verdicts.get(tuple(state[1:4]))) is not None:
             verdict = known
@@ -222,7 +225,9 @@ def _recover_seed(state: Sequence[int]) -> list[int]:
     def mixed(word: int, factor: int) -> int:
         return (word ^ word >> 30) * factor & _MASK
 
-    words, initial, before = [], 19650218, 0
+    words = []
+    initial = 19650218
+    before = 0
     for at in range(1, _SEED_WORDS_MAX + 6):
         initial = mixed(initial, 1812433253) + at & _MASK
         first_pass = (state[at] + at & _MASK) ^ mixed(state[at - 1], 1566083941)

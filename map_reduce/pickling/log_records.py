@@ -141,7 +141,8 @@ class ForwardingHandler(logging.Handler):
 def _pack_record(
     record: logging.LogRecord, receivers: Receivers, texts: dict[int, str]
 ) -> PackedRecord:
-    message, error = record.getMessage(), None
+    message = record.getMessage()
+    error = None
     fields = {**vars(record), "exc_info": None, "msg": message, "args": None}
     if isinstance(record.exc_info, tuple) and (raised := record.exc_info[1]) is not None:
         error = type(raised).__name__, _pack(raised)

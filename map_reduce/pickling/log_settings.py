@@ -135,7 +135,8 @@ def _describe_handler(
     import logging
 
     level = sys.maxsize if type(handler) is logging.NullHandler else handler.level
-    formatter, filters = handler.formatter, _describe_filters(handler, dumps)
+    formatter = handler.formatter
+    filters = _describe_filters(handler, dumps)
     described = _ScriptHandler(find_standard_stream(handler), level, filters, None, None)
     if type(formatter) is logging.Formatter:
         described = described._replace(line_format=formatter._fmt, date_format=formatter.datefmt)
@@ -246,7 +247,8 @@ def _set_logger(
         if isinstance(handler, logging.FileHandler):
             handler.close()  # on Windows, the script could not rotate the file
     logger.setLevel(level)
-    logger.propagate, logger.disabled = propagates, disabled
+    logger.propagate = propagates
+    logger.disabled = disabled
     if not logger.filters:  # else the user's modules have set up logging
         logger.filters += decode_options(filters).values()
     wanted = [] if logger.handlers else [_ScriptHandler(*entry) for entry in handlers]

@@ -24,7 +24,8 @@ _kept_objects: set[tuple[Any, str]] = set()
 
 def reduce_proxy(proxy: Any) -> Any:
     """Reduce an object of a manager, together with the place of its key."""
-    reduced, key = proxy.__reduce_ex__(PROTOCOL), bytes(proxy._authkey)
+    reduced = proxy.__reduce_ex__(PROTOCOL)
+    key = bytes(proxy._authkey)
     if getattr(reduced[0], "__name__", "") != "RebuildProxy":  # its class has a way of its own
         return reduced
     rebuild, (*arguments, options) = reduced

@@ -25,7 +25,8 @@ _shared_mappings = weakref.WeakValueDictionary()
 
 def reduce_to_reference(array: Any) -> Any:
     """Reduce a memmap, or a view of one. Return NotImplemented if it needs to be copied."""
-    root, is_writable = find_root(array), array.flags.writeable
+    root = find_root(array)
+    is_writable = array.flags.writeable
     if not isinstance(root, numpy.memmap) or root.mode == "c":  # "c" can differ from its file
         return NotImplemented
     if not is_writable and array.nbytes < READ_ONLY_BYTES_MIN:

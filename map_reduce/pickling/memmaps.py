@@ -52,7 +52,8 @@ class _CopyOwner:
     """The last ``base`` of a copy and of all its views, so it lives as long as any of them."""
 
     def __init__(self, data: Any, place: ArrayPlace) -> None:
-        self.data, self.place = data, place
+        self.data = data
+        self.place = place
         self.__array_interface__ = data.ravel("A").view("u1").__array_interface__
 
 
@@ -60,7 +61,9 @@ class _WatchedCopy:
     """A worker's copy of an array, and the contents that it had when it last matched the file."""
 
     def __init__(self, owner: _CopyOwner) -> None:
-        self.owner, self.place, self._data = weakref.ref(owner), owner.place, owner.data
+        self.owner = weakref.ref(owner)
+        self.place = owner.place
+        self._data = owner.data
         original = _map_original(self._data)
         self._is_mapped = original is not None
         self._unchanged = self._data.copy("A") if original is None else original
@@ -73,11 +76,13 @@ class _WatchedCopy:
 
     def write_changes(self) -> None:
         """Write the elements that have changed to the file, or warn that this is not possible."""
-        data, unchanged = self._as_rows(self._data), self._as_rows(self._unchanged)
+        data = self._as_rows(self._data)
+        unchanged = self._as_rows(self._unchanged)
         changed = [at for at in self._list_written() if not _are_equal(data[at], unchanged[at])]
         if not changed:
             return
-        stored, name = self._map_place(), self.place.name or "a file without a name"
+        stored = self._map_place()
+        name = self.place.name or "a file without a name"
         has_conflict = False
         for block in changed:
             present = data[block].copy()  # other threads can go on writing
@@ -107,9 +112,11 @@ class _WatchedCopy:
 
     def refresh(self) -> None:
         """Take over what has changed in the file. The copy's own changes must have been written."""
-        start_s, self._modified_ns = time.time(), self._read_modified_ns()
+        start_s = time.time()
+        self._modified_ns = self._read_modified_ns()
         if (stored := self._map_place()) is not None:
-            data, unchanged = self._as_rows(self._data), self._as_rows(self._unchanged)
+            data = self._as_rows(self._data)
+            unchanged = self._as_rows(self._unchanged)
             for block in self._blocks:
                 if not _are_equal(stored[block], unchanged[block]):
                     unchanged[block] = stored[block]
@@ -213,7 +220,8 @@ def load_copy(kind: Any, data: Any, place: tuple[Any, ...]) -> Any:
     if PROCESS.is_worker:
         with _lock:
             _watched.append(_WatchedCopy(owner))
-        PROCESS.write_memmaps, PROCESS.with_current_memmaps = write_changes, current_copies
+        PROCESS.write_memmaps = write_changes
+        PROCESS.with_current_memmaps = current_copies
     return numpy.ndarray(data.shape, data.dtype, numpy.asarray(owner), 0, data.strides).view(kind)
 
 

@@ -148,7 +148,8 @@ def reduce_object(value: Any) -> tuple[Any, ...]:
 
 def attributes_and_slots(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the attributes in an object's dict, and those in its slots."""
-    kind, get = type(value), object.__getattribute__
+    kind = type(value)
+    get = object.__getattribute__
     attributes = dict(get(value, "__dict__")) if kind.__dictoffset__ else {}
     slots = {}
     for name in copyreg._slotnames(kind):  # type: ignore[attr-defined]

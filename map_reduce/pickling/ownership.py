@@ -78,7 +78,8 @@ def is_user_file(name: str, file: str) -> bool:
     folder = _import_root(name, path)
     if folder in install_folders():
         return False
-    project, library = project_folder(), _standard_library()
+    project = project_folder()
+    library = _standard_library()
     if path.startswith(library):
         # A project can be inside this folder.
         return project.startswith(library) and path.startswith(project)
@@ -114,7 +115,8 @@ def project_folder() -> str:
     """Return the script's folder or, without a script, the current folder; it ends with a
     separator. A tool of Python, as in ``python -m unittest``, is not the script."""
     main = sys.modules.get("__main__")
-    script, spec = getattr(main, "__file__", None), getattr(main, "__spec__", None)
+    script = getattr(main, "__file__", None)
+    spec = getattr(main, "__spec__", None)
     is_tool = spec is not None and spec.name.partition(".")[0] in sys.stdlib_module_names
     if is_tool or not isinstance(script, str):
         return os.path.join(current_folder(), "") or _NO_FOLDER

@@ -282,7 +282,8 @@ class Pickler(pickle.Pickler):
         attributes.pop("__msgspec_cache__", None)  # made again when it is needed
         attributes["__qualname__"] = value.__qualname__
         if issubclass(value, msgspec.Struct):
-            make, arguments = rebuild.make_struct, struct_arguments(value, attributes, annotations)
+            make = rebuild.make_struct
+            arguments = struct_arguments(value, attributes, annotations)
         uses = (
             globals_in_annotations(annotations, globals_) if value.__module__ in MAIN_NAMES else {}
         )
@@ -367,7 +368,8 @@ class Pickler(pickle.Pickler):
         ``random.randint`` and ``random.seed`` are methods of one object inside the module. On the
         node they must use that module's object, not a copy for each function.
         """
-        owner, name = method.__self__, method.__name__
+        owner = method.__self__
+        name = method.__name__
         if isinstance(owner, types.ModuleType):
             return replaced_original(method) or NotImplemented
         if Broadcast in type(owner).__mro__:  # it arrives as another class, with other methods

@@ -322,7 +322,8 @@ def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, 
     from map_reduce.pickling.option_values import encode_options
 
     names = matplotlib.rcParams.keys() - {"backend", "backend_fallback"}
-    usual, now = matplotlib.rcParamsDefault, matplotlib.rcParams
+    usual = matplotlib.rcParamsDefault
+    now = matplotlib.rcParams
     changed = {name: value for name in names if (value := now[name]) != usual.get(name)}
     if _COLORMAP in changed:  # its name may be known only to another package, such as seaborn
         changed[_COLORMAP] = matplotlib.colormaps.get_cmap(changed[_COLORMAP])

@@ -196,7 +196,8 @@ class ProcessState:
 
     def describe(self, error: BaseException) -> str:
         """Return the type and the text of an error, with the folder if that can be the reason."""
-        text, folder = f"{type(error).__name__}: {error}", self.explain_folder(error)
+        text = f"{type(error).__name__}: {error}"
+        folder = self.explain_folder(error)
         return f"{text} ({folder})" if folder else text
 
     def explain_node_folder(self) -> str:
@@ -227,7 +228,8 @@ class ProcessState:
         if name in self.files:
             return self.files[name]
         path: Sequence[str] | None = None
-        so_far, spec = "", None
+        so_far = ""
+        spec = None
         for part in name.split("."):
             so_far = f"{so_far}.{part}" if so_far else part
             spec = importlib.machinery.PathFinder.find_spec(so_far, path)

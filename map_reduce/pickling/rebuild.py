@@ -76,7 +76,8 @@ class FileCopy(io.StringIO):
     def __init__(self, text: str, position: int, name: str, mode: str) -> None:
         super().__init__(text)
         self.seek(position)
-        self.name, self._mode = name, mode
+        self.name = name
+        self._mode = mode
 
     @property
     def mode(self) -> str:
@@ -371,7 +372,8 @@ def find_or_define(
                 raise
         else:
             if definition is not None and _lacks_state(module_name, value):
-                imported, value = value, pickle.loads(definition)
+                imported = value
+                value = pickle.loads(definition)
                 PROCESS.from_items[id(value)] = Replacement(
                     module_name, file, qualname, definition, value, imported
                 )

@@ -159,7 +159,8 @@ class Restorer:
 
     def _fits(self, node: ObjectNode, current: Any) -> bool:
         """Whether an object of this process can become that of the node."""
-        form, kind = node.form, type(current)
+        form = node.form
+        kind = type(current)
         if id(current) in self._known:
             return False
         if node.token is not None and markers.find(node.token) is not None:
@@ -243,7 +244,8 @@ class Restorer:
         return value
 
     def _make(self, number: int, node: ObjectNode) -> Any:
-        form, current = node.form, self._paired.get(number, _ABSENT)
+        form = node.form
+        current = self._paired.get(number, _ABSENT)
         if form == state.MODULE:
             return importlib.import_module(node.detail)
         if form == state.NAMED:
@@ -316,7 +318,8 @@ class Restorer:
     def _is_unchanged(self, number: int, current: Any, *, is_contents: bool) -> bool:
         """Whether ``current`` has the same pickle as the piece. If so, it replaces the piece."""
         piece = self._pieces[number]
-        file, references = state.PieceFile(0, piece.size), state.ReferenceTracker(self._known)
+        file = state.PieceFile(0, piece.size)
+        references = state.ReferenceTracker(self._known)
         writer: pickle.Pickler
         left_out: list[memoryview] = []
         if isinstance(piece, ArrayPiece):
@@ -375,7 +378,8 @@ class Restorer:
 
     def _fill(self, number: int, levels: int = 0) -> None:
         del self._unfilled[number]
-        node, target = self._nodes[number], self._objects[number]
+        node = self._nodes[number]
+        target = self._objects[number]
         if not PROCESS.is_worker and node.form in (state.MODULE, state.CLASS):
             return
         try:
@@ -447,7 +451,8 @@ def _update(form: int, target: Any, entries: Iterable[tuple[Any, Any]]) -> None:
         target.clear()
         (target.update if type(target) is set else target.extend)(value for _, value in entries)
     else:
-        wanted, present = dict(entries), dict(state.get_entries(form, target))
+        wanted = dict(entries)
+        present = dict(state.get_entries(form, target))
         for key in present.keys() - wanted.keys():
             _delete(form, target, key, present[key])
         for key, value in wanted.items():

@@ -178,7 +178,8 @@ def reduce_typing_by_value(value: Any) -> Any:
             arguments = value.__name__, module, value.__value__, value.__type_params__
             return rebuild.make_generic_alias, arguments
         box: list[Any] = []
-        empty, state = (value.__name__, module, box), (box, value.__value__)
+        empty = (value.__name__, module, box)
+        state = (box, value.__value__)
         return rebuild.make_alias, empty, state, None, None, rebuild.fill_alias
     names = [name for name in _TYPE_PARAMETER_OPTIONS if getattr(value, f"__{name}__", None)]
     if "infer_variance" in names:

@@ -60,7 +60,8 @@ def _with_data(
 ) -> Iterator[tuple[str, Stream]]:
     has_data = False
     for name, stream in members:
-        parts, own_name = _split(name), name.rpartition("/")[2]
+        parts = _split(name)
+        own_name = name.rpartition("/")[2]
         is_hidden = any(map(_is_hidden, parts))
         if _MACOS_FOLDER in parts or is_system_file(own_name):
             continue

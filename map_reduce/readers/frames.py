@@ -154,7 +154,8 @@ class DataFrameRows(Sequence[Any]):
         for field in table.schema:
             if "month_day_nano_interval" in str(field.type):
                 raise _unsupported_error(frame, field.name, "its intervals cannot be pickled")
-        numbers, table = range(table.num_rows), simplify(table)
+        numbers = range(table.num_rows)
+        table = simplify(table)
         return cls(table.column_names, [*table.schema], table.columns, numbers)
 
     def __len__(self) -> int:

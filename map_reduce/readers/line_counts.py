@@ -79,9 +79,13 @@ def count_lines(
 def _count_part(
     file: OpenFile | RemoteFile, part: FileText, go_on: Callable[[], None]
 ) -> LineCount:
-    kind, ends = get_record_kind(part.format), line_ends(part.format)
-    sign, width = kind.sign(part.format), len(ends.mark)
-    stream, lines, has_sign = SplitStream(file, part), 0, False
+    kind = get_record_kind(part.format)
+    ends = line_ends(part.format)
+    sign = kind.sign(part.format)
+    width = len(ends.mark)
+    stream = SplitStream(file, part)
+    lines = 0
+    has_sign = False
     while data := stream.read(max(width, READ_BYTES - READ_BYTES % width)):
         go_on()
         lines += ends.count(data)
@@ -123,4 +127,5 @@ def read_range(
         if len(data) % width and len(data) > width:
             data = data[: -(len(data) % width)]
         yield start, data
-        start, size = start + len(data), 4 * size
+        start = start + len(data)
+        size = 4 * size

@@ -32,7 +32,8 @@ def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
     Raises:
         InputUnreadableError: the path lacks a column, or its text does not fit the type.
     """
-    texts, values = find_partition_texts(path), {}
+    texts = find_partition_texts(path)
+    values = {}
     for name, kind in rows.partitions or ():
         if name not in texts:
             raise InputUnreadableError(
@@ -54,7 +55,8 @@ def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
 
 def read_partition_scalars(path: str, rows: Rows) -> dict[str, Any]:
     """Do what :func:`read_partitions` does, for Arrow: a missing value has its column's type."""
-    pa, values = import_pyarrow(), read_partitions(path, rows)
+    pa = import_pyarrow()
+    values = read_partitions(path, rows)
     for name, kind in rows.partitions or ():
         if values[name] is None and kind in _ARROW_TYPES:
             values[name] = pa.scalar(None, pa.type_for_alias(_ARROW_TYPES[kind]))

@@ -264,7 +264,8 @@ def _read_pieces(
 def _cut_to_split(text: Text, split: FileText) -> Text:
     """The lines of a packed file that belong to a split. All text before them is unpacked too."""
     lines = Lines(text.path, text.format)
-    position, number = text.start, text.first_line
+    position = text.start
+    number = text.first_line
     pieces = lines.whole(text.pieces)
     for data, read in pieces:
         cut = _next_line(data, split.text_start - position, lines.ends)
@@ -345,7 +346,9 @@ def lines_before(split: FileText) -> int | None:
     """
     if split.start > LINES_BEFORE_BYTES_MAX or is_address(split.path):
         return None
-    ends, at, count = line_ends(split.format), 0, 0
+    ends = line_ends(split.format)
+    at = 0
+    count = 0
     with open_file(split.path) as file:
         while at < split.start:
             data = file.read_at(at, min(PIECE_BYTES, split.start - at))

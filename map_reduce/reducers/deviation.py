@@ -81,7 +81,8 @@ class _Moments:
             self._add_batch(value.content)
             return
         number = value if type(value) in (int, float) else python_number(value)
-        numerator, denominator = 0, 1
+        numerator = 0
+        denominator = 1
         if isinstance(number, int):
             numerator = number
         elif isinstance(number, float | Decimal | Real) and hasattr(number, "as_integer_ratio"):

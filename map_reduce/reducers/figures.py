@@ -214,7 +214,8 @@ class FiguresReducer(Reducer):
 
     def check_ranking(self, number: int, values: list[Any]) -> None:
         """Warn if an aggregate ranks numerals as text."""
-        figure, some = self.figures[number], key_type_warnings.spread(values)
+        figure = self.figures[number]
+        some = key_type_warnings.spread(values)
         self._unchecked[number] -= len(some)
         cells = (value for value in some if not isinstance(value, Part))
         where = f"the aggregate {figure.name!r}"
@@ -256,7 +257,8 @@ def _compute(
     lists = [*map(cells.__getitem__, spans)]
     if figure.skips_none and NoneType in kinds:
         lists = [[cell for cell in own if cell is not None] for own in lists]
-    compute, of_nothing = figure.reducer.__call__, figure.of_nothing
+    compute = figure.reducer.__call__
+    of_nothing = figure.of_nothing
     try:
         if figure.reducer is SUM and kinds in ({int}, {Decimal}):
             return [*map(sum, lists)] if int in kinds else add_each(lists)

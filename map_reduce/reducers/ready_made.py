@@ -285,7 +285,8 @@ def _add_up_all(values: Iterable[Any]) -> _Total:
     def totals() -> Iterator[_Total]:
         return (_add_up(_flatten(batch)) for batch in in_batches(values))
 
-    total, others = _add_up(()), 0
+    total = _add_up(())
+    others = 0
     for more in totals():
         others += len(more.others)
         total = _add_up([_TotalPart(total), _TotalPart(more._replace(others=()))])
@@ -317,7 +318,9 @@ def _enough_digits(total: _Total) -> AbstractContextManager[object]:
     context = decimal.getcontext().copy()
     if all(len(number.as_tuple().digits) <= context.prec for number in numbers()):
         return nullcontext()
-    count, highest, lowest = 1, decimal.Decimal(int(total.exact)).adjusted(), 0
+    count = 1
+    highest = decimal.Decimal(int(total.exact)).adjusted()
+    lowest = 0
     for number in numbers():
         count += 1
         highest = max(highest, number.adjusted())

@@ -74,7 +74,8 @@ def store_stage(cache: CacheStore, blocks: RingBlocks, scratch: Path, stage: End
     from map_reduce.cache.stages import StageStore  # late: see the module's docstring
     from map_reduce.cache.store import EntryOwner
 
-    output, owner = (stage.end.parts, stage.end.samples), EntryOwner(stage.job_id, stage.job_name)
+    output = (stage.end.parts, stage.end.samples)
+    owner = EntryOwner(stage.job_id, stage.job_name)
     store = StageStore(cache, scratch, stage.secrets)
     store.put(stage.cached, stage.stored, output, blocks, owner, stage.is_wanted)
 

@@ -237,7 +237,8 @@ def _open_resources(
     announce: Callable[[str, bytes], None],
     get_cache: Callable[[], CacheStore],
 ) -> NodeResources:
-    config, closers = base.config, base.closers
+    config = base.config
+    closers = base.closers
     address = transport.listen(Address(config.host, config.port))
     record_store = open_records(config.data_folder)
     closers.callback(record_store.close)
@@ -280,7 +281,8 @@ def _start_workers(base: NodeBase, address: Address) -> NodeWorkers:
 def _build_ring(
     base: NodeBase, local: NodeResources, nodes_changed: Callable[[tuple[NodeSlots, ...]], None]
 ) -> RingParts:
-    cluster, peers = base.cluster, local.peers
+    cluster = base.cluster
+    peers = local.peers
     service: RingService | StandaloneRing
     if base.is_standalone:
         from map_reduce.server.standalone import StandaloneRing
@@ -324,7 +326,8 @@ def _build_cache(
     base: NodeBase, local: NodeResources, ring: RingParts, delete: Callable[[EndedJob], None]
 ) -> CacheParts:
     """A script's node uses its user's folder, and all others the ring or a shared folder."""
-    config, scratch = base.config, local.scratch.path
+    config = base.config
+    scratch = local.scratch.path
     if base.is_embedded:
         cache = LazyCache(partial(open_folder_cache, config))
         journals = lazy_journals(ring.blocks, partial(list_blocks, local.store), cache, scratch)
@@ -359,8 +362,10 @@ def _build_executor(
     cache: CacheParts,
     is_over: Callable[[str], bool],
 ) -> ExecutorParts:
-    config, peers = base.config, local.peers
-    printed, done = local.lending.printed, local.lending.done
+    config = base.config
+    peers = local.peers
+    printed = local.lending.printed
+    done = local.lending.done
     fetched = local.scratch.path / "fetched"  # made when it is needed
     driver = ThreadDriver(peers, ring.records, ring.blocks)
     is_local = base.is_standalone or peers.member.address.is_loopback
@@ -451,7 +456,8 @@ def _build_repair(
 def _build_masters(
     base: NodeBase, local: NodeResources, ring: RingParts, cache: CacheParts, done: WorkCounter
 ) -> MasterRegistry:
-    cluster, peers = base.cluster, local.peers
+    cluster = base.cluster
+    peers = local.peers
     here = peers.member.address
     requester = ParallelRequester(peers, "map-reduce-master-ask", threads_max=32, here=here)
     context = MasterContext(

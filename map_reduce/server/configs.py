@@ -205,7 +205,8 @@ class ClusterConfig(_Settings):
         """Return advice about the first setting that differs from ``theirs``; "" if none does.
         Settings that an older version lacks count as their defaults."""
         for setting in fields(self):
-            here, there = getattr(self, setting.name), theirs.get(setting.name, setting.default)
+            here = getattr(self, setting.name)
+            there = theirs.get(setting.name, setting.default)
             if here != there:
                 return (
                     f"{setting.name} is {here!r} here and {there!r} {where}; set "

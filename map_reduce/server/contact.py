@@ -37,12 +37,15 @@ def contact_cluster(
     """
     start_s = time.monotonic()
     silent_s_max = CLUSTER_SILENT_S if silent_s_max is None else silent_s_max
-    busy, untrusted = True, False
+    busy = True
+    untrusted = False
     problems: list[str] = []
     incompatible: Unreachable | None = None
     round_s = CONNECT_TIMEOUT_S
     while busy and time.monotonic() - start_s < silent_s_max:
-        problems, busy, untrusted = [], False, False
+        problems = []
+        busy = False
+        untrusted = False
         deadline_s = time.monotonic() + round_s
         for number, address in enumerate(addresses):
             share_s = (deadline_s - time.monotonic()) / (len(addresses) - number)

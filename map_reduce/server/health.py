@@ -129,7 +129,8 @@ class NodeHealth:
         if self._own.failure and not self._room.refusal():
             self._own.renew()
         self._probe_missing_nodes()
-        now_s, problems = self._now_s(), self.problems()
+        now_s = self._now_s()
+        problems = self.problems()
         if (ended := have_expired(self._expires_at_s())) and not self._have_ended:
             self._next_s.pop("certificates", None)  # only their coming end was logged
         self._have_ended = ended

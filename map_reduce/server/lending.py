@@ -59,7 +59,8 @@ def open_lending(
 ) -> LendingParts:
     """Make these parts. ``ring`` is None for a node in a script."""
     history = _open_history(config, workers.scratch, alone=ring is None)
-    printed, done = PrintedLines(), WorkCounter()
+    printed = PrintedLines()
+    done = WorkCounter()
 
     def note_end(job: PastJob, notifies_others: bool) -> None:
         line = history.note(job)
@@ -93,7 +94,8 @@ def open_lending(
         None if ring is None else ring.take_kept,
         printed.has_unseen,
     )
-    gpus, folder = len(find_gpus(config.gpus)), workers.scratch.path / "fetched"
+    gpus = len(find_gpus(config.gpus))
+    folder = workers.scratch.path / "fetched"
     return LendingParts(Lender(workers.pool, gpus, folder, hooks), history, printed, done, changes)
 
 

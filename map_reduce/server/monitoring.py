@@ -126,7 +126,8 @@ class MonitoringServer:
 
     def leave(self) -> None:
         """Answer from now on that there is no node, because it is about to end."""
-        latest, self._latest = self._latest, None
+        latest = self._latest
+        self._latest = None
         if latest is not None:
             latest.close()
 

@@ -384,10 +384,12 @@ class Node:
         return reply
 
     def _status(self, *, with_job_bytes: bool = False) -> NodeStatus:
-        local, ring = self._parts.local, self._parts.ring
+        local = self._parts.local
+        ring = self._parts.ring
         predecessor, successors = ring.service.view()
         blocks, block_bytes = local.store.usage()
-        load, disk = self._load.measure(), local.room.fullest()
+        load = self._load.measure()
+        disk = local.room.fullest()
         job_bytes = local.store.bytes_by_job().most_common(SIZED_JOBS_MAX) if with_job_bytes else []
         return NodeStatus(
             member=self.peers.member,
@@ -439,10 +441,12 @@ class Node:
             if not have_expired(self._expires_at_s()):
                 raise
             has_place = True  # a restart would not help, so this must not count as a frozen node
-        local, services = self._parts.local, self._parts.repair.services
+        local = self._parts.local
+        services = self._parts.repair.services
         assert services is not None, "a node without neighbours has no such figures"
         problems = [problem.word for problem in self._parts.repair.problems()]
-        running, count = local.pool.running(), services.node_counter.count()
+        running = local.pool.running()
+        count = services.node_counter.count()
         blocks, block_bytes = local.store.usage()
         return Vitals(
             problems=tuple(dict.fromkeys([*([] if has_place else ["ring"]), *problems])),

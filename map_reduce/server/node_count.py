@@ -106,7 +106,8 @@ class NodeCounter:
     def count(self) -> NodeCount:
         with self._lock:
             addresses = frozenset(member.address for member in self._seen)
-            here, wanted = len(self._seen), self.last.wanted
+            here = len(self._seen)
+            wanted = self.last.wanted
             missing = self._missing() if here < wanted else ()
             return NodeCount(here, wanted, missing, addresses, self._since_s(missing))
 

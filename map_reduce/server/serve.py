@@ -94,7 +94,8 @@ def serve(
     config = dataclasses.replace(config, host=own_host(config.host))
     seeds = [seed for seed in expand_seeds(join) if seed != Address(config.host, config.port)]
     with contextlib.ExitStack() as closers:
-        log_tail, library_log = WarningBuffer(), logging.getLogger("map_reduce")
+        log_tail = WarningBuffer()
+        library_log = logging.getLogger("map_reduce")
         library_log.addHandler(log_tail)
         closers.callback(library_log.removeHandler, log_tail)
         monitoring = _start_monitoring(config)

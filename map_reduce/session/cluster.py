@@ -334,7 +334,8 @@ class Session:
     def tell_of_slow_nodes(self, warn: Callable[[str], None] = log.warning) -> None:
         """Tell the user, once, why the script waits."""
         with self._lock:
-            was_told, self._has_told_of_slow_nodes = self._has_told_of_slow_nodes, True
+            was_told = self._has_told_of_slow_nodes
+            self._has_told_of_slow_nodes = True
         if not was_told:
             # The near end of a tunnel accepts connections for any host.
             off = " Through ssh, a machine that is off looks the same." if self.is_tunnelled else ""
@@ -486,7 +487,8 @@ class Session:
             {member: size / copies for member, size in stored_bytes.items()},
         )
         self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
-        self.ill_nodes, self.dead_nodes = ill, dead
+        self.ill_nodes = ill
+        self.dead_nodes = dead
 
     def ask_status(self, member: Member) -> NodeStatus | ClusterError:
         """Return a node's status, or the reason why it does not answer."""
@@ -519,7 +521,8 @@ class Session:
 
     def _read_posted(self) -> None:
         with self._lock:
-            unread, self._unread = self._unread, []
+            unread = self._unread
+            self._unread = []
         for posted, retry in unread:
             posted.deadline = max(posted.deadline, time.monotonic() + LATE_READ_S)
             with suppress(ClusterError):

@@ -98,7 +98,8 @@ def _open_session(cluster: ClusterConfig, config: NodeConfig, workers: NodeWorke
     from map_reduce.server.script_node import ScriptNode
     from map_reduce.session.cluster import Session  # late: for a quick start
 
-    node, here = ScriptNode(workers, cluster, config), Address(HOST, PORT)
+    node = ScriptNode(workers, cluster, config)
+    here = Address(HOST, PORT)
     timeout_s = cluster.request_timeout_s
     peers = Peers(StandaloneTransport(), timeout_s=timeout_s, handler=node.handle, here=here)
     return Session(

@@ -40,7 +40,8 @@ def program_command() -> list[str]:
     ``python -m`` looks in the current folder first. In a clone it would find the source, which can
     be another version, and lacks the compiled part.
     """
-    here, own = Path("map_reduce"), Path(__file__).parents[1]
+    here = Path("map_reduce")
+    own = Path(__file__).parents[1]
     if os.path.isfile(here / "__init__.py") and not here.samefile(own):
         start = "import sys; sys.path[:] = filter(None, sys.path); import map_reduce.__main__"
         return [sys.executable, "-c", start]

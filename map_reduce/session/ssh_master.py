@@ -101,7 +101,8 @@ class SshMaster:
     """
 
     def __init__(self, route: SshRoute, host: HostConfig) -> None:
-        self.name, self._host = host.name, host
+        self.name = host.name
+        self._host = host
         self._timeout_s = host.connect_timeout_s(CONNECT_TIMEOUT_S)
         self._program = route.ssh
         self._lock = threading.Lock()
@@ -228,7 +229,8 @@ class SshMaster:
             return ""
 
     def _explain_end(self, cause: str = "no answer") -> TunnelError:
-        status, output = self._process.poll(), self._read_log(0)
+        status = self._process.poll()
+        output = self._read_log(0)
         cause = make_printable(find_cause(cause if status is None else output, status))
         if refusal := explain_refusal(self.name, output, cause):
             return LoginDeniedError(refusal)

@@ -101,7 +101,8 @@ class Tunnel:
             self._changed.wait_for(lambda: not self._is_searching)
             if self._way is not None:
                 return self._way if isinstance(self._way, Login) else None
-            nodes, problems = " or ".join(map(str, self._nodes)), self._describe_problems()
+            nodes = " or ".join(map(str, self._nodes))
+            problems = self._describe_problems()
             error = NoNodeError(f"no node can be reached at {nodes}; through ssh: {problems}")
             error.ssh_problems = problems
             error.untrusted = any(isinstance(p, TunnelDeniedError) for p in self._problems.values())
@@ -220,7 +221,8 @@ class Tunnel:
             log.info("ssh cannot be started: %s", error)
         finally:
             with self._changed:
-                self._way, self._is_searching = None if self._is_closed else way, False
+                self._way = None if self._is_closed else way
+                self._is_searching = False
                 if way is None:
                     self._failed_s = time.monotonic()
                 else:
@@ -258,16 +260,20 @@ class Tunnel:
             ).start()
 
         with self._changed:
-            nodes, now_s, search = [*self._nodes], time.monotonic(), self._searches
+            nodes = [*self._nodes]
+            now_s = time.monotonic()
+            search = self._searches
             hosts = [*self._hosts][:HOSTS_TRIED_MAX]
-        running, next_s = 0, now_s + HEAD_START_S
+        running = 0
+        next_s = now_s + HEAD_START_S
         for address in () if self._route.is_required else nodes:
             begin(partial(self._try_directly, address))
             running += 1
         while (running or hosts) and not self._is_closed:
             if hosts and (not running or time.monotonic() >= next_s):
                 begin(partial(self._try_host, hosts.pop(0), nodes, search))
-                running, next_s = running + 1, time.monotonic() + NEXT_HOST_S
+                running = running + 1
+                next_s = time.monotonic() + NEXT_HOST_S
             with contextlib.suppress(queue.Empty):
                 if way := outcomes.get(
                     timeout=max(0, next_s - time.monotonic()) if hosts else None
@@ -323,7 +329,8 @@ class Tunnel:
         """End ssh. In a fork of the process that made the tunnel, do nothing."""
         if os.getpid() == self._owner_pid:
             with self._changed:
-                self._is_closed, self._way = True, None
+                self._is_closed = True
+                self._way = None
                 self._changed.notify_all()
             self._close_masters(but=None)
 

@@ -41,8 +41,10 @@ class UserMaster:
     def __init__(
         self, program: Sequence[str], host: HostConfig, path: str, nodes: Sequence[Address]
     ) -> None:
-        self.name, self._host = host.name, host
-        self._path, self._nodes = path, nodes
+        self.name = host.name
+        self._host = host
+        self._path = path
+        self._nodes = nodes
         # If the master has gone, ssh would log in by itself, without the user's settings.
         self._ssh = [*program, "-F", os.devnull, "-o", "ProxyCommand=false", "-o", "BatchMode=yes"]
         self._ssh += ["-S", path.replace("%", "%%")]
@@ -96,9 +98,12 @@ class UserMaster:
 
     def _probe(self, nodes: Sequence[Address], timeout_s: float) -> str:
         """Try the nodes until one accepts; return the messages of ssh."""
-        until_s, said, left = time.monotonic() + timeout_s, "", deque(nodes)
+        until_s = time.monotonic() + timeout_s
+        said = ""
+        left = deque(nodes)
         with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
-            pipes, next_s = selector.get_map(), 0.0
+            pipes = selector.get_map()
+            next_s = 0.0
             while (left or pipes) and _OPENED not in said and time.monotonic() < until_s:
                 if left and (not pipes or time.monotonic() >= next_s):
                     process = self._start(left.popleft(), subprocess.DEVNULL, subprocess.PIPE)

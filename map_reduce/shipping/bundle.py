@@ -166,7 +166,8 @@ def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: b
         bundle = bundle._replace(settings={**bundle.settings, "generators": notes})
     arrive = arrival.arrive
     if builder.sharing:
-        pickled, arrive = builder.pickle_with_shared_objects(value), arrival.arrive_sharing
+        pickled = builder.pickle_with_shared_objects(value)
+        arrive = arrival.arrive_sharing
     return builder.pack(_prepend_bundle(pickle.dumps(bundle, PROTOCOL), pickled, arrive))
 
 
@@ -363,7 +364,8 @@ class BundleBuilder:
             pickler = _TrackingPickler(file, self, "", separates_globals=self.separates_globals)
             pickler.memo = {id(item): (at, item) for at, (item, _) in enumerate(self.sharing)}
             pickler.dump(value)
-            pickled, self._buffers = file.getvalue(), pickler.buffers
+            pickled = file.getvalue()
+            self._buffers = pickler.buffers
         calls = (
             _encode_call(arrival.get_shared_object, _encode_reference(reference))
             for _, reference in self.sharing
@@ -567,7 +569,8 @@ class BundleBuilder:
         """Return all globals of the script that can be pickled, as pickled dicts. They are pickled
         together because they can refer to each other, but for those that need installed packages,
         because a node can lack one."""
-        apart, together = [], {}
+        apart = []
+        together = {}
         for name, value in [*main.items()]:
             if not name.startswith("__"):
                 kind = type(value).__module__
@@ -907,7 +910,8 @@ class _TrackingPickler(ArrayPickler):
         owner: types.ModuleType | None,
         annotations: Mapping[str, Any],
     ) -> dict[str, Any]:
-        code, namespace = function.__code__, function.__globals__
+        code = function.__code__
+        namespace = function.__globals__
         self._builder.add_code_by_value(code, namespace)
         self._builder.keep_lines(code, namespace)
         for cell in function.__closure__ or ():

@@ -133,7 +133,8 @@ class Command:
         If the import fails, return all data that may differ.
         """
         names = {*names}
-        sent, reached = self.find_changes(names), self._reach(names)[0]
+        sent = self.find_changes(names)
+        reached = self._reach(names)[0]
         data = _select_data(reached, sent)
         in_doubt = {path: value for path, value in data.items() if not callable(value)}
         imported = _import_afresh(self._package, _list_homes(reached)) if in_doubt else {}
@@ -150,7 +151,8 @@ class Command:
 
     def _reach(self, names: Iterable[str]) -> tuple[_Variables, set[types.CodeType]]:
         """Return the variables and the code of the package that these names lead to."""
-        todo, seen = [*names], set()
+        todo = [*names]
+        seen = set()
         reached: _Variables = {}
         codes: set[types.CodeType] = set()
         while todo:

@@ -65,7 +65,8 @@ def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
 
 def answer_script() -> None:
     """Call the function on the standard input, and write its result to the standard output."""
-    function, output = pickle.load(sys.stdin.buffer), os.dup(1)
+    function = pickle.load(sys.stdin.buffer)
+    output = os.dup(1)
     os.dup2(2, 1)
     PROCESS.is_worker = True  # so a ServerInterface at the top of a module starts no node
     with open(output, "w", encoding="ascii") as file:

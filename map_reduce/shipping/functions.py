@@ -117,7 +117,8 @@ def functions_of(job: Job) -> JobFunctions:
 
 def mark_sums(functions: JobFunctions) -> JobFunctions:
     """Return the functions, with :func:`recognise_sum` applied to reduce and combine."""
-    reduce, combine = recognise_sum(functions.reduce), recognise_sum(functions.combine)
+    reduce = recognise_sum(functions.reduce)
+    combine = recognise_sum(functions.combine)
     return functions._replace(reduce=reduce, combine=combine)
 
 

@@ -157,7 +157,8 @@ class Snapshot:
         return bool(numbers)
 
     def _add_tree(self, number: int) -> bool:
-        node, file = self._nodes[number], state.PieceFile(self._bytes_max, 2 * self._bytes_max)
+        node = self._nodes[number]
+        file = state.PieceFile(self._bytes_max, 2 * self._bytes_max)
         pickler = state.TreePickler(file)
         try:
             pickler.dump(state.get_contents(node.form, self._values[number]))
@@ -173,7 +174,8 @@ class Snapshot:
     def reference_to(self, value: Any) -> int | PieceReference | None:
         """Return how the functions of the job refer to an object of the graph; None for other
         objects, and for those that pickle finds by name."""
-        reference, kind = self._known.get(id(value)), type(value)
+        reference = self._known.get(id(value))
+        kind = type(value)
         if reference is None or issubclass(kind, types.ModuleType | enum.Enum):
             return None
         if issubclass(kind, type | types.FunctionType) and locate(value) is not None:
@@ -200,7 +202,8 @@ class Snapshot:
             if type(part) is not tuple or part in seen:
                 continue
             seen.add(part)
-            node, value = self._nodes[part[0]], self._values[part[0]]
+            node = self._nodes[part[0]]
+            value = self._values[part[0]]
             if node.form != state.MODULE:
                 todo += (item for entry in node.parts for item in entry)
             if node.form == state.INSTANCE:
@@ -222,7 +225,8 @@ class Snapshot:
             if type(value) is functools._lru_cache_wrapper and value.cache_info().currsize:
                 function = introspection.unwrap(value)
                 if type(function) is types.FunctionType:
-                    module, names = function.__module__, names_and_strings_in(function.__code__)
+                    module = function.__module__
+                    names = names_and_strings_in(function.__code__)
                     for variable in sorted(self._assigned):
                         owner, _, name = variable.rpartition(".")
                         if name in names and (owner == module or owner.split(".")[-1] in names):
@@ -438,12 +442,15 @@ class Snapshot:
                 variable = value.__code__.co_freevars[key]
                 name = f"the variable {variable!r} of {location.name}"
             elif form in (state.CELL, state.COMPOSED) and not is_data:
-                name, variable = location.name, location.variable
+                name = location.name
+                variable = location.variable
             elif type(key) is str and form != state.MAPPING:
-                name, variable = f"{location.name}.{key}", key
+                name = f"{location.name}.{key}"
+                variable = key
             else:
                 shown = repr(key)[:40] if type(key) in ATOMS else "…"
-                name, variable = f"{location.name}[{shown}]", location.variable
+                name = f"{location.name}[{shown}]"
+                variable = location.variable
             inner = _Location(name, variable, level, location.installed_level)
             if is_kept(key, member):
                 parts.append((key, KEEP))
@@ -489,7 +496,8 @@ class Snapshot:
             content = self._collector.global_value(value)
         if type(value) is io.TextIOWrapper and os.fstat(value.fileno()).st_size > LARGE_BYTES:
             raise ValueError("the file is too large to be copied")
-        file, references = state.PieceFile(2 * self._bytes_max), state.ReferenceTracker(self._known)
+        file = state.PieceFile(2 * self._bytes_max)
+        references = state.ReferenceTracker(self._known)
         pickler = self._collector.pickler(file)
         if not (is_contents and state.is_flat(content)):
             pickler.persistent_id = references.persistent_id  # type: ignore[method-assign]

@@ -94,7 +94,8 @@ class ModuleSources:
     def added_attributes(self) -> Iterator[tuple[AttributePath, Any]]:
         """Yield what the code uses of things that something has added: to Python's own names, as
         ``gettext.install`` does, and to data frames, as ``tqdm.pandas`` does."""
-        kinds, builtins = [*frame_classes()], added_builtins()
+        kinds = [*frame_classes()]
+        builtins = added_builtins()
         if not kinds and not builtins:
             return
         names = {
@@ -141,13 +142,15 @@ class ModuleSources:
             if spec is None or not _is_own_spec(spec):
                 self.others.add(name)
                 return
-            file, folders = spec.origin, spec.submodule_search_locations
+            file = spec.origin
+            folders = spec.submodule_search_locations
         else:
             if not is_user_module(module):
                 self.others.add(name)
                 return
             spec = module.__spec__
-            file, folders = getattr(module, "__file__", None), package_folders(module) or None
+            file = getattr(module, "__file__", None)
+            folders = package_folders(module) or None
         packed = b"", b""
         if file is not None:
             module_text = (

@@ -296,7 +296,8 @@ def _get_codecs() -> tuple[list[Any], dict[str, Any]]:
 def _registries_of_codecs() -> tuple[list[Any], dict[str, Any]]:
     """Return Python's own list and dict. No function of Python does, so the garbage collector finds
     them, which takes a while if there are millions of objects."""
-    search, strict = encodings.search_function, codecs.lookup_error("strict")
+    search = encodings.search_function
+    strict = codecs.lookup_error("strict")
     searches: list[Any] = []
     handlers: dict[str, Any] = {}
     for container in gc.get_referrers(search, strict):

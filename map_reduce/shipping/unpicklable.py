@@ -47,7 +47,9 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
     if error is None:
         return None
     path: list[str] = []
-    culprit, seen, trials = value, {id(value)}, 0
+    culprit = value
+    seen = {id(value)}
+    trials = 0
     while len(path) < STEPS_MAX and not (_is_too_deep(error) and _is_data(culprit)):
         if type(culprit).__module__.startswith(_PUBLIC_PACKAGES):
             break  # its parts tell a user nothing
@@ -60,7 +62,8 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
             if failure is not None:
                 if _is_too_deep(failure) and _is_linked(culprit, part):
                     continue  # one of many linked objects is enough
-                culprit, error = part, failure
+                culprit = part
+                error = failure
                 path.append(f"{how} ({_type_name(part)})")
                 break
         else:

@@ -428,7 +428,8 @@ def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:
 class _CgroupV2:
     """The memory of a control group of version 2."""
 
-    limit, used = "memory.max", "memory.current"
+    limit = "memory.max"
+    used = "memory.current"
     file_cache = "active_file ", "inactive_file "
 
     def __init__(self, folder: Path) -> None:
@@ -456,7 +457,8 @@ class _CgroupV2:
 class _CgroupV1(_CgroupV2):
     """The memory of a control group of version 1, which limits memory and swap together."""
 
-    limit, used = "memory.limit_in_bytes", "memory.usage_in_bytes"
+    limit = "memory.limit_in_bytes"
+    used = "memory.usage_in_bytes"
     file_cache = "total_active_file ", "total_inactive_file "
 
     def swap_left(self, limit: float) -> float:

@@ -46,7 +46,8 @@ class LoadMeter:
             return self._load
 
     def _busy_processors(self, count: int) -> float:
-        before, now = self._ticks, _read_ticks(self._stat)
+        before = self._ticks
+        now = _read_ticks(self._stat)
         self._ticks = now
         if before is None or now is None or now[1] <= before[1]:
             return min(count, os.getloadavg()[0]) if hasattr(os, "getloadavg") else 0.0

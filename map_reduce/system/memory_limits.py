@@ -71,7 +71,8 @@ class _KernelBound:
         traceback: TracebackType | None,
     ) -> None:
         with self._lock:
-            before, self._before = self._before, None
+            before = self._before
+            self._before = None
             if before is not None:
                 resource.setrlimit(resource.RLIMIT_DATA, before)
 
@@ -131,7 +132,8 @@ class _MeasuredBound(_KernelBound):
         if used <= self._bytes_max:
             self._stop_bytes = 0
         elif used > self._stop_bytes:
-            self._stop_bytes, self._is_exceeded = used + SPARE_BYTES, True
+            self._stop_bytes = used + SPARE_BYTES
+            self._is_exceeded = True
             signals.interrupt_main(main)
         return True
 

@@ -15,7 +15,9 @@ import numpy
 from map_reduce.system.machine import PROC
 
 _ENTRY_BYTES = 8
-_PRESENT, _SWAPPED, _OF_FILE = 1 << 63, 1 << 62, 1 << 61
+_PRESENT = 1 << 63
+_SWAPPED = 1 << 62
+_OF_FILE = 1 << 61
 
 
 def find_written_pages(array: Any) -> Any:

@@ -19,7 +19,8 @@ HAS_DEV_FOLDER = not IS_WINDOWS
 SHORT_PATH_MAX = 247
 """By default, Windows refuses longer paths of folders, unless they have the prefix below."""
 
-_LONG, _LONG_SHARE = "\\\\?\\", "\\\\?\\UNC\\"
+_LONG = "\\\\?\\"
+_LONG_SHARE = "\\\\?\\UNC\\"
 
 _DEVICES = {"con", "prn", "aux", "nul", "conin$", "conout$"}
 _DEVICES |= {port + digit for port in ("com", "lpt") for digit in "0123456789¹²³"}

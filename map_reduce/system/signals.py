@@ -94,7 +94,8 @@ else:
     """How long the main thread can wait at a time, so that Ctrl-C works; None: for ever."""
 
     _ALARM = signal.SIGALRM
-    Condition, Event = threading.Condition, threading.Event
+    Condition = threading.Condition
+    Event = threading.Event
 
     def make_interruptible(future: Any) -> None:
         """Let Ctrl-C end a wait for this new ``Future``."""

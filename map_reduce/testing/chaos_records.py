@@ -291,7 +291,8 @@ def _check_history(
         for session in (watcher, newcomer):
             called = time.monotonic_ns()
             state = session.records.read(record)
-            now, value = time.monotonic_ns(), _number(state.value)
+            now = time.monotonic_ns()
+            value = _number(state.value)
             operations.append(Operation("read", (), called, now, value, 2 * state.version + 1))
     if (problem := find_violation(operations)) is not None:
         raise ClusterError(f"record {record.name}: {problem}")

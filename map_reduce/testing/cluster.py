@@ -204,7 +204,8 @@ class ChaosCluster:
         numbers = [next(self._numbers) for _ in range(count)]
         launches = [self._launch(0, join, self._data_folder(number)) for number in numbers]
         meanwhile()
-        added, refusals = [], []
+        added = []
+        refusals = []
         for launch, number in zip(launches, numbers, strict=True):
             try:
                 up = self._await(launch)
@@ -373,7 +374,8 @@ class ChaosCluster:
         return self.await_report(self._has_all_copies, "all copies are made", timeout_s)
 
     def _has_all_copies(self, report: RingReport) -> bool:
-        blocks, records = report.health, report.records
+        blocks = report.health
+        records = report.records
         missing = (blocks.short, blocks.problems, records.short, records.problems)
         return self.is_whole(report) and not any(missing)
 
@@ -407,7 +409,8 @@ class ChaosCluster:
         for node in self.running:
             self._log.write(f"stacks of node {node.number} ({node.address}):\n".encode())
             self._log.flush()
-            begin, until_s = self.log_path.stat().st_size, time.monotonic() + DUMP_S_MAX
+            begin = self.log_path.stat().st_size
+            until_s = time.monotonic() + DUMP_S_MAX
             os.kill(node.pid, signal.SIGUSR1)
             while LAST_FRAME not in self._log_from(begin) and time.monotonic() < until_s:
                 time.sleep(POLL_S)

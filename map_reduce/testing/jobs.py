@@ -171,7 +171,8 @@ class _FaultInjector:
 
     def _inject(self) -> bool:
         """Hit as many nodes as a ring of this size survives; return whether to continue."""
-        cluster, draw = self._cluster, self._cluster.draw
+        cluster = self._cluster
+        draw = self._cluster.draw
         for _ in range((len(cluster.nodes) - 1) // 2):
             if self._stop.wait(draw.uniform(*REST_S)):
                 return False

@@ -57,7 +57,8 @@ class Operation:
 def apply_operation(value: int, operation: Operation) -> int | None:
     """Return the value after the operation; None if ``value`` does not lead to its result."""
     known = operation.returned != NEVER
-    arguments, result = operation.arguments, operation.result
+    arguments = operation.arguments
+    result = operation.result
     match operation.kind:
         case "read":
             return value if not known or result == value else None

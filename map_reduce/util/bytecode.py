@@ -614,7 +614,8 @@ def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
         for at, step in enumerate(steps)
         if step.opcode in _JUMPS
     }
-    targets, divided = {*jumps.values()}, [*map(_divide, steps)]
+    targets = {*jumps.values()}
+    divided = [*map(_divide, steps)]
     starts = [0, *itertools.accumulate(map(len, divided))]
     operations: list[_Operation] = []
     for at, (step, parts) in enumerate(zip(steps, divided, strict=True)):
@@ -669,7 +670,8 @@ def _follow_value(
     while (operations[at].name, operations[at + 1].name) == ("LOAD_CONST", "BINARY_SUBSCR"):
         if type(key := operations[at].value) not in (str, int):
             return PartUse(path)
-        path, at = (*path, key), at + 2
+        path = (*path, key)
+        at = at + 2
         if type(key) is str:
             return PartUse(path)
     if len(path) > _POSITIONS_MAX:
@@ -714,7 +716,8 @@ def _find_argument(operations: Sequence[_Operation], at: int) -> int:
     """Return which argument of a call the top of the stack is; less than 0 if that is unknown."""
     above = 0
     while (operands := operations[at].operands) is not None and operands <= above:
-        above, at = above + 1 - operands, at + 1
+        above = above + 1 - operands
+        at = at + 1
     return int(operations[at].value) - 1 - above if operations[at].name == "CALL" else -1
 
 
@@ -791,9 +794,11 @@ def _find_loaded_parts(
     for start, load in enumerate(operations):
         if load.name != "LOAD_FAST" or load.value not in variables or stores[load.value] > 1:
             continue
-        path, end = variables[load.value], start + 1
+        path = variables[load.value]
+        end = start + 1
         while (operations[end].name, operations[end + 1].name) == ("LOAD_CONST", "BINARY_SUBSCR"):
-            path, end = (*path, operations[end].value), end + 2
+            path = (*path, operations[end].value)
+            end = end + 2
         has_jumps = any(one.is_jump_target for one in operations[start + 1 : end + 1])
         if has_jumps or {*map(type, path)} - {int}:
             continue
@@ -817,7 +822,8 @@ def _follow_to_returns(
     Args:
         dict_ends: the operations at which a dict is on top of the stack.
     """
-    returns, seen = set(), set()
+    returns = set()
+    seen = set()
     ways = [(start, 0)]  # each with the number of the values above the dict
     while ways:
         if (way := ways.pop()) in seen:

@@ -87,7 +87,8 @@ class OsFile:
         view = memoryview(data)
         while view:
             written = write_at(self._descriptor, view, offset)
-            view, offset = view[written:], offset + written
+            view = view[written:]
+            offset = offset + written
 
     def sync(self) -> None:
         sync_data(self._descriptor)

@@ -142,7 +142,8 @@ class HarmlessValues:
 def list_reached(function: FunctionType, others: FunctionNeeds | None = None) -> list[Any] | None:
     """Return the code of a function and the values that it names; None if ``others`` can replace
     one of them."""
-    code, cells = function.__code__, read_cells(function)
+    code = function.__code__
+    cells = read_cells(function)
     paths = {path for one in bytecode.inner_code(code) for path in bytecode.read_code(one).paths}
     names = {*cells, *(name for path in paths for name in path)}
     if others and any(others.can_rebind(function, name) for name in names):

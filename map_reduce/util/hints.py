@@ -109,7 +109,8 @@ def match_packages(origin: ClusterOrigin) -> str:
 
 def set_variable(*names: str) -> str:
     """Say how to give environment variables to this process."""
-    origin, flags = own_origin(), " ".join(f"--env {name}" for name in names)
+    origin = own_origin()
+    flags = " ".join(f"--env {name}" for name in names)
     advice = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
     if origin not in ("up", "embedded", "slurm") and any(map(looks_secret, names)):
         which = "its name" if len(names) == 1 else "their names"

@@ -129,7 +129,8 @@ class GroupKeys:
     """
 
     def __init__(self, key: Any, where: str) -> None:
-        self._key, self._where = key, where
+        self._key = key
+        self._where = where
         self._keys: list[Any] = []
 
     @property

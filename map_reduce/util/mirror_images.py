@@ -58,7 +58,8 @@ def as_given(key: Any) -> Any:
     """Return a key with the original values of its descending parts, to show it to people."""
     if type(key) is not tuple:
         return key.value if isinstance(key, WrappedImage) else key
-    parts, given = iter(key), []
+    parts = iter(key)
+    given = []
     for part in parts:
         if type(part) is str and part in _MARKS:
             image = next(parts)

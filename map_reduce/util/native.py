@@ -348,9 +348,11 @@ try:
         raise ImportError("_kernel belongs to another version: install the package again")
 except ImportError:
     compiled = None
-    count_line_ends, lines_of = python_count_line_ends, python_lines_of
+    count_line_ends = python_count_line_ends
+    lines_of = python_lines_of
     kinds_of = python_kinds_of
 else:
     compiled = _module
-    count_line_ends, lines_of = _module.count_line_ends, _module.lines_of
+    count_line_ends = _module.count_line_ends
+    lines_of = _module.lines_of
     kinds_of = _module.kinds_of

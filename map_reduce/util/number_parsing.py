@@ -21,7 +21,8 @@ from typing import Any, TypeVar, overload
 
 Number = TypeVar("Number")
 
-UNKNOWN, EITHER = "", "either"
+UNKNOWN = ""
+EITHER = "either"
 
 NULL_TEXTS = frozenset(("", "NULL", "null", "\\N", "NA"))
 """What spreadsheets, databases and R write for a missing value."""

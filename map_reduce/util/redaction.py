@@ -49,7 +49,8 @@ def split_address(address: str) -> tuple[str, str, str, str]:
     match = match or re.match(r"[^/?#]*@", rest)
     credentials = ""
     if match and (is_web or ":" in match[0]):  # in a store, a single name can be a container
-        credentials, rest = match[0][:-1], rest[match.end() :]
+        credentials = match[0][:-1]
+        rest = rest[match.end() :]
     query = re.search("[?#]", rest)
     if query is None or not (is_web or "://" in rest or re.search(_SECRET_PARAMETER, rest)):
         return scheme, credentials, rest, ""

@@ -51,7 +51,9 @@ class SizeMeter:
         self.stride = 1 if size_bytes > LARGE_BYTES else min(2 * self.stride + 1, self._stride_max)
 
     def _measure(self, sample: Any) -> float:
-        parts, seen, total = [(sample, 1.0)], self._seen, 0.0
+        parts = [(sample, 1.0)]
+        seen = self._seen
+        total = 0.0
         for part, weight in parts:  # the list grows meanwhile
             if id(part) in seen:
                 continue

@@ -162,10 +162,12 @@ def prepare_warning() -> Callable[..., None]:
 
 def _find_user_frame() -> tuple[int, FrameType]:
     """Return the frame that called the library, and its ``stacklevel`` as seen from the caller."""
-    depth, frame = 1, sys._getframe(1)
+    depth = 1
+    frame = sys._getframe(1)
     while frame.f_back is not None and (
         frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
         or frame.f_globals.get("__name__", "").partition(".")[0] in _PASSING_PACKAGES
     ):
-        depth, frame = depth + 1, frame.f_back
+        depth = depth + 1
+        frame = frame.f_back
     return depth, frame

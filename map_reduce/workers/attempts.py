@@ -51,7 +51,8 @@ def run_order(
 
 def find_call_status(tracker: ProgressTracker) -> CallStatus | None:
     """Return the status of an attempt's calls, also before they have begun."""
-    latest, status = tracker.allowance, tracker.call_status()
+    latest = tracker.allowance
+    status = tracker.call_status()
     return CallStatus(latest[0]) if status is None and latest is not None else status
 
 

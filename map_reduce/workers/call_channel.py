@@ -56,7 +56,8 @@ class CallLink:
     def connect(self, on_change: Callable[[], None]) -> None:
         """Note that a worker gets the attempt. From now on, only it can confirm an allowance."""
         with self._lock:
-            self._on_change, self._is_new = on_change, True
+            self._on_change = on_change
+            self._is_new = True
 
     @property
     def is_connected(self) -> bool:
@@ -65,13 +66,15 @@ class CallLink:
     def take(self) -> tuple[Allowance, float] | None:
         """Return the allowance and the time of its arrival, if the worker does not have it yet."""
         with self._lock:
-            is_new, self._is_new = self._is_new, False
+            is_new = self._is_new
+            self._is_new = False
             return (self._allowance, self._arrived_s) if is_new else None
 
     def note(self, status: CallStatus) -> bool:
         """Note the worker's report. Returns whether the attempt is waiting for its calls."""
         with self._lock:
-            earlier, self._status = self._status, status
+            earlier = self._status
+            self._status = status
         return status.beats != earlier.beats
 
     @property

@@ -33,7 +33,12 @@ if TYPE_CHECKING:
     from map_reduce.workers import stream_pipes
 
 
-ORDER, LOADING, LOADED, RESTARTED, PIECE, RECORD = b"o", b"l", b"d", b"a", b"p", b"r"
+ORDER = b"o"
+LOADING = b"l"
+LOADED = b"d"
+RESTARTED = b"a"
+PIECE = b"p"
+RECORD = b"r"
 
 EVERYTHING = 1 << 62
 """A length that stands for all of a file."""

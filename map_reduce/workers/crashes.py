@@ -126,7 +126,8 @@ def plan_search(
     Args:
         rest: the records that the attempt has given back.
     """
-    entry, work = position.trace_entry, order.work
+    entry = position.trace_entry
+    work = order.work
     if entry is None or entry.phase != BATCH_PHASE or not isinstance(work, MapWork):
         return None
     if order.search is not None and not order.search.first:

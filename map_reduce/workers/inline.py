@@ -210,7 +210,8 @@ class InlinePool:
     def _run(
         self, task: Assignment, tracker: ProgressTracker, raised: list[BaseException]
     ) -> tuple[Outcome, OutputData]:
-        began_s, folder = time.monotonic(), task.folder(self._scratch)
+        began_s = time.monotonic()
+        folder = task.folder(self._scratch)
         outcome: Outcome
         try:
             folder.mkdir()
@@ -218,7 +219,8 @@ class InlinePool:
                 outcome, output = self._run_in(folder, task, tracker)
         except BaseException as error:  # noqa: BLE001  the attempt needs an outcome
             raised.append(error)
-            outcome, output = describe_exception(error, task.order.shown_attempt, self._node), None
+            outcome = describe_exception(error, task.order.shown_attempt, self._node)
+            output = None
         finally:
             remove_tree(folder)
         if isinstance(outcome, MapOutput | ReduceOutput):
@@ -232,11 +234,13 @@ class InlinePool:
         self, folder: Path, task: Assignment, tracker: ProgressTracker
     ) -> tuple[Outcome, OutputData]:
         rules = replace(task.order.rules, timeout_s=math.inf, memory_mb_max=0)
-        order, lent = replace(task.order, rules=rules), self._find_functions(task)
+        order = replace(task.order, rules=rules)
+        lent = self._find_functions(task)
         tracker.on_entry = partial(self._hand_over_entry, task)
         tracker.open_journal = entry_path(folder, task.number, OPEN_JOURNAL_FILE)
         tracker.ask_for_answers = task.look_up
-        output, link = output_path(folder, task.number), task.calls
+        output = output_path(folder, task.number)
+        link = task.calls
         answer = link.on_answers if isinstance(link, LaneLink) else lambda answers: None
         arguments = order, task.local, output, tracker, lent.loaded, self._node
         if lent.guard is not None:

@@ -61,7 +61,8 @@ FORGET_S = 5.0
 IDLE_BYTES = 32 << 20
 """What a worker uses before its first attempt. Most of it is shared with others."""
 
-CHECK_S_MIN, CHECK_S_MAX = 0.001, 0.5
+CHECK_S_MIN = 0.001
+CHECK_S_MAX = 0.5
 
 FREED_WITHIN_S = 1.0
 """The others stay stopped for so long at most, until the memory of an ended worker is free."""
@@ -159,13 +160,15 @@ class OomGuard:
         if self.wait_s is None or not by_pid or (room := self._room.look()) is None:
             self._left_bytes = 0
             return
-        left, now_s = room.left_bytes, self._now_s()
+        left = room.left_bytes
+        now_s = self._now_s()
         passed_s = now_s - self._checked_s
         late_s = passed_s - self.wait_s if self._left_bytes else 0.0  # else this is the first check
         self._late_s = max(late_s, self._late_s * 0.5 ** (passed_s / FORGET_S))
         filled_per_s = (self._left_bytes - left) / max(passed_s, CHECK_S_MIN)
         next_bytes = filled_per_s * (max(0.0, late_s) + REACTION_S)
-        self._checked_s, self._left_bytes = now_s, left
+        self._checked_s = now_s
+        self._left_bytes = left
         low_bytes = min(LOW_BYTES_MAX, room.limit_bytes // LOW_SHARE)
         if left < max(low_bytes, FEW_FILL_BYTES_PER_S * (self._late_s + REACTION_S)):
             self._short_until_s = now_s + SHORT_S
@@ -182,7 +185,8 @@ class OomGuard:
         if left < max(low_bytes // CRITICAL_SHARE, next_bytes):
             largest = self._find_largest(by_pid, self._room.processes())
             if largest.filled_bytes >= low_bytes:
-                used_mb, limit_mb = largest.used_bytes >> 20, room.limit_bytes >> 20
+                used_mb = largest.used_bytes >> 20
+                limit_mb = room.limit_bytes >> 20
                 by_pid.pop(largest.pid).kill_for_memory(used_mb, limit_mb)
                 self._stopped_until_s = now_s + FREED_WITHIN_S
                 self._stop(by_pid)

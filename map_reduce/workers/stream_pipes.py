@@ -26,7 +26,8 @@ def are_needed(functions: bytes | Path) -> bool:
         return False
     if not isinstance(functions, Path):
         return any(path.encode() in functions for path in STREAM_PATHS)
-    overlap, data = max(map(len, STREAM_PATHS)), b""
+    overlap = max(map(len, STREAM_PATHS))
+    data = b""
     with contextlib.suppress(OSError), functions.open("rb") as file:  # loading reports the error
         end = buffers.find_buffers_in_file(file) or sys.maxsize
         while chunk := file.read(min(CHUNK_BYTES, end - file.tell())):

@@ -223,7 +223,8 @@ def _finish(value: _Value, generator: Iterator[Any]) -> None:
 async def _get_async(maker: Maker) -> Any:
     import asyncio
 
-    loop, result = asyncio.get_running_loop(), _NONE
+    loop = asyncio.get_running_loop()
+    result = _NONE
     while result is _NONE:
         value, is_new = _claim(maker, loop)
         if is_new:
@@ -270,7 +271,8 @@ def _cancel(value: _Value, ended: threading.Event) -> None:
     """Let an async generator clean up on its loop, and wait for that."""
     import asyncio
 
-    loop, task = value.loop, value.task
+    loop = value.loop
+    task = value.task
     assert loop is not None
     assert task is not None
     own_loop = asyncio._get_running_loop()

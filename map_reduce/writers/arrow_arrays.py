@@ -183,7 +183,8 @@ def _is_same(value: Any, stored: Any) -> bool:
 
 def _is_same_instant(first: datetime, other: datetime) -> bool:
     """Unlike ``==``, this also works in the hour that repeats when summer time ends."""
-    offset, other_offset = first.utcoffset(), other.utcoffset()
+    offset = first.utcoffset()
+    other_offset = other.utcoffset()
     if offset is None or other_offset is None:
         return first == other
     return first.replace(tzinfo=None) - other.replace(tzinfo=None) == offset - other_offset

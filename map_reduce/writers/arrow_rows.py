@@ -67,7 +67,8 @@ def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
     pa = require_pyarrow()
     known = types.schema.by_name
     positions = {column: at for at, column in enumerate(columns_of_names(table.column_names))}
-    fields, arrays = [], []
+    fields = []
+    arrays = []
     for column, name in name_columns(union.columns, PIPELINE).items():
         at = positions.get(column)
         array = pa.nulls(len(table)) if at is None else table.column(at)
@@ -89,9 +90,11 @@ def _for_file(
     from map_reduce.writers.column_types import EMPTY_DECIMALS, with_room, with_saved_type
     from map_reduce.writers.type_metadata import restored_type, with_note
 
-    own, saved = array.type, known and known.saved_field()
+    own = array.type
+    saved = known and known.saved_field()
     if own == EMPTY_DECIMALS and array.null_count == len(array):
-        own, is_from_values = require_pyarrow().null(), True
+        own = require_pyarrow().null()
+        is_from_values = True
     if is_from_values:
         array = with_room(array)
     elif saved is not None and restored_type(saved) == restored_type(with_note(saved, own)):

@@ -105,7 +105,8 @@ def table_of_columns(
         if len(set(names)) < len(names):
             raise ConfigError(f"column names must be unique, got {names!r}")
         columns = dict(zip(names, columns.values(), strict=True))
-    fields, arrays = [], []
+    fields = []
+    arrays = []
     for (name, cells), column in zip(columns.items(), known, strict=True):
         try:
             array: Any = cells if is_converted(cells) else array_of_cells(cells)
@@ -153,13 +154,15 @@ def _find_unfit_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[
     """Return the number of the first cell that does not fit with the earlier ones, and why."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 
-    fit, unfit_from = 0, len(cells)
+    fit = 0
+    unfit_from = len(cells)
     while unfit_from - fit > 1:
         half = (fit + unfit_from) // 2
         try:
             array_of_cells(cells[:half])
             fit = half
         except CONVERSION_ERRORS as earlier:
-            unfit_from, error = half, earlier
+            unfit_from = half
+            error = earlier
     others = " together with the earlier ones" if fit else ""
     return fit, f"column {name!r} cannot hold this value{others} ({shortened(str(error), 150)})"

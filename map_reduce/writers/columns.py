@@ -45,7 +45,8 @@ TableUse = Literal["file", "frame"]
 
 SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
 
-_LEFT, _RIGHT = "0", "1"
+_LEFT = "0"
+_RIGHT = "1"
 
 _OPTIONAL = "?"
 """Ends the side of a column for a None or an empty item, which can also stand for missing fields.
@@ -317,7 +318,8 @@ class ColumnUnion:
         known = self._positions
         positions = [known.setdefault(column, len(known)) for column in columns]
         if len(known) > len(self.columns):
-            had_columns, self.columns = bool(self.columns), tuple(known)
+            had_columns = bool(self.columns)
+            self.columns = tuple(known)
             if had_columns:
                 self._check_spellings(columns)
         placed = [None] * len(known)

@@ -51,11 +51,15 @@ def fill_file(write: Callable[[int], int], limits: FileLimits, available: int, g
         available: how many rows are left.
         guess: how many rows will probably fill the file.
     """
-    most, limit = min(available, limits.rows or available), limits.size_bytes
+    most = min(available, limits.rows or available)
+    limit = limits.size_bytes
     if limit is None:
         write(most)
         return most
-    fitting, too_many, rows, attempts = 0, most + 1, guess, count(1)
+    fitting = 0
+    too_many = most + 1
+    rows = guess
+    attempts = count(1)
     while too_many - fitting > 1:
         written = min(max(rows, fitting + 1), too_many - 1)
         size = write(written)

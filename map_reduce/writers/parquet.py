@@ -314,7 +314,8 @@ def _write(
 
     from map_reduce.writers.type_metadata import to_stored_field
 
-    stored, file = pa.schema(map(to_stored_field, schema), metadata or schema.metadata), None
+    stored = pa.schema(map(to_stored_field, schema), metadata or schema.metadata)
+    file = None
     with ExitStack() as opened:
         for group in _in_groups(tables):
             if any(table.schema != schema for table in group):
@@ -334,7 +335,8 @@ def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
     rows = size_bytes = 0
     for table, table_bytes in chain.from_iterable(map(_cut_to_size, tables)):
         group.append(table)
-        rows, size_bytes = rows + len(table), size_bytes + table_bytes
+        rows = rows + len(table)
+        size_bytes = size_bytes + table_bytes
         if _is_full(rows, size_bytes):
             yield group
             group.clear()
@@ -356,7 +358,8 @@ def _count_bytes(table: Any) -> int:
 
 def _cut_to_size(table: Any) -> Iterator[tuple[Any, int]]:
     """Yield a table in slices that fit into a row group, each with its size in bytes."""
-    half, size_bytes = len(table) // 2, _count_bytes(table)
+    half = len(table) // 2
+    size_bytes = _count_bytes(table)
     if not half or size_bytes <= GROUP_BYTES:
         yield table, size_bytes
     else:

@@ -57,7 +57,8 @@ def restored_type(field: Any) -> Any:
 
 def to_stored_field(field: Any) -> Any:
     """Return a field with a type that Parquet can hold (``empty_dicts.py``)."""
-    kind, own = with_placeholders(field.type), _read_note(field)
+    kind = with_placeholders(field.type)
+    own = _read_note(field)
     if kind == field.type:
         return field
     return with_note(field.with_type(kind), field.type if own is None else own)
@@ -65,7 +66,8 @@ def to_stored_field(field: Any) -> Any:
 
 def restore_batch(batch: Any) -> Any:
     """Return a record batch of a file with the restored types, and without notes."""
-    fields, columns = [], []
+    fields = []
+    columns = []
     for field, column in zip(batch.schema, batch.columns, strict=True):
         columns.append(_cast_if_exact(column, restored_type(field)))
         fields.append(without_note(field).with_type(columns[-1].type))

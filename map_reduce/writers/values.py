@@ -203,14 +203,14 @@ def frame_rows(value: Any) -> list[dict[Any, Any]] | None:
     if kind == ("pandas", "DataFrame"):
         if value.index.name is not None or value.index.dtype.kind != "i":
             value = value.reset_index()
-        names, rows = [*value.columns], value.itertuples(index=False, name=None)
+        names = [*value.columns]
+        rows = value.itertuples(index=False, name=None)
     elif kind == ("polars", "DataFrame"):
-        names, rows = value.columns, value.iter_rows()
+        names = value.columns
+        rows = value.iter_rows()
     elif kind in (("pyarrow", "Table"), ("pyarrow", "RecordBatch")):
-        names, rows = (
-            value.schema.names,
-            zip(*(one.to_pylist() for one in value.columns), strict=True),
-        )
+        names = value.schema.names
+        rows = zip(*(one.to_pylist() for one in value.columns), strict=True)
     else:
         return None
     return [_json_object([*zip(names, row, strict=True)]) for row in rows]

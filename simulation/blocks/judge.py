@@ -250,7 +250,8 @@ class BlockJudge:
                 else:
                     self.came_back += bool(holders)
             elif holders and not _is_in_place(name, holders, group):
-                have, should = _host_names(holders), _host_names(group)
+                have = _host_names(holders)
+                should = _host_names(group)
                 wrong.append(f"{name} is on {have}, not on {should}")
             elif any(not p.disk.files[name].sound for p in holders):
                 wrong.append(f"a copy of {name} is damaged")

@@ -134,7 +134,8 @@ class MarksNothing(RepairPlanner):
     """A member still counts its copy for others while it is about to delete it."""
 
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
-        surplus, self._surplus = self._surplus, set()
+        surplus = self._surplus
+        self._surplus = set()
         reply = super().handle(message)
         self._surplus = surplus
         return reply
@@ -167,7 +168,8 @@ class AcceptsAfterHandOver(RepairPlanner):
     """A member that has handed over its blocks accepts more."""
 
     def admit(self, ref: BlockRef) -> No | None:
-        gone, self._has_handed_over = self._has_handed_over, False
+        gone = self._has_handed_over
+        self._has_handed_over = False
         refusal = super().admit(ref)
         self._has_handed_over = gone
         return refusal

@@ -174,7 +174,8 @@ class BlockProcess(MemberProcess):
 
     def _run_repair(self) -> VirtualProcess[None]:
         """Run step after step of repair; at the end hand over the blocks."""
-        world, name = self.world, self.ring.me.address.host
+        world = self.world
+        name = self.ring.me.address.host
         while not self.leaving:
             yield self._pause(SECOND_US)
             if not self.leaving:
@@ -210,7 +211,8 @@ class BlockProcess(MemberProcess):
 
     def on_disk(self, call: Callable[[], T]) -> VirtualProcess[T]:
         """Run the call when the disk is free, and return its result."""
-        disk, world = self.disk, self.world
+        disk = self.disk
+        world = self.world
         delay_us = world.disk_draws.heavy_tailed(*(SLOW_DISK_US if disk.slow else DISK_US))
         disk.busy_until_us = max(world.now_us, disk.busy_until_us) + delay_us
         yield Sleep((disk.busy_until_us - world.now_us) / SECOND_US)

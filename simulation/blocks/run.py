@@ -297,7 +297,8 @@ class BlockRun:
         failed: list[str] = []
         readable = {history.ref for history in world.blocks.readable()}
         for place, number in enumerate(n for n, ref in self._refs.items() if ref in readable):
-            node, own = numbers[place % len(numbers)], place % 2 == 1
+            node = numbers[place % len(numbers)]
+            own = place % 2 == 1
             self._read(node, number, own=own, failed=failed)
         world.run_until(world.now_us + 5 * SECOND_US)
         world.blocks.require(not failed, f"after quiet: {'; '.join(failed)}")

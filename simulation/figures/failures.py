@@ -45,7 +45,8 @@ def lookups_after(
     table = Table(("members", "list", "died", "lookups", "hops", "timeouts", "p99", "failed"))
     for share in shares:
         draws = RandomStream(seed, f"failures {share}")
-        answers, failed = 0, 0
+        answers = 0
+        failed = 0
         timeouts = []
         for number in range(rings):
             ring = StaticRing(members, successors_max, number)

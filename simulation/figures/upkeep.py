@@ -109,7 +109,8 @@ def _row(
     world.run_until(end_us)
     share = 1 / seconds / members
     fingers = sum(len(process.ring.fingers.members()) for process in world.processes())
-    lists, routes = meter.bytes["Neighbours"], meter.bytes["Route"]
+    lists = meter.bytes["Neighbours"]
+    routes = meter.bytes["Route"]
     return (
         members,
         successors_max,

@@ -27,7 +27,9 @@ def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table
     for members in sizes:
         ring = StaticRing(members, 16, view_max=view_max)
         draws = RandomStream(seed, f"views {members}")
-        path, at_once, wrong = 0, 0, 0
+        path = 0
+        at_once = 0
+        wrong = 0
         for key in range(lookups):
             cost, right = ring.look_up(draws.one_of(ring.circle.members), key_of(key))
             path += cost.path

@@ -38,7 +38,8 @@ def _case(seed: int, flags: argparse.Namespace) -> Case[JobPlan]:
         )
 
     mutant = f" --mutant {flags.mutant}" if flags.mutant else ""
-    replay, plan = f"{COMMAND} --seed {seed}{mutant}", with_cancels(draw_plan(seed))
+    replay = f"{COMMAND} --seed {seed}{mutant}"
+    plan = with_cancels(draw_plan(seed))
     if flags.restarts:
         return Case(f"{replay} --restarts", with_restarts(plan), run)
     if flags.overload:

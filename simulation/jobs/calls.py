@@ -62,7 +62,8 @@ def make_calls(
     link.connect(lambda: None)
     latest = link.take()
     assert latest is not None
-    first_s, last_s = now_s() + latest[0].delay_s, last_calls_s.pop() if last_calls_s else None
+    first_s = now_s() + latest[0].delay_s
+    last_s = last_calls_s.pop() if last_calls_s else None
     while is_wanted():
         allowance, arrived_s = latest = link.take() or latest
         in_flight = sum(ended_s > now_s() for _, ended_s in run.calls)
@@ -78,7 +79,8 @@ def make_calls(
                 break
             last_s = max(due_s, now_s() - STEP_S)
             run.calls.append((now_s(), now_s() + draws.within(*CALL_MS) / 1000))
-            left, in_flight = left - 1, in_flight + 1
+            left = left - 1
+            in_flight = in_flight + 1
         waiting = max(0, min(left, allowance.calls - in_flight))
         counts = in_flight + waiting, in_flight, waiting, in_flight + left, len(run.calls)
         link.note(CallStatus(allowance, *counts))

@@ -388,7 +388,8 @@ class SchedulerCheck:
                 assert before == now, f"{task.phase} task {task.index} was committed twice"
 
     def _check_progress(self, now_s: float) -> None:
-        before, shown = self._shown, self._scheduler.progress(now_s)
+        before = self._shown
+        shown = self._scheduler.progress(now_s)
         self._shown = shown
         assert PROGRESS_OF_PHASE[before.phase] <= PROGRESS_OF_PHASE[shown.phase]
         for name in shown.__struct_fields__:

@@ -32,7 +32,8 @@ class SimulatedPieces:
         assert order.work.calls is not None
         calls = replace(order.work.calls, allowance=Allowance(), pieces_max=0)
         self._pieces_left = order.work.calls.pieces_max
-        self._order, self._mapping = order, replace(order.work, calls=calls)
+        self._order = order
+        self._mapping = replace(order.work, calls=calls)
         self._work = work
         self._assignment = assignment
         self._run = run

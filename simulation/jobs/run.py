@@ -54,7 +54,8 @@ class CheckedRun(JobRun):
                 self.scheduled.append(replace(act, at_us=self.world.now_us + act.at_us))
 
     def _on_store(self, name: str) -> None:
-        job_id, stage = self.cluster.spec.job_id, self._stage
+        job_id = self.cluster.spec.job_id
+        stage = self._stage
         epochs = range(1, self.cluster.last_epoch + 1)
         if any(name == names.stage_end(job_id, epoch, stage) for epoch in epochs):
             self._stage += 1
@@ -100,7 +101,8 @@ class CheckedRun(JobRun):
         return super()._check_ending(ending)
 
     def _check_cancellation(self) -> str | None:
-        cancelled_s, acts = self.cancelled_s, self.scheduled
+        cancelled_s = self.cancelled_s
+        acts = self.scheduled
         asked = {act.nodes[0] for act in acts if act.kind == "cancel"}
         if cancelled_s is None or not any(self.nodes[number].up for number in asked):
             return None

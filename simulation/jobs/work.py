@@ -84,7 +84,8 @@ class SyntheticWork:
         return RECORDS
 
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
-        work, attempt = order.work, order.attempt
+        work = order.work
+        attempt = order.attempt
         if isinstance(work, MapWork):
             name = names.map_output(attempt)
             end = RECORDS if work.last is None else min(RECORDS, work.last)

@@ -52,8 +52,11 @@ class LoopJudge:
     """
 
     def __init__(self, world: LoopWorld, job_id: str, plan: ItemsPlan) -> None:
-        self.job_id, self.plan, self.is_over = job_id, plan, False
-        self._world, self._now_s = world, world.time.now_s
+        self.job_id = job_id
+        self.plan = plan
+        self.is_over = False
+        self._world = world
+        self._now_s = world.time.now_s
         self._delay_s = world.plan.delay_us_max / SECOND_US
         self._is_left_out: dict[int, bool] = {}  # of the items that have an outcome
         self._untaken: dict[int, int] = {}  # the bytes of outcomes, by their first items
@@ -168,7 +171,8 @@ class LoopJudge:
     def _check_error(self, calm_s: float) -> None:
         """A failure from before a fault can be lost. With ``calls_max``, a second try can rightly
         wait for the calls that others leave."""
-        now_s, limits = self._now_s(), self.plan.limits
+        now_s = self._now_s()
+        limits = self.plan.limits
         if self._failed_s <= calm_s or (limits and limits.calls_max is not None):
             return
         items = [worker.first_item for worker in self._list_workers()]
@@ -200,7 +204,8 @@ class LoopJudge:
 
     def check_end(self, failure: Failure | None) -> None:
         """Check a loop whose reader has got its last result, or its error."""
-        plan, work = self.plan, self._world.verdict.work
+        plan = self.plan
+        work = self._world.verdict.work
         left_out = {number for number, is_left_out in self._is_left_out.items() if is_left_out}
         if failure is None:
             work["loops are done"] += 1

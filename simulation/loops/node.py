@@ -40,12 +40,15 @@ class LendingPool:
     """
 
     def __init__(self, time: VirtualTime, slots: int, judges: Mapping[str, WorkerWitness]) -> None:
-        self.time, self.slots = time, slots
+        self.time = time
+        self.slots = slots
         self.queue = FairQueue(time.now_s, 0, slots, slots + 1)
         self.workers: list[SimulatedWorker] = []
         self.jobs: set[str] = set()
         self._waiting: set[Assignment] = set()  # for the judge, which does not ask the queue
-        self._judges, self._numbers, self._is_watched = judges, count(), False
+        self._judges = judges
+        self._numbers = count()
+        self._is_watched = False
 
     def submit(self, task: Assignment) -> None:
         task.number = next(self._numbers)
@@ -92,7 +95,8 @@ class LendingPool:
     def add_other_job(self, job_id: str, tasks: int) -> None:
         """Submit tasks that run until they are stopped."""
         for number in range(tasks):
-            id_, functions = AttemptId(job_id, "map", number, 0), Functions(b"", None, b"")
+            id_ = AttemptId(job_id, "map", number, 0)
+            functions = Functions(b"", None, b"")
             work = MapWork(InlineItems(b"", 1, 0, False), 1)
             order = StartAttempt(id_, 1, NO_MASTER, functions, work, TaskRules(), False)
             self.submit(Assignment(order, LocalInput(), _ignore))
@@ -133,7 +137,8 @@ class LendingNode:
     """
 
     def __init__(self, pool: LendingPool, folder: Path) -> None:
-        self.pool, self.folder = pool, folder
+        self.pool = pool
+        self.folder = folder
         self.is_alive = self.is_reachable = True
         self.attendances: dict[str, Callable[[], bool]] = {}
         hooks = LenderHooks(self._on_events, str, _ignore, _ignore, _ignore, _no_cache, _no_cache)

@@ -8,18 +8,28 @@ from map_reduce.messages.calls import CallLimits
 from map_reduce.testing.virtual_cluster.plan import EventPlan, PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 
-RAISES, CRASHES, UNPICKLABLE = "raises", "crashes", "has a result that does not pickle"
+RAISES = "raises"
+CRASHES = "crashes"
+UNPICKLABLE = "has a result that does not pickle"
 EXHAUSTS = "runs out of memory"
 
-DIES, CUT_OFF, JOINS = "a node dies", "a node is cut off", "a node joins"
-PREEMPTS, KILLS = "another job takes slots", "a worker is killed"
+DIES = "a node dies"
+CUT_OFF = "a node is cut off"
+JOINS = "a node joins"
+PREEMPTS = "another job takes slots"
+KILLS = "a worker is killed"
 NODE_FAULTS = DIES, CUT_OFF, JOINS, PREEMPTS
 
-KILLED, STOPPED, SLEEPS = "a script is killed", "a script is stopped", "a script's machine sleeps"
-CANCELLED, ABANDONS = "a loop is cancelled", "a script abandons its loops"
+KILLED = "a script is killed"
+STOPPED = "a script is stopped"
+SLEEPS = "a script's machine sleeps"
+CANCELLED = "a loop is cancelled"
+ABANDONS = "a script abandons its loops"
 SCRIPT_FAULTS = KILLED, STOPPED, SLEEPS, CANCELLED, ABANDONS
 
-QUICK_S, SLOW_S, LONG_S = 0.02, 2.5, 20.0
+QUICK_S = 0.02
+SLOW_S = 2.5
+LONG_S = 20.0
 
 
 @dataclass(frozen=True)
@@ -95,7 +105,8 @@ def _draw_loop(draw: RandomStream, items: int, *, has_lanes: bool) -> ItemsPlan:
     limits = None
     if has_lanes:
         calls_max = draw.one_of((None, None, None, items // 2, items, 5 * items))
-        concurrency, rate_per_s = draw.one_of((0, 1, 3, 20)), draw.one_of((0.0, 0.0, 5.0, 50.0))
+        concurrency = draw.one_of((0, 1, 3, 20))
+        rate_per_s = draw.one_of((0.0, 0.0, 5.0, 50.0))
         limits = CallLimits(concurrency, rate_per_s, calls_max=calls_max)
     slow = {draw.below(items): SLOW_S for _ in range(draw.below(6))}
     flaws = RAISES, CRASHES, UNPICKLABLE, EXHAUSTS

@@ -36,13 +36,16 @@ RUN_S_MAX = 900
 
 class _LoopPlanRun:
     def __init__(self, world: LoopWorld, folder: Path) -> None:
-        self._world, self._time, self._folder = world, world.time, folder
+        self._world = world
+        self._time = world.time
+        self._folder = folder
         self._numbers = count()
         self._judges: dict[str, LoopJudge] = {}
         self._scripts: list[SimulatedScript] = []
 
     def carry_out(self) -> None:
-        world, time = self._world, self._time
+        world = self._world
+        time = self._time
         for number, slots in enumerate(world.plan.slots):
             self._start_node(number, slots)
         for number, plan in enumerate(world.plan.scripts):
@@ -108,7 +111,8 @@ class _LoopPlanRun:
             loop.lose(name_member(number))
 
     def _strike_script(self, act: PlanEvent) -> None:
-        script, now_us = self._scripts[act.nodes[0]], self._time.now_us
+        script = self._scripts[act.nodes[0]]
+        now_us = self._time.now_us
         judges = [loop.judge for loop in script.loops if not loop.judge.is_over]
         is_paused = script.paused_until_us > now_us
         if not judges or (is_paused and act.kind not in (KILLED, CANCELLED)):
@@ -136,7 +140,8 @@ class _LoopPlanRun:
 def run_plan(plan: LoopPlan, *, readable: bool = False) -> Verdict:
     """Run the plan and return the verdict."""
     world = LoopWorld(plan, readable=readable)
-    verdict, clock = world.verdict, SimpleNamespace(monotonic=world.time.now_s)
+    verdict = world.verdict
+    clock = SimpleNamespace(monotonic=world.time.now_s)
     with ExitStack() as stack:
         for module in (lender, lent_loop):
             stack.enter_context(mock.patch.object(module, "time", clock))

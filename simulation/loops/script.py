@@ -35,7 +35,9 @@ from simulation.loops.node import LendingNode
 from simulation.loops.plan import QUICK_S, ScriptPlan
 from simulation.loops.world import LoopWorld
 
-ATTEMPTS_MAX, BATCH_ITEMS_MAX, RETRY_US = 4, 30, SECOND_US // 2
+ATTEMPTS_MAX = 4
+BATCH_ITEMS_MAX = 30
+RETRY_US = SECOND_US // 2
 
 _LARGE_ITEM = bytes(LARGE_ITEM_BYTES)
 
@@ -44,10 +46,14 @@ class SimulatedScript:
     """Takes a result from each loop in turn, as ``zip`` does. It owns the events of its loops."""
 
     def __init__(self, world: LoopWorld, plan: ScriptPlan, judges: list[LoopJudge]) -> None:
-        self.world, self.up, self.paused_until_us = world, True, 0
+        self.world = world
+        self.up = True
+        self.paused_until_us = 0
         self.asleep_until_us = 0
         self.loops = [SimulatedLoop(self, judge) for judge in judges]
-        self._plan, self._taken, self._is_in_body = plan, 0, False
+        self._plan = plan
+        self._taken = 0
+        self._is_in_body = False
 
     @property
     def is_connected(self) -> bool:
@@ -82,10 +88,13 @@ class SimulatedLoop:
     """The real scheduler of a loop, fed and read as by ``client/loops/map_loop.py``."""
 
     def __init__(self, script: SimulatedScript, judge: LoopJudge) -> None:
-        self.script, self.judge, self.world = script, judge, script.world
+        self.script = script
+        self.judge = judge
+        self.world = script.world
         self.code = CodeBytes(judge.job_id.encode(), b"", ())
         self.code.name = "code"
-        plan, now_s = judge.plan, self.world.time.now_s
+        plan = judge.plan
+        now_s = self.world.time.now_s
         rules = TaskRules(skips=plan.skips, backups=plan.backups)
         # So few items get all lanes at once, unless their number is unknown.
         length = None if plan.limits is not None and plan.items % 2 else plan.items
@@ -122,7 +131,9 @@ class SimulatedLoop:
         return True
 
     def _await_outcomes(self) -> None:
-        plan, scheduler, ledger = self.judge.plan, self.scheduler, self.scheduler.ledger
+        plan = self.judge.plan
+        scheduler = self.scheduler
+        ledger = self.scheduler.ledger
         if ledger.failure is not None:
             self.judge.check_end(ledger.failure)
             self.close()
@@ -186,10 +197,15 @@ class _SimulatedLink:
 
     def __init__(self, loop: SimulatedLoop, node: int, number: int) -> None:
         self.orders: list[LoopOrder] = [PutData(loop.code.name, loop.code.data)]
-        self._loop, self._world, self._node_number, self._number = loop, loop.world, node, number
-        self._job_id, self._member = loop.judge.job_id, name_member(node)
+        self._loop = loop
+        self._world = loop.world
+        self._node_number = node
+        self._number = number
+        self._job_id = loop.judge.job_id
+        self._member = name_member(node)
         self._ordered = self._received = 0
-        self._is_open, self._is_sending = True, False
+        self._is_open = True
+        self._is_sending = False
         self._node.attendances[name_attendance(self._job_id, number)] = self._is_attending
         self._fetch()
 
@@ -199,11 +215,14 @@ class _SimulatedLink:
 
     def flush(self) -> None:
         if self.orders and not self._is_sending:
-            orders, self.orders, self._is_sending = tuple(self.orders), [], True
+            orders = tuple(self.orders)
+            self.orders = []
+            self._is_sending = True
             self._send(OrderLoop(self._job_id, self._number, self._ordered, orders))
 
     def close(self, last_orders: list[LoopOrder]) -> None:
-        self._is_open, self.orders = False, last_orders
+        self._is_open = False
+        self.orders = last_orders
         self.flush()
 
     def _is_attending(self) -> bool:
@@ -237,9 +256,12 @@ class _SimulatedLink:
         node.ask(request, send_reply)
 
     def _receive(self, request: Message, reply: Message) -> None:
-        loop, scheduler, member = self._loop, self._loop.scheduler, self._member
+        loop = self._loop
+        scheduler = self._loop.scheduler
+        member = self._member
         if isinstance(request, OrderLoop):
-            self._ordered, self._is_sending = self._ordered + 1, False
+            self._ordered = self._ordered + 1
+            self._is_sending = False
         if not self._is_open:
             self.flush()
             return

@@ -65,7 +65,10 @@ class SimulatedWorker:
     paused_until_us = 0
 
     def __init__(self, pool: SlotOwner, task: Assignment) -> None:
-        self.pool, self.task, self.order, self.up = pool, task, task.order, True
+        self.pool = pool
+        self.task = task
+        self.order = task.order
+        self.up = True
         self.later(START_S, self.begin)
 
     def begin(self) -> None:
@@ -80,7 +83,8 @@ class LoopWorker(SimulatedWorker):
 
     def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
         super().__init__(pool, task)
-        self.judge, self.plan = judge, judge.plan
+        self.judge = judge
+        self.plan = judge.plan
         self.current: int | None = None
         self.first_index = 0
 
@@ -95,7 +99,8 @@ class LoopWorker(SimulatedWorker):
             self.pool.end(self, Failed(failure, True))
             return
         suspect = _suspect(self.current, failure.kind, sure=not is_killed)
-        is_local, record = self.order.skipping is not None, self.current - self.first_index
+        is_local = self.order.skipping is not None
+        record = self.current - self.first_index
         self.pool.end(self, Failed(failure, True, (), suspect, is_local, record=record))
 
     def _encode(self, number: int) -> bytes:
@@ -123,7 +128,8 @@ class SimulatedBatch(LoopWorker):
         return None if self.current is None else self._first
 
     def begin(self) -> None:
-        work, skipping = self.order.work, self.order.skipping
+        work = self.order.work
+        skipping = self.order.skipping
         assert isinstance(work, MapWork)
         assert isinstance(work.split, InlineItems)
         self.first_index, self._patience_s = work.split.first_index, work.patience_s
@@ -154,7 +160,8 @@ class SimulatedBatch(LoopWorker):
             self.crash()
         elif flaw in (RAISES, EXHAUSTS) and self.order.skipping is None:
             self.judge.note_failure(number)
-            suspect, record = _suspect(number, _CAUSES[flaw]), number - self.first_index
+            suspect = _suspect(number, _CAUSES[flaw])
+            record = number - self.first_index
             failed = Failed(_failure(MapError, number), True, suspect=suspect, record=record)
             self.pool.end(self, failed)
         else:
@@ -181,9 +188,11 @@ class SimulatedLane(LoopWorker):
         super().__init__(pool, task, judge)
         assert isinstance(self.order.work, LaneWork)
         assert isinstance(task.calls, LaneLink)
-        self.allowance, self._allowed_s = self.order.work.calls.allowance, pool.time.now_s()
+        self.allowance = self.order.work.calls.allowance
+        self._allowed_s = pool.time.now_s()
         self.in_flight: set[int] = set()
-        self._link, self._started = task.calls, 0
+        self._link = task.calls
+        self._started = 0
         self._queue: deque[int] = deque()
         self._admitted: deque[int] = deque()  # they wait for the rate
         self._has_begun = self._is_closing = self._awaits_rate = False
@@ -212,7 +221,8 @@ class SimulatedLane(LoopWorker):
     def _report(self) -> None:
         self._work()
         if self.up:
-            in_flight, waiting = len(self.in_flight), len(self._admitted)
+            in_flight = len(self.in_flight)
+            waiting = len(self._admitted)
             admitted = in_flight + waiting
             numbers = admitted, in_flight, waiting, admitted + len(self._queue), self._started
             self._link.note(CallStatus(self.allowance, *numbers))
@@ -251,7 +261,8 @@ class SimulatedLane(LoopWorker):
         return is_ending
 
     def _call(self) -> None:
-        allowance, now_s = self.allowance, self.pool.time.now_s()
+        allowance = self.allowance
+        now_s = self.pool.time.now_s()
         while self._admitted and self.has_lease and allowance.rate_per_s:
             if allowance.total is not None and self._started >= allowance.total:
                 return
@@ -262,7 +273,8 @@ class SimulatedLane(LoopWorker):
                 return
             self.current = number = self._admitted.popleft()
             self.in_flight.add(number)
-            self._started, self._called_s = self._started + 1, now_s
+            self._started = self._started + 1
+            self._called_s = now_s
             self.judge.check_call()
             self.later(self.plan.item_s(number), self._answer, number)
 
@@ -280,7 +292,8 @@ class SimulatedLane(LoopWorker):
         outcome: ItemOutcome = self._output([number], [number]) if flaw else self._encode(number)
         if flaw and self.order.skipping is None:
             failure = _failure(BadPairError if flaw == UNPICKLABLE else MapError, number)
-            outcome, self._is_closing = Failed(failure, flaw == EXHAUSTS), True
+            outcome = Failed(failure, flaw == EXHAUSTS)
+            self._is_closing = True
         else:
             self.judge.note_ready(number)
         self.in_flight.remove(number)

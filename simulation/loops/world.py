@@ -19,8 +19,11 @@ class LoopWorld:
     """
 
     def __init__(self, plan: LoopPlan, *, readable: bool) -> None:
-        self.plan, self.time, self.trace = plan, VirtualTime(), Trace(readable)
-        self.draw, self.verdict = RandomStream(plan.seed, "loop run"), Verdict()
+        self.plan = plan
+        self.time = VirtualTime()
+        self.trace = Trace(readable)
+        self.draw = RandomStream(plan.seed, "loop run")
+        self.verdict = Verdict()
         self.nodes: dict[int, LendingNode] = {}
         self.calm_s = 0.0
 

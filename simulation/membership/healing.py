@@ -47,7 +47,8 @@ def wrongly_suspected(members: int, share: float, stopped_s: int, runs: int, see
         world.run_until((WARM_UP_S + stopped_s) * SECOND_US)
         before = {process.ring.me: process.rounds for process in world.processes()}
         called = len({verdict.member for verdict in world.judge.false_deaths})
-        took_s, rounds = [], []
+        took_s = []
+        rounds = []
         for holds in (world.judge.has_right_neighbours, world.judge.is_ideal):
             _until(world, holds)
             took_s.append(world.now_us / SECOND_US - WARM_UP_S - stopped_s)

@@ -47,12 +47,14 @@ def main() -> int:
 
 def _run(folder: Path, first_seed: int, seconds: float) -> list[str]:
     """Play rounds on one ring, and return the violations of the first that has any."""
-    ring, is_long = ScriptRing(folder, first_seed), seconds >= LONG_RUN_S
+    ring = ScriptRing(folder, first_seed)
+    is_long = seconds >= LONG_RUN_S
     deadline_s = time.monotonic() + (seconds if is_long else 0.0)
     (folder / "scripts").mkdir()
     with ring.cluster:
         for seed in itertools.count(first_seed):
-            plans, start_s = draw_round(seed, folder / "scripts", is_long=is_long), time.monotonic()
+            plans = draw_round(seed, folder / "scripts", is_long=is_long)
+            start_s = time.monotonic()
             if violations := ring.play_round(plans):
                 shutil.copy(ring.cluster.log_path, folder)
                 again = f"python -m simulation.real_scripts --seconds {seconds:g} --seed {seed}"

@@ -50,7 +50,8 @@ LARGE_BYTES = 200_000
 
 def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[RealScriptPlan]:
     """Return a script for each story. Three seeds in a row give each story all its kinds."""
-    draw, plans = random.Random(seed), []
+    draw = random.Random(seed)
+    plans = []
     for place, (name, story) in enumerate(STORIES.items()):
         if is_long or not story.is_long:
             kind = story.kinds[(seed + place) % len(story.kinds)]

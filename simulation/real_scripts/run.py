@@ -147,7 +147,8 @@ class ScriptRun:
 
     def play(self) -> list[str]:
         """Take the script through its story, and return the violations, each with its name."""
-        plan, violations = self._plan, []
+        plan = self._plan
+        violations = []
         try:
             self._inject_fault()
             if STORIES[plan.story].outcome is not None:

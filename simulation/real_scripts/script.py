@@ -172,7 +172,8 @@ def _run_maps(server: ServerInterface, plan: RealScriptPlan) -> str:
 
 
 def _run_executor(server: ServerInterface, plan: RealScriptPlan) -> str:
-    call, taken = partial(_call, plan, 0), threading.Semaphore(0)
+    call = partial(_call, plan, 0)
+    taken = threading.Semaphore(0)
     with server.executor(plan.concurrency) as pool:
         futures = [pool.submit(call, item) for item in _read_items(plan, 0, taken)]
         return _consume(plan, [(future.result() for future in futures)], taken)
@@ -180,7 +181,8 @@ def _run_executor(server: ServerInterface, plan: RealScriptPlan) -> str:
 
 def _fall_asleep(*_: object) -> None:
     """Lose all connections, and stop until SIGCONT, as if this were a laptop that is closed."""
-    libc, interval_s = ctypes.PyDLL(None), sys.getswitchinterval()
+    libc = ctypes.PyDLL(None)
+    interval_s = sys.getswitchinterval()
     sys.setswitchinterval(60)  # PyDLL keeps the GIL too, so no thread can connect again
     for each in gc.get_objects():
         if isinstance(each, socket.socket) and each.family == socket.AF_INET:

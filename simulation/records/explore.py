@@ -156,7 +156,8 @@ class Explorer:
         count = len(self._scenario.calls)
         held = tuple(Held(self.record.name) for _ in self._replicas)
         first = State(held, (0,) * count, ((),) * count, frozenset(), frozenset())
-        seen, frontier = {first}, [first]
+        seen = {first}
+        frontier = [first]
         explored = Explored([1])
         for _ in range(depth_max):
             following = []

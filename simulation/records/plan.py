@@ -56,7 +56,8 @@ def draw_plan(seed: int) -> RecordPlan:
     fourth, the nodes maintain the record themselves. In every fourth, it is deleted in the end.
     """
     draws = RandomStream(seed, "shape")
-    leases, turmoil = seed % 4 == 3, seed % 4 == 1
+    leases = seed % 4 == 3
+    turmoil = seed % 4 == 1
     nodes = draws.within(2, 5) if turmoil else draws.within(3, 7)
     sizes = (1, 1, 2) if turmoil else (1, 2, 3, 3, 3, 5)
     crash_chance = draws.one_of((0.1, 0.3) if turmoil else (0.0, 0.0, 0.05, 0.2))
@@ -83,7 +84,8 @@ def _draw_operations(
         for _ in range(draws.within(2, 8)):
             kind = draws.one_of(LEASE_OPERATIONS if leases else OPERATIONS)
             at_us = burst_us + draws.heavy_tailed(0, 100_000)
-            node, number = draws.below(nodes), len(acts) + 1
+            node = draws.below(nodes)
+            number = len(acts) + 1
             acts.append(
                 RecordAct(at_us, kind, (node,), 0, number, _draw_lookup(draws, nodes, lookups))
             )

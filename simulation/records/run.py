@@ -200,7 +200,8 @@ class RecordRun:
             process.run(process.driver.settle(process.proposer.read(record)), ended)
 
     def _use_register(self, process: ReplicaProcess, act: RecordAct) -> None:
-        proposer, record = process.proposer, self._world.record
+        proposer = process.proposer
+        record = self._world.record
         new = STEP * act.number
         if act.kind == "read":
             self._call(process, act, (), proposer.read(record))
@@ -286,7 +287,8 @@ class RecordRun:
 
     def _use_lease(self, process: ReplicaProcess, act: RecordAct) -> None:
         """Masters change; each relies on the last epoch that it saw, however old."""
-        proposer, record = process.proposer, self._world.record
+        proposer = process.proposer
+        record = self._world.record
         epoch = self._epoch_seen.get(process.number, 0)
         me = proposer.me
 
@@ -318,7 +320,8 @@ class RecordRun:
     def _after_quiet(self) -> None:
         """After all faults: if a majority remains, every node can read again."""
         world = self._world
-        world.crash_chance, self._quiet = 0.0, True
+        world.crash_chance = 0.0
+        self._quiet = True
         assert world.now_us < 100 * SPAN_US, "every procedure ends"
         available = world.judge.recoverable(world.held(), world.replicas())
         members = world.judge.members(world.held())

@@ -145,7 +145,8 @@ class CrashingDriver(VirtualDriver):
                 return result
 
     def _sent(self, procedure: RecordProcedure[T], wanted: AskAll) -> AskAll:
-        world, process = self._life.world, self._life
+        world = self._life.world
+        process = self._life
         messages = list(wanted.messages.items())
         first = messages[0][1]
         if not isinstance(first, AcceptRecord):

@@ -278,7 +278,8 @@ def _view_flaws(ring: RingMember, circle: Circle) -> list[str]:
         return []
     named = {ring.me, *view.living()}
     alive = set(circle.members)
-    missed, gone = sorted(alive - named), sorted(named - alive)
+    missed = sorted(alive - named)
+    gone = sorted(named - alive)
     wrong = [f"the view of {ring.me} misses {_hosts(missed)}"] if missed else []
     return wrong + ([f"the view of {ring.me} has {_hosts(gone)}"] if gone else [])
 

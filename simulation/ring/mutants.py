@@ -73,7 +73,8 @@ class NeverBusy(RingMember):
     """Unfinished lists are sent to others."""
 
     def handle(self, message: Message, sender: Member | None = None) -> Message | None:
-        stabilizing, self._stabilizing = self._stabilizing, False
+        stabilizing = self._stabilizing
+        self._stabilizing = False
         reply = super().handle(message, sender)
         self._stabilizing = stabilizing
         return reply

@@ -148,7 +148,8 @@ class MemberReplayer:
 
 def at_rest(member: RingMember) -> MemberValue:
     """A joined member without a running stabilize."""
-    now, knows = neighbours_snapshot(member), _known_deaths(member)
+    now = neighbours_snapshot(member)
+    knows = _known_deaths(member)
     assert now.predecessor is not None
     view = member.acquaintances.view()
     return MemberValue(now.predecessor, now.successors, view, now, knew=knows, knows=knows)

@@ -46,7 +46,8 @@ from simulation.ring.small_member import MemberEvent, MemberReplayer, MemberValu
 SmallState = tuple[int, ...]
 """A state of a small ring: for each member OUTSIDE, DEAD, or the number of its ``_Live``."""
 
-OUTSIDE, DEAD = -1, -2
+OUTSIDE = -1
+DEAD = -2
 
 HEALING_ROUNDS_MAX = 48
 
@@ -333,7 +334,8 @@ class SmallRing:
             event = MemberEvent(
                 "handle", ask.message, dead, frozenset(doubts - {self._members[peer]})
             )
-            number, reply = self._after_event(number, event), Done()
+            number = self._after_event(number, event)
+            reply = Done()
         else:
             reply = self._replayer.answer(self._local(number), ask.message, dead)
         if reply is None:

@@ -50,7 +50,8 @@ class RingWorld(MemberWorld):
         self.judge = RingJudge(self)
         self._incarnations = count(first_incarnation)
         if settings.accurate:
-            self.watched, self.follows = True, Neighbours
+            self.watched = True
+            self.follows = Neighbours
 
     def start(self, number: int) -> MemberProcess:
         """Start a new incarnation at a node's address."""

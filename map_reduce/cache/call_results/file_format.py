@@ -29,7 +29,8 @@ CHECKSUM_BYTES = 4
 _CRC_RESIDUE = 0x2144DF1C
 """The CRC-32 of any bytes that end with their own, in little-endian order."""
 
-_PRIME_64, _PRIME_32 = 2**64 - 59, 2**32 - 5
+_PRIME_64 = 2**64 - 59
+_PRIME_32 = 2**32 - 5
 _NUMBER_MAX = 2**32 - 1
 _COLUMN_TYPES = "QIQII"
 

@@ -40,7 +40,8 @@ class _HashTable:
                 heads[bucket] = slot
 
     def find(self, value: int) -> list[int]:
-        slots, slot = [], self.heads[value % self.size]
+        slots = []
+        slot = self.heads[value % self.size]
         while slot >= 0:
             if self.hashes[slot] == value:
                 slots.append(slot)
@@ -60,9 +61,13 @@ class AnswerIndex:
         self.files: list[AnswerFile] = []
         self._numbers_by_entry: dict[CacheEntry, int] = {}
         self.token_sets: dict[int, ObjectTokens] = {}
-        self.ids, self._numbers = array("Q"), array("I")
-        self.file_numbers, self.offsets, self.sizes = array("I"), array("I"), array("I")
-        origin_hashes, self._item_hashes = array("Q"), array("I")
+        self.ids = array("Q")
+        self._numbers = array("I")
+        self.file_numbers = array("I")
+        self.offsets = array("I")
+        self.sizes = array("I")
+        origin_hashes = array("Q")
+        self._item_hashes = array("I")
         for file, index in indexes:
             self.file_numbers += array("I", [self._add_file(file, index)]) * len(index.ids)
             self.ids += index.ids
@@ -100,7 +105,8 @@ class AnswerIndex:
     def _select_from_any_origin(self, key: AnswerKey) -> int:
         if self._by_item is None:
             self._by_item = _HashTable(self._item_hashes, left_out=NEEDS_ORIGIN)
-        value, groups = hash_item(key.digest), self._item_groups
+        value = hash_item(key.digest)
+        groups = self._item_groups
         slots: Sequence[int] | None = groups.get(value)
         if slots is None:
             slots = self._put_in_order(self._by_item.find(value), value, groups)

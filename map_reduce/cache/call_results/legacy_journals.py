@@ -59,7 +59,8 @@ def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | 
     sizes = [*map(len, journal.rows)]
     offsets = accumulate(sizes, initial=len(data) - sum(sizes))  # the rows end the file
     in_order = sorted(zip(rows, offsets, sizes, strict=False), key=lambda one: one[0].number)
-    described, kept_offsets = [], array("I")
+    described = []
+    kept_offsets = array("I")
     for place, (row, offset, size_bytes) in enumerate(in_order):
         if not row.has_failed:
             answer_id = row.answer_id or make_answer_id(f"{name} {place}".encode())

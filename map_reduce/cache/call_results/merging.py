@@ -67,7 +67,9 @@ class Merger:
 
     def merge(self, entries: Sequence[CacheEntry]) -> bool:
         """Replace files by one with their intact answers. Returns whether that has worked."""
-        builder, ids, parts = FileBuilder(), set(), []
+        builder = FileBuilder()
+        ids = set()
+        parts = []
         for file, index in read_indexes(self._store, entries):
             if index is not None:
                 if (rows := self._read_rows(file.entry, index)) is None:
@@ -120,7 +122,8 @@ def _find_tier(entry: CacheEntry, bytes_max: int) -> int | None:
     size_bytes = entry.size_bytes
     if 2 * size_bytes > bytes_max or (name.rows >= FINAL_ROWS and size_bytes >= FINAL_BYTES):
         return None
-    tier, rows = 0, name.rows
+    tier = 0
+    rows = name.rows
     while rows := rows // FAN_IN:
         tier += 1
     return tier
@@ -133,7 +136,8 @@ def _pack(entries: Iterable[CacheEntry], bytes_max: int) -> Iterator[list[CacheE
     for entry in sorted(entries, key=lambda entry: answer_age(entry.name)):
         if batch and (size_bytes + entry.size_bytes > bytes_max or len(batch) >= PARTS_MAX):
             yield batch
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
         batch.append(entry)
         size_bytes += entry.size_bytes
     if batch:

@@ -89,14 +89,17 @@ class AnswerReader:
         self, index: AnswerIndex, keys: Sequence[AnswerKey]
     ) -> tuple[list[StoredAnswer | None], dict[int, AnswerKey]]:
         """Return the answers for the first keys, and the keys to try again, by their places."""
-        slots, size_bytes, sizes = [], 0, index.sizes
+        slots = []
+        size_bytes = 0
+        sizes = index.sizes
         for slot in map(index.select, keys):
             slots.append(slot)
             if slot >= 0 and (size_bytes := size_bytes + sizes[slot]) >= FOUND_BYTES_MAX:
                 break
         rows = self._read_rows(index, {slot for slot in slots if slot >= 0})
         answers: list[StoredAnswer | None] = []
-        repeats, token_sets = {}, index.token_sets
+        repeats = {}
+        token_sets = index.token_sets
         for key, slot in zip(keys, slots, strict=False):
             answer = None
             if (row := rows.get(slot)) is None:
@@ -129,11 +132,15 @@ class AnswerReader:
         self, index: AnswerIndex, slots: Iterable[int], *, best_copy: bool = False
     ) -> tuple[dict[int, AnswerRow], set[int], set[int]]:
         """Return the intact rows, and the numbers of the unreadable and of the damaged files."""
-        offsets, sizes, ids = index.offsets, index.sizes, index.ids
+        offsets = index.offsets
+        sizes = index.sizes
+        ids = index.ids
         by_file: defaultdict[int, list[int]] = defaultdict(list)
         for slot in sorted(slots):
             by_file[index.file_numbers[slot]].append(slot)
-        rows, unread, damaged = {}, set(), set()
+        rows = {}
+        unread = set()
+        damaged = set()
         ranges = {
             index.files[number].entry: _join_ranges(index, own) for number, own in by_file.items()
         }
@@ -149,8 +156,10 @@ class AnswerReader:
             for slot in own:
                 if offsets[slot] != end:
                     (start, _), part = next(following)
-                    data, end = memoryview(part), start
-                first, end = end, end + sizes[slot]
+                    data = memoryview(part)
+                    end = start
+                first = end
+                end = end + sizes[slot]
                 if (row := decode(data[first - start : end - start], ids[slot])) is None:
                     damaged.add(number)
                 else:
@@ -170,7 +179,8 @@ class AnswerReader:
 def _join_ranges(index: AnswerIndex, slots: Iterable[int]) -> list[tuple[int, int]]:
     """Return the offset and the length of each run of neighbouring rows in one file."""
     ranges: list[tuple[int, int]] = []
-    offsets, sizes = index.offsets, index.sizes
+    offsets = index.offsets
+    sizes = index.sizes
     start = end = -1
     for slot in slots:
         if offsets[slot] != end:

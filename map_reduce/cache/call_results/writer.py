@@ -76,7 +76,8 @@ class AnswerWriter:
             log.debug("merged small files of answers")  # the next tier can be full now
 
     def _fill_files(self, tokens: ObjectTokens, rows: Iterable[JournalRow]) -> list[FileBuilder]:
-        token_set, bytes_max = identify_tokens(tokens), choose_file_bytes_max(self._store)
+        token_set = identify_tokens(tokens)
+        bytes_max = choose_file_bytes_max(self._store)
         builders: list[FileBuilder] = []
         for row in rows:
             if row.has_failed:

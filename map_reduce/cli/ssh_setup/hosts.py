@@ -82,7 +82,8 @@ def parse_hosts_file(text: str) -> list[SshHost]:
 
 
 def _parse_line(line: str) -> list[SshHost]:
-    hosts, flags = list[SshHost](), dict[str, str]()
+    hosts = list[SshHost]()
+    flags = dict[str, str]()
     words = iter(shlex.split(line, comments=True))
     for word in words:
         flag, has_value, attached = word.partition("=")

@@ -48,7 +48,9 @@ def await_health(
             told so, because they keep a member for as long as its node is expected back.
     """
     addresses = [Address(host.address, deployment.port) for host in hosts]
-    until_s, tell_at_s, told = time.monotonic() + wait_s, time.monotonic() + TELL_INTERVAL_S, ""
+    until_s = time.monotonic() + wait_s
+    tell_at_s = time.monotonic() + TELL_INTERVAL_S
+    told = ""
     with contextlib.ExitStack() as stack:
         session = None  # one for all polls, since it can cost a login
         report = None
@@ -61,20 +63,23 @@ def await_health(
                     _send_accept(session)
                     accept = False
             except ClusterError as error:
-                findings, report = [Finding("ring", "", str(error))], None
+                findings = [Finding("ring", "", str(error))]
+                report = None
             else:
                 findings = diagnose_ring(report, len(hosts), complete=complete)
             if not findings or time.monotonic() >= until_s:
                 return [*map(_describe, findings)]
             if time.monotonic() >= tell_at_s and findings[0].description != told:
-                tell_at_s, told = time.monotonic() + TELL_INTERVAL_S, findings[0].description
+                tell_at_s = time.monotonic() + TELL_INTERVAL_S
+                told = findings[0].description
                 show(f"still waiting: {told}")
             time.sleep(POLL_S)
 
 
 def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
     """Connect to the node of the first host, if need be through any of them."""
-    address, route = Address(hosts[0].address, deployment.port), route_through(deployment, hosts)
+    address = Address(hosts[0].address, deployment.port)
+    route = route_through(deployment, hosts)
     location = ClusterLocation((address,), "the hosts of map-reduce up", True, route=route)
     return connect_to_location(location, str(address), node_certs_folder(hosts[0]))
 

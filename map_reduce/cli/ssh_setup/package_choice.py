@@ -47,7 +47,8 @@ PackageNeed = tuple[str, Requirement]
 
 def find_dependencies(platform: HostPlatform) -> dict[str, Distribution]:
     """Return the installed packages that this library needs, without those of extras."""
-    installed, found = installed_packages(), {}
+    installed = installed_packages()
+    found = {}
     for _, requirement in _trace_needs("", installed, platform.markers()):
         if (name := normalize_name(requirement.name)) in installed:
             found[name] = installed[name]
@@ -83,7 +84,8 @@ class PackageChoice:
     ) -> None:
         self.chosen: dict[str, Distribution | Path] = {}
         self.notes: list[str] = []
-        self._platform, self._downloads = platform, downloads
+        self._platform = platform
+        self._downloads = downloads
         self._markers = platform.markers()
         self._installed = installed_packages()
         self._fetched = {name: _open_wheel(wheel) for name, wheel in fetched.items()}
@@ -113,7 +115,8 @@ class PackageChoice:
 
     def add_all(self) -> None:
         """Choose each package that this machine has."""
-        names, obstacles = self._installed.keys() - self._required, []
+        names = self._installed.keys() - self._required
+        obstacles = []
         for name in sorted(names):
             needs = [(name, need) for need in _read_needs(self._installed[name], "", self._markers)]
             if conflict := next(self._find_conflicts(needs), ""):
@@ -164,7 +167,8 @@ class PackageChoice:
         try:
             found = fetch_wheels(self._platform, wanted, None, self._downloads / "needs" / title)
         except HostError:
-            owners, names = sorted({owner for owner, _ in missing}), sorted(_name_needed(missing))
+            owners = sorted({owner for owner, _ in missing})
+            names = sorted(_name_needed(missing))
             return {}, [
                 f"{', '.join(owners)} needs {', '.join(names)} on the hosts only, and pip cannot "
                 "download that; check the package index, or add a wheel to --requirements"

@@ -153,7 +153,8 @@ def apply_flags(
         raise ConfigError(f"--port must be between 1024 and 65534, got {changed.port}")
     if deployment.is_up and changed.protocol != deployment.protocol:
         raise ConfigError(describe_other_protocol(deployment.protocol))
-    before, after = _fixed_while_up(deployment), _fixed_while_up(changed)
+    before = _fixed_while_up(deployment)
+    after = _fixed_while_up(changed)
     for title in before:
         if deployment.is_up and before[title] != after[title]:
             raise ConfigError(
@@ -227,7 +228,8 @@ class ClosedPort(NamedTuple):
 def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -> dict[str, str]:
     """Choose few hosts to leave out, so that the others all reach each other; return the message
     for each. A host whose node runs is only chosen if the other end runs, too."""
-    left, blamed = list(closed), {}
+    left = list(closed)
+    blamed = {}
     while left:
         counts = Counter(name for link in left for name in (link.target, link.source))
         host = max(counts, key=lambda name: (name not in running, counts[name]))

@@ -184,7 +184,8 @@ def _resolve(
 ) -> Path:
     """Give up a preferred version only if the file asks for another, or the index lacks it."""
     _write_placeholder(scratch)
-    own, arguments = f"map-reduce=={PLACEHOLDER_VERSION}", [f"--find-links={scratch}", *arguments]
+    own = f"map-reduce=={PLACEHOLDER_VERSION}"
+    arguments = [f"--find-links={scratch}", *arguments]
     while True:
         pins = [f"{name}=={version}" for name, version in preferred.items()]
         wheels = Path(tempfile.mkdtemp(dir=scratch))

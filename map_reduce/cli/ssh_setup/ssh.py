@@ -121,7 +121,8 @@ def _prepend_init(command: str) -> str:
 
 def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str) -> HostError:
     """Return the error for a connection that has ended with this status and these messages."""
-    version, name = deployment.python_version, host.name
+    version = deployment.python_version
+    name = host.name
     if status == NO_PYTHON_STATUS:
         where = f"at {host.python}" if host.python else "on its PATH"
         return HostError(
@@ -154,7 +155,8 @@ class SshConnection:
     """The agent on one host. Raises ConfigError if there is no ssh."""
 
     def __init__(self, deployment: Deployment, host: SshHost) -> None:
-        self._deployment, self._host = deployment, host
+        self._deployment = deployment
+        self._host = host
         self._config = HostConfig(deployment.ssh, deployment.ssh_config, host.name)
         self._timeout_s = self._config.connect_timeout_s(CONNECT_TIMEOUT_S)
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115

@@ -54,8 +54,10 @@ class Rollout:
     def __init__(
         self, deployment: Deployment, fleet: Fleet, wait_s: float, show: Callable[[str], None]
     ) -> None:
-        self._deployment, self._fleet = deployment, fleet
-        self._wait_s, self._show = wait_s, show
+        self._deployment = deployment
+        self._fleet = fleet
+        self._wait_s = wait_s
+        self._show = show
         self._releases: dict[HostPlatform, HostRelease] = {}
         self._wheels: dict[HostPlatform, list[Path]] = {}
         self._plans: dict[str, HostPlan] = {}
@@ -306,7 +308,8 @@ class Rollout:
         return len(self._fleet.running) == len(self._deployment.hosts)
 
     def _await_health(self, *, complete: bool) -> list[str]:
-        hosts, accept = self._running_hosts(), self._is_whole
+        hosts = self._running_hosts()
+        accept = self._is_whole
         return await_health(
             self._deployment, hosts, self._wait_s, self._show, complete=complete, accept=accept
         )

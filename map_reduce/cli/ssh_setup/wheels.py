@@ -73,7 +73,8 @@ def build_release(
     packages: dict[str, Path | Contents] = {OWN_NAME: _list_library()}
     for name, source in {**needed, **choice.chosen, **fetched}.items():
         packages[name] = source if isinstance(source, Path) else _list_package(name, source)
-    checksum, installed_bytes = hashlib.sha256(PYTHON.encode()), 0
+    checksum = hashlib.sha256(PYTHON.encode())
+    installed_bytes = 0
     for name in sorted(packages):
         entries = _list_checksums(packages[name])
         checksum.update(repr(entries).encode())
@@ -113,7 +114,8 @@ def _list_package(name: str, package: Distribution) -> Contents:
     files: Contents = {}
     made_on_host = {f"bin/{entry.name}" for entry in package.entry_points}
     for entry in package.files or ():
-        path, place = Path(str(entry.locate())), str(entry).removeprefix(PREFIX_FROM_PACKAGES)
+        path = Path(str(entry.locate()))
+        place = str(entry).removeprefix(PREFIX_FROM_PACKAGES)
         if path.suffix == ".pyc" or place.startswith(("../", "/")) or not path.is_file():
             continue
         if place == str(entry):

@@ -85,7 +85,8 @@ class CachedCalls(NamedTuple):
         if last is None or store.find([self.key]):
             return
         last_keys = last.keys or [self._derive_key(last)]
-        before, now = last.parts, FeedRun.of(self.feed).parts
+        before = last.parts
+        now = FeedRun.of(self.feed).parts
         is_sweep = not _NOTED_HERE.isdisjoint(last_keys)
         if (changed := _list_surprises(before, now, is_sweep=is_sweep)) and store.find(last_keys):
             warn_of_new_start(job_name, before, now, changed)
@@ -99,7 +100,8 @@ class CachedCalls(NamedTuple):
 
     def find_last_results(self, store: CacheStore, job_name: str) -> Iterator[Namesake]:
         """Yield the results of the job's last run, if it had these functions and this version."""
-        parts, last = self.fingerprint.parts, load_last_run(store, job_name, self.feed)
+        parts = self.fingerprint.parts
+        last = load_last_run(store, job_name, self.feed)
         if last is None or last.parts.keys() != FeedRun.of(self.feed).parts.keys():
             return
         if all(last.parts[part] == parts[part] for part in parts if part.startswith("the version")):
@@ -202,7 +204,8 @@ def _choose_names(
 
 
 def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int, CachedCalls]:
-    cache, store = lookup.cache, lookup.store
+    cache = lookup.cache
+    store = lookup.store
     fingerprinter = Fingerprinter(lookup)
     described: dict[int, CachedCalls] = {}
     first_by_digest: dict[bytes, Fingerprint] = {}

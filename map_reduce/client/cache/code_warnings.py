@@ -100,7 +100,8 @@ def sample_keys(keys: Sequence[str]) -> list[str]:
 
 def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -> str:
     """Say how the code differs from the one that has made the stored results; "" if it does not."""
-    exact, name = code.fingerprint.ignored, code.fingerprint.name
+    exact = code.fingerprint.ignored
+    name = code.fingerprint.name
     if not exact or not code.keys:
         return ""
     parts = exact if name is None else name.code

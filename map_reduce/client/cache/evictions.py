@@ -35,7 +35,8 @@ class EvictionWatch:
         if self._has_warned:
             return
         # The count begins again when the cache is cleared, or a whole ring is restarted.
-        before, self._count = self._count, self._store.count_answer_evictions()
+        before = self._count
+        self._count = self._store.count_answer_evictions()
         if self._count > before:
             self._has_warned = True
             warn(

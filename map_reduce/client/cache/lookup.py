@@ -136,7 +136,8 @@ class CacheLookup:
     def _warn_of_variables(self, found: FoundFeed) -> None:
         """Warn if nothing is reused only because of environment variables. The user knows of other
         changes, such as an edit, and the report names them."""
-        last, run = found.last_run, found.run
+        last = found.last_run
+        run = found.run
         if last is None or any(split and split.ranges for split in found.cached.splits):
             return
         changed = list_changed_parts(last.parts, run.parts)

@@ -82,7 +82,8 @@ def describe_stages(
 
 def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
     """Return what a stage does with the pairs of its feeds, and in which form it stores that."""
-    output, later = stage.output, stage.later
+    output = stage.output
+    later = stage.later
     parts: list[PlanPart] = [output, *getattr(later or output, "operations", ())]
     if later is not None and later.combiner is not None:
         parts.append(plan.ReduceGroups(later.combiner, None))
@@ -108,7 +109,8 @@ class Fingerprinter:
         untyped: list[object] = [end]  # the form in 0.4.0, whose frames had no known types
         for part in parts:
             if isinstance(part, plan.CallItems):
-                function, version = _without_types(part.function), part.policy.version
+                function = _without_types(part.function)
+                version = part.policy.version
                 if version is not None:
                     function = self.take_functions([function], version).digest
                 part = replace(part, function=function)
@@ -136,7 +138,8 @@ class Fingerprinter:
         numbered = enumerate(map(_without_types, functions), 1)
         roles = {f"function {number}": function for number, function in numbered}
         if version is None:
-            code, declared = self._fingerprint(roles, Cache(version=self._version)), self.declared
+            code = self._fingerprint(roles, Cache(version=self._version))
+            declared = self.declared
         else:
             code = self._fingerprint(roles, replace(self._cache, version=version), is_of_step=True)
             declared = Fingerprint(b"", {}, ())

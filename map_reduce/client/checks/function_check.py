@@ -50,7 +50,8 @@ CHECK_S_MAX = 10.0
 """How long a submission waits at most for the check of its functions."""
 
 
-CHECK_POLL_S_MIN, CHECK_POLL_S_MAX = 0.001, 0.01
+CHECK_POLL_S_MIN = 0.001
+CHECK_POLL_S_MAX = 0.01
 
 
 CHECK_RETRY_S = 0.02
@@ -93,7 +94,8 @@ class FunctionCheck:
             BadKeyError: the keys cannot be ordered.
             FunctionError: the functions do not unpickle.
         """
-        sampled, problem = None, "it took too long"
+        sampled = None
+        problem = "it took too long"
         if self._options.gpus_per_worker:
             problem = "samples get no GPUs"
         try:
@@ -126,7 +128,8 @@ class FunctionCheck:
         if self._options.gpus_per_worker or self._session.inline is not None:
             return None
         deadline_s = time.monotonic() + CHECK_S_MAX
-        pause, pause_s = threading.Event(), CHECK_RETRY_S
+        pause = threading.Event()
+        pause_s = CHECK_RETRY_S
         workers_died = 0
         position = identifier_of(self._job_id)
         while time.monotonic() < deadline_s:

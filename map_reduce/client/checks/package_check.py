@@ -45,7 +45,8 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
     Raises:
         ConfigError: there are differences, and the policy is "fail".
     """
-    members, is_strict = session.last_members, policy == "fail"
+    members = session.last_members
+    is_strict = policy == "fail"
     subject = members, frozenset(modules)
     agreed, until_s = _agreed.get(session, (None, 0.0))
     if agreed == subject and time.monotonic() < until_s and not is_strict:
@@ -90,7 +91,9 @@ def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozense
     Raises:
         ConfigError: no node has one of them. A node that is silent could have it.
     """
-    members, found, now_s = session.last_members, _found.setdefault(session, {}), time.monotonic()
+    members = session.last_members
+    found = _found.setdefault(session, {})
+    now_s = time.monotonic()
     asked = {need.module: need for need in needs if found.get((members, need.module), 0) <= now_s}
     if not asked:
         return frozenset()

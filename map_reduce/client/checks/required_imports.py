@@ -66,7 +66,8 @@ def _follow_imports(names: Iterable[str], place: str, seen: set[str]) -> Iterato
 def _follow_globals(
     function: types.FunctionType, own: set[str], seen: set[object]
 ) -> Iterator[tuple[str, str]]:
-    namespace, name = function.__globals__, function.__globals__.get("__name__", "")
+    namespace = function.__globals__
+    name = function.__globals__.get("__name__", "")
     if function in seen or not is_user_module(sys.modules.get(name)):
         return
     seen.add(function)

@@ -126,7 +126,8 @@ def diagnose_ring(
 ) -> list[Finding]:
     """Return the problems of a ring. ``complete``: also report copies that are just being made."""
     findings = []
-    records, ring_size = report.records, len(report.census.ring())
+    records = report.records
+    ring_size = len(report.census.ring())
     if waiting := waiting_jobs(report.nodes, records):
         job_ids = [*map(short_id, waiting[:JOBS_SHOWN_MAX])]
         if (left_out := len(waiting) - JOBS_SHOWN_MAX) > 0:

@@ -80,7 +80,8 @@ class JobPoller:
             ClusterError: some nodes do not answer now, or are still reading the job's record.
         """
         pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
-        pause_s, deadline_s = RETRY_S, time.monotonic() + BUSY_S_MAX
+        pause_s = RETRY_S
+        deadline_s = time.monotonic() + BUSY_S_MAX
         while time.monotonic() < deadline_s:
             message = GetJob(self._job_id, first_part, tally, hold_s, begun, position)
             status = self._ask_round(message)
@@ -113,7 +114,8 @@ class JobPoller:
                 continue
             is_master = reply.master is not None and reply.master.address == address
             if is_master or reply.progress.phase in ENDED:
-                self._preferred, self._preferred_is_master = address, is_master
+                self._preferred = address
+                self._preferred_is_master = is_master
                 return reply
             if newest is None or reply.epoch > newest.epoch:
                 newest = reply
@@ -150,7 +152,8 @@ class JobPoller:
         Raises:
             ClusterError: no node answers.
         """
-        message, peers = ReleaseJob(self._job_id), self._session.peers
+        message = ReleaseJob(self._job_id)
+        peers = self._session.peers
         if self._preferred is not None and self._preferred_is_master:
             posted = peers.post(self._preferred, message, peers.timeout_s)
             if posted is not None:

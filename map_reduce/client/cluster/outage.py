@@ -46,7 +46,8 @@ class Outage:
     """
 
     def __init__(self, session: Session, warn: Callable[[str], None] = log.warning) -> None:
-        self._session, self._warn = session, warn
+        self._session = session
+        self._warn = warn
         self._began_s = self._failed_s = time.monotonic()
         self._slow_s: float | None = None  # when that was last seen
         self._cut_off_s: float | None = None  # when that was last seen
@@ -105,7 +106,8 @@ class Blockage:
     """
 
     def __init__(self, session: Session, warn: Callable[[str], None]) -> None:
-        self._session, self._warn = session, warn
+        self._session = session
+        self._warn = warn
         self._began_s = self._probed_s = self._slow_s = time.monotonic()
 
     def finds_nodes_lost(self, missing: Iterable[Address]) -> bool:
@@ -132,7 +134,8 @@ def despite_outage(session: Session, call: Callable[[], T]) -> T:
     are silent."""
     outage = None
     while True:
-        asked_s, silences = time.monotonic(), session.peers.silences
+        asked_s = time.monotonic()
+        silences = session.peers.silences
         try:
             return call()
         except ClusterError:

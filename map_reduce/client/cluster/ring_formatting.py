@@ -37,7 +37,8 @@ def ring_report_fields(report: RingReport) -> dict[str, Any]:
 
 
 def _member_fields(report: RingReport, place: Place) -> dict[str, Any]:
-    node, arc = report.nodes.get(place.member), report.arc(place.member)
+    node = report.nodes.get(place.member)
+    arc = report.arc(place.member)
     return {
         "address": str(place.member),
         "id": f"{place.member.identifier:040x}",

@@ -165,7 +165,9 @@ class ResponseCache:
 
     def _refresh(self, question: str, entry: _CacheEntry) -> None:
         is_final = self._is_closing
-        before_s, problem, gone = self._cpu_s(), "", False
+        before_s = self._cpu_s()
+        problem = ""
+        gone = False
         try:
             entry.values = self._source.answer(question)
             entry.fetched_s = self._now_s()
@@ -174,7 +176,8 @@ class ResponseCache:
                 self._entries.pop(question, None)
             raise
         except MapReduceError as error:
-            problem, gone = str(error), not isinstance(error, ClusterError)
+            problem = str(error)
+            gone = not isinstance(error, ClusterError)
         except Exception as error:  # a defect in this library: the page reports it and continues
             log.exception("the dashboard cannot answer %s", question)
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"

@@ -103,7 +103,8 @@ class ScriptSource:
         job."""
         self._scan()
         with self._lock:
-            prints, is_known = self._printed.get(job_id), job_id in self._jobs
+            prints = self._printed.get(job_id)
+            is_known = job_id in self._jobs
         if prints is None:
             is_known = is_known or find_past_job(self._past.source, job_id) is not None
             return {"lines": [], "before": 0} if is_known else None

@@ -102,7 +102,8 @@ HEALTH_S_MAX = 10.0
 SOURCES_MAX = 200
 
 
-TOTALS_S_MAX, LIST_S_MAX = 20.0, 5.0
+TOTALS_S_MAX = 20.0
+LIST_S_MAX = 5.0
 
 
 TOTALS_OLD_S = 3.0
@@ -139,7 +140,8 @@ class NodeStatusCache:
             for known in (self.nodes, self.silent, self._asked_s):
                 for member in known.keys() - set(members):
                     del known[member]
-            peers, start_s = self._session.patient_peers, time.monotonic()
+            peers = self._session.patient_peers
+            start_s = time.monotonic()
             for member in sorted(members, key=self._priority)[:ASKED_MAX]:
                 if time.monotonic() - start_s > ROUND_S_MAX:
                     break
@@ -244,7 +246,8 @@ class ClusterSource:
             try:
                 self._ring()
             except ClusterError as error:
-                self._health, self._next_health_s = ClusterHealth.of_error(error), 0.0
+                self._health = ClusterHealth.of_error(error)
+                self._next_health_s = 0.0
         assert self._health is not None
         return self._health
 
@@ -277,7 +280,8 @@ class ClusterSource:
         """Return the view of the ring, and note its health."""
         start_s = time.monotonic()
         if (report := self._examine_small_ring()) is not None:
-            view, self._health = ring_view(report), ClusterHealth.of_ring(report)
+            view = ring_view(report)
+            self._health = ClusterHealth.of_ring(report)
         else:
             self._survey.refresh()
             members, nodes, silent = self._survey.snapshot()
@@ -367,7 +371,8 @@ class JobViewCache:
         self._command = command
         self._replicas = session.cluster.replicas
         self._poller = JobPoller(session, job_id, None)
-        self._tally, self._figures = Tally(), Figures()
+        self._tally = Tally()
+        self._figures = Figures()
         self._totals_at_s = 0.0  # when the sums came, in seconds since 1970
         self._next_totals_s = 0.0  # when to ask for the sums again
         self._next_tasks_s = 0.0  # when to ask for the tasks again

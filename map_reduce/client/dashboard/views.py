@@ -115,7 +115,8 @@ def job_page_view(
         status: the answer of the job's master, if the job is still there.
         timeline: used if no node has the job's tasks.
     """
-    progress, figures = job.progress, job.figures
+    progress = job.progress
+    figures = job.figures
     current_timeline = timeline if tasks is None else tasks.timeline
     explanation = explain_measured(figures, progress, combines=None, tally=job.tally)
     return {
@@ -181,7 +182,8 @@ def _pipeline_view(progress: JobProgress) -> JsonObject | None:
 
 
 def _steps_view(explanation: Explanation) -> JsonObject | None:
-    steps, has_reused = explanation.steps, bool(explanation.records_reused)
+    steps = explanation.steps
+    has_reused = bool(explanation.records_reused)
     if not steps:
         return None
     return {

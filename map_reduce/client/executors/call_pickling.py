@@ -146,10 +146,8 @@ class CallPacker:
         (data,), pickler = _dump_or_explain((function, (), {}), function, kind=self._map_pickler)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
-            source, buffers = (
-                self._keep_function(data, 0, shared),
-                self._keep_buffers(pickler, shared),
-            )
+            source = self._keep_function(data, 0, shared)
+            buffers = self._keep_buffers(pickler, shared)
         is_reusable = _has_no_state(function)
         parts = {} if is_reusable else _list_changeable(pickler)
         packed = source, buffers, is_reusable
@@ -297,7 +295,8 @@ class CallPickler(ArrayPickler):
 
     def function_by_value(self, function: types.FunctionType) -> Any:
         """Of a lambda or an inner function, only the code with its globals is a definition."""
-        code, namespace = function.__code__, function.__globals__
+        code = function.__code__
+        namespace = function.__globals__
         token = id(code), id(namespace)
         cells = tuple(types.CellType() for _ in code.co_freevars)
         self.definitions[token] = types.FunctionType(code, namespace, None, None, cells)
@@ -376,7 +375,8 @@ def _list_changeable(pickler: CallPickler) -> dict[int, Any]:
 def _dump(*values: Any, kind: type[CallPickler] = CallPickler) -> tuple[list[bytes], CallPickler]:
     """Return a pickle of each value. Each can refer to the objects of the earlier ones."""
     with io.BytesIO() as file:
-        pickler, pickles = kind(file), []
+        pickler = kind(file)
+        pickles = []
         for value in values:
             pickler.dump(value)
             pickles.append(file.getvalue())

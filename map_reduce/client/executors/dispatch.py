@@ -94,7 +94,8 @@ class _SentCalls:
             offset += len(one.calls)
 
     def list_unanswered(self) -> list[CallRange]:
-        ranges, start = list[CallRange](), 0
+        ranges = list[CallRange]()
+        start = 0
         for first, end in (*sorted(self.answered), (self.count, self.count)):
             if start < first:
                 ranges += self.select(start, first)
@@ -120,13 +121,15 @@ class CallDispatcher(BaseDispatcher):
         self._bar = ProgressBar(job.name, context.show_progress)
         self._threads: list[threading.Thread] = []
         self._start_s = self._busy_since_s = 0.0
-        self._slots, self._round_trip_s = 1, 0.0
+        self._slots = 1
+        self._round_trip_s = 0.0
 
         self._run_lock = threading.Lock()  # held until a batch that is sent counts as running
         self._run: LoopRun | None = None
 
         lock = threading.Lock()  # for the rest; never held while ``_run_lock`` is taken
-        self._can_send, self._can_receive = threading.Condition(lock), threading.Condition(lock)
+        self._can_send = threading.Condition(lock)
+        self._can_receive = threading.Condition(lock)
         self._queues: dict[Hashable, _CallQueue] = {}
         self._pacers: dict[Hashable, BatchPacer] = {}  # of the queues
         self._running: dict[int, _SentCalls] = {}  # by the numbers of their first items
@@ -244,7 +247,9 @@ class CallDispatcher(BaseDispatcher):
             queue.shares = queue.shares or [pacer.share(queue.calls, self._slots)] * self._slots
             share = queue.shares.pop()
         capacity = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
-        capacity, ranges, size_bytes = 1 if self._go_singly else capacity, list[CallRange](), 0
+        capacity = 1 if self._go_singly else capacity
+        ranges = list[CallRange]()
+        size_bytes = 0
         end = self._added
         if self._workers_max == 1:  # a single worker makes the calls in their order
             others = (other.ranges[0][0] for other in self._queues.values() if other is not queue)
@@ -266,7 +271,8 @@ class CallDispatcher(BaseDispatcher):
                 queue.ranges.appendleft((number + capacity, calls.cut(capacity), needs))
                 calls = calls.cut(0, capacity)
             ranges.append(calls)
-            capacity, queue.calls = capacity - len(calls.calls), queue.calls - len(calls.calls)
+            capacity = capacity - len(calls.calls)
+            queue.calls = queue.calls - len(calls.calls)
             size_bytes += count_call_bytes(calls.calls[0]) * len(calls.calls)
             if size_bytes > CHUNK_BYTES_TARGET:
                 break

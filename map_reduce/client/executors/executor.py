@@ -55,7 +55,8 @@ _REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max"
 
 def check_call_options(options: Options | None, method: str) -> Options:
     """Return the options of an executor's job. Raises ConfigError."""
-    options, defaults = without_time_limit(options), Options()
+    options = without_time_limit(options)
+    defaults = Options()
     for name in _REFUSED_OPTIONS:
         if getattr(options, name) != getattr(defaults, name):
             raise ConfigError(
@@ -146,7 +147,8 @@ class ClusterExecutor(concurrent.futures.Executor):
         """
         ahead = check_map_arguments(chunksize, buffersize)
         deadline_s = None if timeout is None else time.monotonic() + timeout
-        results, rows = MapRecipient(), zip(*iterables, strict=False)
+        results = MapRecipient()
+        rows = zip(*iterables, strict=False)
         if ahead is not None:
             submitted = (self.submit(fn, *row) for row in rows)
             return _yield_buffered(deque(islice(submitted, ahead)), submitted, deadline_s)
@@ -168,7 +170,8 @@ class ClusterExecutor(concurrent.futures.Executor):
     def _queue_calls(
         self, function: SharedFunction, rows: Sequence[tuple[Any, ...]], results: MapRecipient
     ) -> None:
-        first, kind = results.count, kind_of(function.function)
+        first = results.count
+        kind = kind_of(function.function)
         results.count += len(rows)
         is_plain = PLAIN_TYPES.issuperset(map(type, chain.from_iterable(rows)))
         for number, row in enumerate(rows[:1] if is_plain else rows, first):

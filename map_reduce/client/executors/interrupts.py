@@ -22,7 +22,8 @@ class _SignalCounter:
     def __init__(self) -> None:
         self._sockets: tuple[socket.socket, ...] = ()
         self._lock = threading.RLock()
-        self._count, self._read_s = 0, 0.0
+        self._count = 0
+        self._read_s = 0.0
 
     def watch(self) -> None:
         """Count from now on, unless the script has a handler or a wakeup descriptor of its own."""
@@ -72,7 +73,8 @@ def has_default_handler() -> bool:
 
 def is_being_handled() -> bool:
     """Whether this thread handles a KeyboardInterrupt, or an exception that has followed one."""
-    error, seen = sys.exc_info()[1], set[int]()
+    error = sys.exc_info()[1]
+    seen = set[int]()
     while error is not None and not isinstance(error, KeyboardInterrupt) and id(error) not in seen:
         seen.add(id(error))
         error = error.__context__

@@ -156,7 +156,8 @@ class MapRecipient:
                         yield _get_result(outcome)  # no variable keeps it alive
         finally:
             with self._changed:
-                self._is_abandoned, self._outcomes = True, {}
+                self._is_abandoned = True
+                self._outcomes = {}
 
     def _await_outcomes(
         self, first: int, deadline_s: float | None
@@ -186,7 +187,8 @@ def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
         value, is_error = unpickle(data), bool(traceback)
     except (Exception, SystemExit) as error:  # noqa: BLE001  a user's class can raise anything
         value = UserCodeError(f"the outcome of the call cannot be unpickled here: {error!r}")
-        value.__cause__, is_error = error, True
+        value.__cause__ = error
+        is_error = True
     if traceback:
         object.__setattr__(value, "__cause__", WorkerTraceback(name_cells(traceback.rstrip())))
     return value, is_error

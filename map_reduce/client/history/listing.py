@@ -118,7 +118,9 @@ def format_job_list(
     The JSON lists only jobs that the cluster still has, unless a program asks for ``everything``.
     """
     past_max = math.inf if everything else 0 if as_json and not scripts else LISTED_MAX
-    note, jobs, health = "", [], ClusterHealth()
+    note = ""
+    jobs = []
+    health = ClusterHealth()
     if scripts:
         jobs = past_jobs(open_script_history(), past_max)
     else:

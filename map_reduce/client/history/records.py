@@ -214,7 +214,8 @@ def find_cluster_record(session: Session, prefix: str) -> JobRecord:
         if past is None:
             raise _unknown_job_error(prefix) from None
         return _to_record(past, replicas)
-    now_s, progress = time.time(), status.progress
+    now_s = time.time()
+    progress = status.progress
     ended_at_s = now_s if progress.phase in ENDED else 0.0
     # A job that waits for the nodes of its record has no master that knows its time.
     submitted_at_s = now_s - progress.elapsed_s if progress.elapsed_s else 0.0
@@ -301,7 +302,9 @@ def _unknown_job_error(prefix: str) -> JobLostError:
 
 
 def _to_record(job: PastJob, replicas: int) -> JobRecord:
-    tally, failure, progress = job.tally, job.failure, JobProgress.of(job.progress)
+    tally = job.tally
+    failure = job.failure
+    progress = JobProgress.of(job.progress)
     return JobRecord(
         id=job.job_id,
         name=job.name,

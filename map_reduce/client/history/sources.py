@@ -67,7 +67,8 @@ class ClusterHistory:
                 problems.append(str(error))
                 continue
             if best is None or reply.known > best.known:
-                best, self._best_informed = reply, address
+                best = reply
+                self._best_informed = address
             asks_left -= 1
             if not asks_left:
                 break
@@ -78,7 +79,8 @@ class ClusterHistory:
     def get_lines(self, message: GetPastJobs) -> PastJobs:
         """Return the answer of the first node that knows all these jobs, or else of the last
         node."""
-        reply, problems = None, []
+        reply = None
+        problems = []
         for member in self._session.members():
             try:
                 reply = self._session.peers.request(member.address, message, PastJobs)

@@ -19,7 +19,8 @@ _function_numbers = itertools.count(1)
 
 def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
     """Return the rules for the cells, and the user's functions that they refer to."""
-    types, converters = [], {}
+    types = []
+    converters = {}
     for name, kind in () if isinstance(files.types, str) else files.types:
         if isinstance(kind, str):  # it is "infer"
             continue

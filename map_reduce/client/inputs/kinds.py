@@ -121,7 +121,8 @@ def collect_converters(sources: Iterable[object]) -> Converters:
     """
     converters: dict[int, Callable[[str], Any]] = {}
     for source in sources:
-        own, cells = getattr(source, "converters", {}), find_cell_rules(source)
+        own = getattr(source, "converters", {})
+        cells = find_cell_rules(source)
         if cells and not own and any(column.function for column in cells.types):
             raise FunctionError(
                 "this dataset has functions in types=, so it cannot be read through attach(); "

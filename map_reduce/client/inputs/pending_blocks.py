@@ -74,7 +74,9 @@ class PendingBlocks:
             ClusterError: a block could not be stored.
             MapReduceError: the error of the check.
         """
-        waiting, self._waiting, self._waiting_bytes = self._waiting, {}, 0
+        waiting = self._waiting
+        self._waiting = {}
+        self._waiting_bytes = 0
         if waiting:
             try:
                 self._upload(waiting, self._total_bytes, are_functions=False)

@@ -305,7 +305,8 @@ class InputSplitter:
         else:
             from map_reduce.client.inputs.files import text_splits
 
-            cuts, contents = text_splits.FileCuts(files, self._slots, self._file_bytes), ()
+            cuts = text_splits.FileCuts(files, self._slots, self._file_bytes)
+            contents = ()
             readers = self._find_readers(cuts.stamps, cuts.parts())
             if readers.nodes and (readers.are_all or self._hides_splits):
                 count = partial(self.count_lines, readers.nodes)
@@ -326,7 +327,8 @@ class InputSplitter:
 
     def _find_readers(self, stamps: tuple[FileStamp, ...], splits: Iterable[Split]) -> FileReaders:
         """Find the nodes that see these files and the earlier ones."""
-        session, check = self._session, self._counter
+        session = self._session
+        check = self._counter
         members = session.with_retries(session.listed_members)
         asked = zip(members, map_at_once(partial(self._ask_for, stamps), members), strict=True)
         answers = {member: seen for member, seen in asked if seen is not None}

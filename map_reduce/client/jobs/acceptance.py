@@ -54,7 +54,8 @@ def await_acceptance(session: Session, birth: Birth, owner: Member | None) -> bo
 def _poll_until_accepted(
     session: Session, birth: Birth, poller: JobPoller, waiter: ChangeWaiter
 ) -> bool:
-    start_s, wait_s = time.monotonic(), POLL_S
+    start_s = time.monotonic()
+    wait_s = POLL_S
     while True:
         hold_s = waiter.listen(POLL_S_MAX)
         if _has_master(poller, hold_s):

@@ -36,7 +36,8 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
     from concurrent.futures import Future
 
     loop = asyncio.get_running_loop()
-    stop, finished = threading.Event(), asyncio.Event()
+    stop = threading.Event()
+    finished = asyncio.Event()
     outcome: Future[_Result_co] = Future()
 
     def fetch() -> None:

@@ -87,7 +87,8 @@ def attach_dataset(
             if progress.phase == "done":
                 raise
             return None  # a job that waits for lost nodes, or has failed for lack of them
-        splits, pickled = spec.dataset, spec.functions.inline
+        splits = spec.dataset
+        pickled = spec.functions.inline
         is_earlier = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled
         is_dataset = splits is not None or is_earlier
     return AttachedDataset(session, submitted, status.name, splits, keeper) if is_dataset else None

@@ -35,7 +35,8 @@ def explain_estimated_calls(
     figures: Figures, sample: SampleInput, job: Job, records: int, called: int
 ) -> Explanation:
     """Estimate a job with managed calls. Of the sample's ``records``, only some were ``called``."""
-    policy, calls = job.call_policy, round(records * sample.scale)
+    policy = job.call_policy
+    calls = round(records * sample.scale)
     assert policy is not None
     shuffled_bytes = figures.shuffled_bytes * records // max(1, called)
     explanation = explain_estimated(

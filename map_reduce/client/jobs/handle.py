@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     K = typing_extensions.TypeVar("K", default=Any)
     V = typing_extensions.TypeVar("V", default=Any)
 else:
-    K, V = TypeVar("K"), TypeVar("V")
+    K = TypeVar("K")
+    V = TypeVar("V")
 
 
 @with_short_tracebacks

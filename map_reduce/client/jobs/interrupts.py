@@ -130,7 +130,8 @@ def _format_save(
 ) -> str:
     """Return the command and the Python call that complete an interrupted ``save``."""
     folder = redact_address(folder) if is_address(folder) else folder
-    words, arguments = ["--output", folder], [repr(folder)]
+    words = ["--output", folder]
+    arguments = [repr(folder)]
     if mode != "error":
         words += ["--mode", mode]
         arguments.append(f"mode={mode!r}")

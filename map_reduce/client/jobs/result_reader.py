@@ -38,7 +38,8 @@ class ResultReader:
 
     def parts(self, status: JobStatus) -> Iterator[OutputPart]:
         """Yield all parts. The status lists only the first ones; the others are requested."""
-        parts, count = status.parts, 0
+        parts = status.parts
+        count = 0
         while True:
             yield from parts
             count += len(parts)

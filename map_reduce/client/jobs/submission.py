@@ -265,7 +265,8 @@ def submit(
             partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
             return submission.submit(functions, split_input, partitions, cache=use.plan())
 
-        partitions, bounds = _count_partitions(job, split_input, slots), b""
+        partitions = _count_partitions(job, split_input, slots)
+        bounds = b""
         # For a sample, this process would call the converters, or map some records twice.
         if job.sort and (converters or session.inline is not None):
             partitions = 1
@@ -276,7 +277,8 @@ def submit(
             sample = submission.store_large_splits(key_ranges.sample_for_sorting(sources, count))
             submission.pending.flush()
             ranges = check.find_key_ranges(sample, partitions)
-            partitions, bounds = ranges.bounds + 1, ranges.pickled
+            partitions = ranges.bounds + 1
+            bounds = ranges.pickled
 
         return submission.submit(functions, split_input, partitions, bounds)
 
@@ -295,7 +297,8 @@ def submit_dataset(
     session.check_usable()
     submission = session.with_retries(lambda: _Submission(session, job, loads or {}))
     with submission.undone_on_failure():
-        put, is_cached = submission.put_dataset_block, bool(job.options.cache)
+        put = submission.put_dataset_block
+        is_cached = bool(job.options.cache)
         stored = InputSplitter(session, slots, put, lambda: None, stable=is_cached).store(source)
         submission.dataset_splits = stored.splits
         submitted = submission.submit(
@@ -489,7 +492,8 @@ class _Submission:
                     f"bytes; the limit is {SPEC_BYTES_MAX}. Pass fewer, larger files, or run "
                     "several jobs"
                 )
-            self._has_stored, self._owner = True, None
+            self._has_stored = True
+            self._owner = None
             if self._session.inline is not None:
                 self._session.inline.keep(self.job_id, self._lent)
             name = names.specification(self.job_id)

@@ -72,7 +72,9 @@ class CallFeeder:
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
         call_ranges: list[list[CallItem]] = [[]]  # separated by cached items
-        reused, copies, uncalled = [], [], []
+        reused = []
+        copies = []
+        uncalled = []
         handled = copied_bytes = 0
         for (number, item, first, question), answer in zip(group, found, strict=False):
             if copied_bytes > READ_BYTES_MAX:
@@ -125,12 +127,16 @@ class CallFeeder:
         return self._run.latest.batches_wanted - self._run.batches_in_flight
 
     def _read_group(self) -> list[_ReadItem]:
-        items, cache, equal_items = self._input, self._cache, self._equal_items
+        items = self._input
+        cache = self._cache
+        equal_items = self._equal_items
         size = min(max(self._count_free_capacity(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
         if items.must_go_singly or (items.can_change and not (cache or equal_items)):
             size = 1
         group: list[Any] = []
-        deadline_s, meter, due = time.monotonic() + GROUP_S_MAX, SizeMeter(), 1
+        deadline_s = time.monotonic() + GROUP_S_MAX
+        meter = SizeMeter()
+        due = 1
         while len(group) < size and (read := items.read(1)):
             group += read
             if len(group) == due < size:

@@ -67,7 +67,9 @@ class EqualItems:
 
     def note(self, outcomes: ItemOutcomes, results: Sequence[Any]) -> list[ItemOutcomes]:
         """Keep the results of calls. Returns the outcomes of the items that waited for them."""
-        remaining, bad, copies = iter(results), iter(outcomes.bad), []
+        remaining = iter(results)
+        bad = iter(outcomes.bad)
+        copies = []
         for number in range(outcomes.first, outcomes.end):
             group = self._calls.pop(number)
             if number in outcomes.left_out:

@@ -47,12 +47,15 @@ def describe_loop(
     failure: Failure | None,
 ) -> ShowLoop:
     """Return the state of a loop that ``hosts`` nodes have shown. A failure overrides ``phase``."""
-    ledger, timeline, now_s = scheduler.ledger, scheduler.metrics.timeline, time.monotonic()
+    ledger = scheduler.ledger
+    timeline = scheduler.metrics.timeline
+    now_s = time.monotonic()
     failures = Failures(scheduler.failures.count)  # a node can store this, so it gets no texts
     progress = describe_progress(identity, scheduler, "failed" if failure else phase, failures)
     metrics = scheduler.metrics.summarise(len(scheduler.nodes), scheduler.slots)
     if scheduler.has_cache:
-        needed, reused = ledger.items_done - ledger.items_copied, ledger.items_reused
+        needed = ledger.items_done - ledger.items_copied
+        reused = ledger.items_reused
         metrics = replace(metrics, calls_needed=needed, calls_reused=reused, items_reused=reused)
     tally = replace(ledger.tally.shown(), steps=_list_steps(identity, ledger, metrics.map_s.total))
     if tally.records_skipped and not ledger.results:
@@ -111,9 +114,11 @@ def describe_progress(
     identity: LoopIdentity, scheduler: LoopScheduler, phase: str, failures: Failures
 ) -> Progress:
     """Return the progress of a loop, as that of a job with one stage."""
-    ledger, metrics = scheduler.ledger, scheduler.metrics
+    ledger = scheduler.ledger
+    metrics = scheduler.metrics
     tasks_total = ledger.tasks_done + len(ledger) + ledger.is_failing
-    elapsed_s, is_done = time.monotonic() - metrics.timeline.began_s, phase == "done"
+    elapsed_s = time.monotonic() - metrics.timeline.began_s
+    is_done = phase == "done"
     stage = StageProgress(
         identity.name,
         phase,
@@ -142,7 +147,8 @@ def describe_progress(
 
 
 def _describe_slow(attempt: Attempt, now_s: float) -> SlowTask:
-    id_, node = attempt.id, attempt.node.member.address
+    id_ = attempt.id
+    node = attempt.node.member.address
     why = f"attempt {id_.number + 1}" if id_.number else ""
     return SlowTask(
         id_.phase,

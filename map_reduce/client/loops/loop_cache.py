@@ -49,7 +49,8 @@ class LoopCache:
     """
 
     def __init__(self, session: Session, job: Job, loop: LoopFunction, policy: CallPolicy) -> None:
-        store, run_id = session.cache, os.urandom(32).hex()
+        store = session.cache
+        run_id = os.urandom(32).hex()
         lookup = CacheLookup(session, job.name, job.options)
         calls = describe_loop(loop, policy.version, lookup)
         self.evictions = EvictionWatch(store)

@@ -46,10 +46,12 @@ class RingWatch:
         self._thread.join(max(0.0, deadline_s - time.monotonic()))
 
     def _run(self) -> None:
-        session, outage = self._session, None
+        session = self._session
+        outage = None
         pause_s = INTERVAL_S if session.has_recent_members else 0.0
         while not self._closed.wait(pause_s):
-            pause_s, silences = INTERVAL_S, session.peers.silences
+            pause_s = INTERVAL_S
+            silences = session.peers.silences
             try:
                 members = session.recent_members()
             except ClusterError as error:

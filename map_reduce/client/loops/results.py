@@ -77,7 +77,8 @@ class _GeneratorWithLength(itertools.compress, metaclass=_PassesForGenerator):  
         return super().__new__(cls, generator, itertools.repeat(True))
 
     def __init__(self, generator: Iterator[Any], unread: list[Any]) -> None:
-        self._generator, self._unread = generator, unread
+        self._generator = generator
+        self._unread = unread
 
     def __getattribute__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_generator"), name)

@@ -32,11 +32,13 @@ class SkipLimit:
 
     def count(self, outcomes: Outcomes, has_default: bool) -> int | None:
         """Count outcomes. If an item is too many, return how many of their results precede it."""
-        before, self._items = self._skipped, self._items + outcomes.end - outcomes.first
+        before = self._skipped
+        self._items = self._items + outcomes.end - outcomes.first
         if self._skip.share is not None and any(
             bad.kind == EQUAL_ITEM_ERROR for bad in outcomes.bad
         ):
-            before, self._equal_skipped = self._equal_skipped, self._equal_skipped + 1
+            before = self._equal_skipped
+            self._equal_skipped = self._equal_skipped + 1
         else:
             self._skipped += len(outcomes.left_out)
         self._examples += outcomes.bad[: BAD_NAMED_MAX - len(self._examples)]
@@ -55,7 +57,8 @@ class SkipLimit:
         if self._skip.share is None:
             many = f"{format_count(self._skipped, 'record')} cannot be processed"
             return too_many_bad(f"{many}, and at most {self._skip.up_to} may be", self._examples)
-        skipped, total = self._skipped + self._equal_skipped, self.length or self._items
+        skipped = self._skipped + self._equal_skipped
+        total = self.length or self._items
         part = f"{skipped} of {total} records ({100 * skipped / total:.3g} %)"
         allowed = f"at most {100 * self._skip.share:g} % may be"
         return too_many_bad(f"{part} cannot be processed, and {allowed}", self._examples)

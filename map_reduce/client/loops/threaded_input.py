@@ -76,14 +76,17 @@ class ThreadedInput(LoopInput):
             try:
                 has_more = self._fetch(size)
             except BaseException as error:  # noqa: BLE001  the loop's thread raises it
-                has_more, self._read_error = False, error
+                has_more = False
+                self._read_error = error
             with self._lock:
                 self._is_requested, self._has_ended = False, not has_more
                 self._announce()
 
     def _fetch(self, size: int) -> bool:
         """Read up to ``size`` items. Returns False at the end of the input."""
-        meter, items, due = SizeMeter(), [], 1
+        meter = SizeMeter()
+        items = []
+        due = 1
         for item in islice(self._items, size):
             items.append(item)  # the meter needs them alive
             if len(items) == due:

@@ -105,7 +105,8 @@ class WindowBar(ProgressBar):
         self._summary = RunSummary()
 
     def show(self, progress: Progress) -> None:
-        window, own = self.window, progress.items or ItemProgress()
+        window = self.window
+        own = progress.items or ItemProgress()
         done = window.start + min(len(window), (progress.stages or [progress])[-1].records)
         items = ItemProgress(done, self._length or 0, Failures(self._summary.failed) + own.failures)
         item_s = None
@@ -163,7 +164,8 @@ class WindowLoop:
         ordered: bool,
     ) -> Iterator[Any]:
         """Yield the results. An error of the input is raised after those of the items before it."""
-        began_s, ended_s = time.monotonic(), -math.inf
+        began_s = time.monotonic()
+        ended_s = -math.inf
         chunks = self._cut(iterables, items_per_chunk)
         bar = new_bar()
         with bar:
@@ -195,14 +197,17 @@ class WindowLoop:
             self._input_error = self._input_error or error
 
     def _read_window(self, chunks: Iterator[InlineItems], elapsed_s: float) -> list[InlineItems]:
-        first, skip = self._items_read, self._options.skip
+        first = self._items_read
+        skip = self._options.skip
         end = first + min(max(FIRST_ITEMS, GROWTH * first), ITEMS_MAX)
         deadline_s = time.monotonic() + min(max(READ_S_MIN, elapsed_s), READ_S_MAX)
         if self._length is not None and self._length <= WHOLE_ITEMS_MAX:
-            end, deadline_s = WHOLE_ITEMS_MAX + 1, math.inf
+            end = WHOLE_ITEMS_MAX + 1
+            deadline_s = math.inf
         elif skip is not None and skip.share not in (None, 1):  # few items say nothing of a share
             deadline_s = math.inf
-        window, size_bytes = [], 0
+        window = []
+        size_bytes = 0
         for chunk in chunks:
             window.append(chunk)
             self._items_read += chunk.count
@@ -215,7 +220,8 @@ class WindowLoop:
         return window
 
     def _run(self, window: list[InlineItems], bar: WindowBar, ordered: bool) -> Iterator[Any]:
-        options, skip = self._options, self._options.skip
+        options = self._options
+        skip = self._options.skip
         is_whole = not (self._has_more or bar.window.start)
         if skip is not None and skip.share != 1 and not is_whole:
             options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))

@@ -170,7 +170,8 @@ class Actions(Generic[T_co]):
         >>> server.read(["one", "three", "four"]).top(2, key=len)
         ['three', 'four']
         """
-        count, by = check_count("top", n), check_key("top", key)
+        count = check_count("top", n)
+        by = check_key("top", key)
         if self._options.seed is not None:  # the key gets seeds, and ties get a fixed order
             sort = steps.SortStep(
                 name_call("top", count, by), find_user_line(), (self._step,), by, True
@@ -377,7 +378,8 @@ class Actions(Generic[T_co]):
             flat_map(split)
           shuffle for count_by(), combined in each map task
         """
-        planned, options = self._plan("collect()", plan.StoreItems(), runs=False), self._options
+        planned = self._plan("collect()", plan.StoreItems(), runs=False)
+        options = self._options
         reuse = []
         if options.cache and has_limit_or_persist(self._step):
             reuse = ["only a run can tell what is reused, because of limit() or persist()"]
@@ -595,14 +597,16 @@ class Actions(Generic[T_co]):
         finished: list[EarlierJob] | None = None,
     ) -> list[Any]:
         """Return the first items of a sort, of which each task has kept its own first ones."""
-        output, keys = plan.StoreBest(count, reverse), plan.KeyItems(key, "top")
+        output = plan.StoreBest(count, reverse)
+        keys = plan.KeyItems(key, "top")
         with one_run():
             rows = as_rows(last, key, self._runner.open_source)
             planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
             handle = self._start(planned._replace(is_for_script=True))
             if isinstance(action, steps.SortStep):  # a preview of sorted items
                 handle._hide_summary()
-            pairs, where = handle.stream(), f"{action.name} at {action.place}"
+            pairs = handle.stream()
+            where = f"{action.name} at {action.place}"
             best = [*islice(pairs, key_type_warnings.KEYS_MAX)]
             key_type_warnings.check_best(
                 best, as_written(key), where

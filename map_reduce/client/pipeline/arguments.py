@@ -153,7 +153,8 @@ def warn_of_unused_version(step: str, policy: CallPolicy) -> None:
 
 def merge_options(one: Options, other: Options) -> Options:
     """Return the options for a pipeline with two inputs. Raises ConfigError if they conflict."""
-    defaults, merged = asdict(Options()), asdict(one)
+    defaults = asdict(Options())
+    merged = asdict(one)
     for name, value in asdict(other).items():
         if merged[name] == defaults[name]:
             merged[name] = value

@@ -53,7 +53,8 @@ class _Found(NamedTuple):
 
     @property
     def cached(self) -> CachedInput:
-        feed, cached = self.found.feed, self.found.cached
+        feed = self.found.feed
+        cached = self.found.cached
         return cached if self.is_known else replace(cached, splits=(), salt=feed.salt)
 
 
@@ -191,7 +192,8 @@ class PipelineCache:
                 parts: list[PlanPart] = [*stage.operations, stage.output]
                 shares |= {part.label.text: 1.0 for part in parts}
         for found in (feed.found for feed in feeds):
-            splits, feed = found.cached.splits, found.feed
+            splits = found.cached.splits
+            feed = found.feed
             share = sum(bool(split and split.ranges) for split in splits) / max(1, len(splits))
             for operation in self._plan.stages[feed.stage - 1].feeds[feed.input].operations:
                 shares[operation.label.text] = max(share, shares.get(operation.label.text, 0.0))
@@ -220,7 +222,8 @@ class PipelineCache:
 
     def _choose_names(self, sources: Sequence[SourceSplits]) -> None:
         """Let the steps without calls find their results under earlier names, too."""
-        cache, names = self._lookup.cache, self._lookup.names
+        cache = self._lookup.cache
+        names = self._lookup.names
         if cache.version is None:
             return
         lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip)
@@ -270,7 +273,8 @@ class PipelineCache:
     def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_Found]:
         """Find the entries of the feeds that may be mapped. Those of reused stages are looked up
         too, which keeps them in the cache for the day when a file is added."""
-        found, reused = [], lineage.reused
+        found = []
+        reused = lineage.reused
         recognisable = {stage.number for stage in lineage.list_recognisable()}
         for number, (stage, codes) in enumerate(
             zip(self._plan.stages, self._codes, strict=True), 1

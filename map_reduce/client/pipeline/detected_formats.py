@@ -50,7 +50,8 @@ def recognise_plan(
     session: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
 ) -> tuple[PipelinePlan, list[AnyInput]]:
     """Return a plan and its sources, after :func:`recognise_feed` for each feed that reads one."""
-    inputs, stages = [*sources], []
+    inputs = [*sources]
+    stages = []
     for stage in plan.stages:
         feeds = []
         for feed in stage.feeds:

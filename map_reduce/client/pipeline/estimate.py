@@ -101,7 +101,8 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
             calls, progress, counters = handle.count(), handle.progress.stages, handle.counters
         finally:
             handle.release()
-        items, different = counters.get(ITEMS, 0), None
+        items = counters.get(ITEMS, 0)
+        different = None
         cached = items - counters.get(MISSING_ITEMS, 0)
         if isinstance(call, plan.CallOnce):
             items, different = progress[call.stage - 1].items, items

@@ -31,7 +31,8 @@ class PlanText(str):
 
 def describe_steps(last: steps.Step) -> str:
     """List the steps of a pipeline. A step names its inputs, unless it takes the one above it."""
-    ordered, whole = [], dict[steps.Step, steps.Step]()
+    ordered = []
+    whole = dict[steps.Step, steps.Step]()
     for step in steps.in_running_order(last):
         whole[step] = whole[step.inputs[0]] if step.is_part and step.inputs else step
         ordered += [] if step.is_part else [step]

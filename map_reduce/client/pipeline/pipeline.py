@@ -841,7 +841,8 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         self, kind: Callable[..., steps.Step], name: str, *fields: Any, other: Any = ...
     ) -> Pipeline[Any]:
         """Return the pipeline with one more step, which can also take the items of ``other``."""
-        inputs, options = [self._step], self._options
+        inputs = [self._step]
+        options = self._options
         if other is not ...:
             if not isinstance(other, Pipeline):
                 raise ConfigError(

@@ -150,7 +150,8 @@ class _Preview:
 
     def warn_of_left_out(self, *, has_items: bool) -> None:
         """Warn once for all rounds. The warning names the first job that has left something out."""
-        total, job_id = JobTally(), ""
+        total = JobTally()
+        job_id = ""
         for (stage, number), (id_, tally) in sorted(self._tallies.items()):
             total.add("map", (stage, number), replace(tally, warnings=()))
             job_id = job_id or (id_ if total.skipped else "")
@@ -202,14 +203,19 @@ class _Preview:
         from map_reduce.client.pipeline.planning.dedupe import call_once, take_answers
         from map_reduce.execution.pipeline import equal_items
 
-        stage, once, size = self._stages[number], call_once(call), call.batch_size
-        feed, take = Feed(stage.feeds[0].input, (once,)), equal_items.TakeAnswer(once.step_method)
+        stage = self._stages[number]
+        once = call_once(call)
+        size = call.batch_size
+        feed = Feed(stage.feeds[0].input, (once,))
+        take = equal_items.TakeAnswer(once.step_method)
         calling = replace(stage, feeds=(feed,), output=StoreItems())
         digester = equal_items.make_digester(call.columns)
         answers: dict[str, bytes | None] = {}
         for taken, origins, items in self._read_earlier(number, feed.input.stage):
             origins = origins or [("", "", taken + at) for at in range(len(items))]
-            digests, questions, repeated = [*map(digester, items)], [], []
+            digests = [*map(digester, items)]
+            questions = []
+            repeated = []
             for digest, origin, item in zip(digests, origins, items, strict=True):
                 if digest in answers:
                     repeated.append((digest, origin, item))
@@ -221,7 +227,8 @@ class _Preview:
                 places, records = map(list, zip(*questions, strict=True))
                 if size:
                     batches = (records[at : at + size] for at in range(0, len(records), size))
-                    places, records = [], [*map(equal_items.join_questions, batches)]
+                    places = []
+                    records = [*map(equal_items.join_questions, batches)]
                 split = _as_split(taken, places, records)
                 handle = self._submit(calling, _Round(feed, (split,)), None)
                 self._finish_round(number, 2 * taken, handle)
@@ -273,7 +280,8 @@ class _Preview:
     ) -> Iterator[tuple[int, list[Any], list[Any]]]:
         """Yield the items of an earlier stage: as many as may be enough, and then ever more. Each
         list comes after its position, and its origins if the stage keeps them."""
-        stage, has_origins = self._stages[number], self._stages[earlier].for_nodes().keeps_origins
+        stage = self._stages[number]
+        has_origins = self._stages[earlier].for_nodes().keeps_origins
         taken = 0
         while True:
             wanted = max(_guess_needed(stage, self._count_missing(number)), taken // 2)

@@ -39,7 +39,8 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
     Raises:
         FunctionError: the function does not take two values.
     """
-    name, place = name_call("reduce", function), find_user_line()
+    name = name_call("reduce", function)
+    place = find_user_line()
     if advice := _advise(function):
         raise FunctionError(
             f"{name} needs a function of two values, such as lambda a, b: a + b. {advice}"

@@ -133,7 +133,8 @@ def rename(
             'rename needs the old and the new name of each column, as in rename(old="new") or '
             'rename({"Unit Price": "price"})'
         )
-    names, new_names = tuple(renamed), _check_unique("rename", renamed.values())
+    names = tuple(renamed)
+    new_names = _check_unique("rename", renamed.values())
     last = as_rows(last, (*names, ANY_COLUMN), open_source)
     return _map(name_call("rename", names), last, rows.RenameColumns(names, new_names))
 
@@ -153,7 +154,8 @@ def aggregate(
     if isinstance(last, steps.GroupStep) and key == ():
         _warn_of_group_by(last, sources)
 
-    name, place = name_call("aggregate", key_names or None), find_user_line()
+    name = name_call("aggregate", key_names or None)
+    place = find_user_line()
     last = as_rows(last, (*_as_tuple(key), *sources, ANY_COLUMN), open_source)
     last = _map(name, last, rows.KeyAndValues(key, tuple(sources)))
     if key == ():
@@ -175,7 +177,8 @@ def sort(
             "reverse must be True, False, or a list with one of these for each column, "
             f"got {shown(directions)}"
         )
-    name, reverse = name_call("sort", key), all(directions)
+    name = name_call("sort", key)
+    reverse = all(directions)
     has_columns = key is not None and not callable(key)
     if has_columns and len(_as_tuple(key)) != len(directions):
         raise ConfigError(
@@ -263,14 +266,16 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[Value
 
 def _check_aggregate(name: str, given: Any, sources: list[ValueSource]) -> Figure:
     """Return an aggregate, and add its source to ``sources`` if no other aggregate has that."""
-    source, reducer = None, given
+    source = None
+    reducer = given
     if isinstance(given, tuple | list):
         if len(given) != 2 or isinstance(given[0], reducers.Reducer) or given[0] is None:
             raise FunctionError(
                 f"the aggregate {name!r} must be a reducer or a (column, reducer) pair, as in "
                 f"{_EXAMPLE}, got {shown(given)}"
             )
-        source, reducer = _check_source("aggregate", name, given[0]), given[1]
+        source = _check_source("aggregate", name, given[0])
+        reducer = given[1]
     reducer = check_reducer(f"the reducer of the aggregate {name!r}", reducers.as_reducer(reducer))
     check_function("aggregate", reducer)
     if source is None and reducer is reducers.count:

@@ -45,7 +45,8 @@ from map_reduce.writers.formats import (
     look_up_format,
 )
 
-ITEMS_AT_FIRST, ITEMS_AT_A_TIME = 1 << 6, 1 << 12
+ITEMS_AT_FIRST = 1 << 6
+ITEMS_AT_A_TIME = 1 << 12
 
 BYTES_AT_A_TIME = 16 << 20
 
@@ -157,7 +158,8 @@ def save_items(
     files = NewFiles(destination, format, header, PIPELINE)
     with one_run(), files.saving():
         if first and (partition_by or any(limits)):
-            items, limits = chain(first, items), limits.with_room_for(header)
+            items = chain(first, items)
+            limits = limits.with_room_for(header)
             with _write_partitions(items, format, partition_by, schema, limits) as output:
                 _add_partitions(files, output)
         else:
@@ -168,7 +170,8 @@ def save_items(
 
 
 def _write(items: Iterable[Any], encode: Callable[[Any], Any], writer: ResultWriter) -> None:
-    encoded, count = map(encode, items), ITEMS_AT_FIRST
+    encoded = map(encode, items)
+    count = ITEMS_AT_FIRST
     while values := list(islice(encoded, count)):
         bytes_before = writer.encoded_bytes
         writer.values += values

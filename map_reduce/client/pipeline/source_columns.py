@@ -178,7 +178,8 @@ def _from_file(field: Any) -> Column:
     """Return a column with the class of the values that are read, and the type of the file."""
     from map_reduce.writers.type_metadata import restored_type
 
-    column, kind = _from_arrow(field), restored_type(field)
+    column = _from_arrow(field)
+    kind = restored_type(field)
     if kind == field.type:
         return column
     return replace(column, type=_from_arrow(field.with_type(kind)).type, saved=_serialize(field))

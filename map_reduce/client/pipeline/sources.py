@@ -165,7 +165,9 @@ class PipelineSource:
     def _keep_in_cluster(self, data: Any, for_cache: bool) -> None:
         self._is_lost = True  # if this fails, some items are gone
         self._data = self._store(data, for_cache)
-        self._taken, self._rest, self._is_lost = [], None, False
+        self._taken = []
+        self._rest = None
+        self._is_lost = False
 
     def _check_not_lost(self) -> None:
         if self._is_lost:

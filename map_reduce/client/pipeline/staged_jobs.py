@@ -52,10 +52,8 @@ def submit_in_stages(
     )
     if sent.map is not job.map:
         program.seeded = cast("SeededMap", sent.map)
-    limits, plan_cache = (
-        CallLimits(policy.concurrency, policy.rate_per_s, calls_max=policy.calls_max),
-        None,
-    )
+    limits = CallLimits(policy.concurrency, policy.rate_per_s, calls_max=policy.calls_max)
+    plan_cache = None
     code = ""
     if job.options.caching is not None:
         from map_reduce.client.cache import call_keys as cached_calls

@@ -110,7 +110,8 @@ def with_earlier_runs(
     """
     ordered = steps.in_running_order(last)
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
-    needed, found = {last}, {}
+    needed = {last}
+    found = {}
     for step in reversed(ordered):
         if step not in needed:
             continue

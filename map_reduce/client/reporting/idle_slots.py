@@ -95,7 +95,9 @@ class IdleWatch:
             and RECORD_S_MIN < record_s < RECORD_S_MAX
         )
         stays_idle = is_idle and self._was_idle
-        self._sampled_s, self._records, self._was_idle = progress.elapsed_s, records, is_idle
+        self._sampled_s = progress.elapsed_s
+        self._records = records
+        self._was_idle = is_idle
 
         left_s = progress.left.likely_s if progress.left else 0.0
         if not stays_idle or left_s < max(LEFT_S_MIN, LEFT_SHARE_MIN * progress.elapsed_s):

@@ -19,7 +19,8 @@ def make_title(name: str, splits: Sequence[Split], source_names: Sequence[str] =
     Args:
         source_names: those of a pipeline's inputs. Its name begins with the first one.
     """
-    data, script = _describe_input(splits), _script()
+    data = _describe_input(splits)
+    script = _script()
     if data and source_names:
         name = name.removeprefix(f"{source_names[0]}: ")
     title = _cut(_shorten(name), NAME_LENGTH_MAX)

@@ -64,7 +64,8 @@ def open_place(
             f"results cannot be saved at {redact_address(path)!r}, only in folders or at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"
         )
-    address, encoded = path.rstrip("/"), encode_storage_options(storage_options)
+    address = path.rstrip("/")
+    encoded = encode_storage_options(storage_options)
     if not options.single_file:
         return object_store.StoreDestination(address, encoded, options.mode)
     return object_store.StoreFile(address, encoded, overwrites=options.mode == "overwrite")

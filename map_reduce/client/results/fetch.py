@@ -44,7 +44,8 @@ def fetch_ahead(parts: Iterable[OutputPart], session: Session) -> Iterator[Outpu
     for part in parts:
         if size_bytes + part.size_bytes > TOGETHER_BYTES_MAX:
             yield from _fetch_together(together, session)
-            together, size_bytes = [], 0
+            together = []
+            size_bytes = 0
         together.append(part)
         size_bytes += part.size_bytes
     yield from _fetch_together(together, session)

@@ -198,7 +198,8 @@ class ArrangingDestination:
     ) -> tuple[WaitingFiles, Sequence[str]]:
         """Readers expect equal types in all files. So if the new values need a wider type, such as
         more digits, the earlier files are written again."""
-        paths, place = [path for _, path in files], self._place
+        paths = [path for _, path in files]
+        place = self._place
 
         def earlier() -> Iterator[Path]:
             return chain([model], map(place.fetch, place.earlier))

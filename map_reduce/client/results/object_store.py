@@ -162,7 +162,9 @@ class StoreDestination(SavePlace):
     def _upload(self, name: str, staged: ReachableFile | None) -> uploads.PendingFile:
         """Upload an entire file, or else move it inside the store, but do not commit it."""
         options = {"Metadata": save_markers.METADATA} if self._is_s3 else {}
-        path, key, check = self._written[name], self._key(name), self._check_not_stopped
+        path = self._written[name]
+        key = self._key(name)
+        check = self._check_not_stopped
         if staged is not None:
             destination, _, folder = staged.file.folder.rpartition("/")
             if destination == self._address:

@@ -167,7 +167,8 @@ class NewFiles:
     @contextmanager
     def writing(self, name: str, schema: Schema = UNKNOWN) -> Iterator[ResultWriter]:
         """Yield the writer of a file, and add that file at the end of the block."""
-        path, rule = self.paths[name], self._rule
+        path = self.paths[name]
+        rule = self._rule
         writer = open_file_writer(self.format, rule, path, digests=False, schema=schema)
         with closing(writer):
             yield writer
@@ -185,7 +186,8 @@ class NewFiles:
         """Give all files the same columns and their header, and then their names."""
         parts = {self.paths[name]: part for name, part in self._waiting.items()}
         has_names = any(part.ends_with_columns for part in parts.values())
-        header, rule = self._header, self._rule
+        header = self._header
+        rule = self._rule
         if self._kind != "csv":
             needs_alignment = len(parts) > 1
         elif rule.has_header:

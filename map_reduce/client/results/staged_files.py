@@ -162,7 +162,8 @@ def _is_obsolete(name: str, mode: str) -> bool:
 
 
 def _make_in_store(folder: str, storage: Storage, mode: str) -> None:
-    store, destination = _open_store(folder, storage), folder.rpartition("/")[0]
+    store = _open_store(folder, storage)
+    destination = folder.rpartition("/")[0]
     store.call("pipe_file", f"{store.path}/{TOKEN}", b"map-reduce")
     store.call("cat_file", f"{store.path}/{TOKEN}", start=0, end=1)  # a copy needs this right
     for entry in store.call("ls", store.path.rpartition("/")[0] or "/", detail=True):

@@ -59,7 +59,8 @@ class Upload:
     """
 
     def __init__(self, peers: Peers, blocks: Sequence[OutgoingBlock], *, is_retry: bool) -> None:
-        self._peers, self._blocks = peers, blocks
+        self._peers = peers
+        self._blocks = blocks
         self._threads_max = 1 if is_retry else CALLS_AT_ONCE
         members = dict.fromkeys(member for block in blocks for member in block.group)
         silent = {member for member in members if peers.is_silent(member.address)}

@@ -264,7 +264,8 @@ class DiskBlockStore(BlockStoreBase):
             self._changed(ref.name)
 
     def _remove(self, name: str) -> None:
-        whole, partial = self._refs.pop(name, None), self._partial.pop(name, None)
+        whole = self._refs.pop(name, None)
+        partial = self._partial.pop(name, None)
         self._names.discard(name)
         if whole is not None:
             discard_file(self._path(whole))
@@ -274,7 +275,8 @@ class DiskBlockStore(BlockStoreBase):
             discard_file(self._path(partial.ref).with_name(_part_name(partial.ref)))
 
     def _set_aside(self, ref: BlockRef, damage: str) -> None:
-        path, folder = self._path(ref), self._folder / SET_ASIDE
+        path = self._path(ref)
+        folder = self._folder / SET_ASIDE
         try:
             folder.mkdir(exist_ok=True)
             replace_file(path, folder / path.name)

@@ -116,7 +116,9 @@ def answer_missing(
     Args:
         surplus: names of the blocks that it has marked.
     """
-    missing, different, marked = [], [], []
+    missing = []
+    different = []
+    marked = []
     for number, ref in enumerate(message.refs):
         stored = inventory.named(ref.name)
         if stored is not None and stored != ref:

@@ -139,14 +139,16 @@ def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure
         }
         blocks = max((summary.blocks for summary in summaries.values()), default=0)
         size_bytes = max((summary.size_bytes for summary in summaries.values()), default=0)
-        short, exact = _short_at_least(group, summaries), _is_fully_replicated(group, summaries)
+        short = _short_at_least(group, summaries)
+        exact = _is_fully_replicated(group, summaries)
         copies = sum(summary.blocks for summary in summaries.values())
         short_names: frozenset[str] = frozenset()
         if not exact and listed + copies <= COUNTED_MAX:
             listed += copies
             try:
                 blocks, size_bytes, short_names = yield from _count(arc, group, summaries)
-                short, exact = len(short_names), True
+                short = len(short_names)
+                exact = True
             except ClusterError as error:
                 problems.append(str(error))
         arc_healths.append(

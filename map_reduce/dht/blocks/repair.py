@@ -176,7 +176,8 @@ class BlockRepair:
     def lateness(self) -> str:
         """Return a warning if blocks have lacked copies for longer than repair needs; otherwise
         ""."""
-        since_s, problems = self._planner.behind_since_s, self._planner.problems
+        since_s = self._planner.behind_since_s
+        problems = self._planner.problems
         late_s = 0.0 if since_s is None else self._clock.now_s() - since_s
         if late_s <= LATE_INTERVALS * self._pace.interval_s or not problems:
             return ""

@@ -182,10 +182,8 @@ class RepairPlanner:
         if predecessor is None or not successors:
             return RepairPass(False, ("this node's place in the ring is not known yet",))
         plan = yield from self._plan_arc(predecessor, successors)
-        fetched_refs, sent_refs = (
-            {transfer.ref for transfer in plan.fetches},
-            {transfer.ref for transfer in plan.sends},
-        )
+        fetched_refs = {transfer.ref for transfer in plan.fetches}
+        sent_refs = {transfer.ref for transfer in plan.sends}
         self.short = len(fetched_refs | sent_refs)
         problems = [*plan.problems]
         for peer, job in plan.tell:

@@ -172,7 +172,8 @@ class RingBlocks:
         on_first_copy: FirstCopyCallback = lambda ref, member: None,
         begins: Member | None = None,
     ) -> None:
-        unstored, give_up_s = [*buffers], None
+        unstored = [*buffers]
+        give_up_s = None
         while unstored:
             try:
                 blocks = [

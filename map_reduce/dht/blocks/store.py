@@ -213,7 +213,8 @@ class MemoryBlockStore(BlockStoreBase):
 
     def delete_if_damaged(self, name: str) -> BlockRef | None:
         with self._lock:
-            whole, ref = self._whole.get(name), self._refs.get(name)
+            whole = self._whole.get(name)
+            ref = self._refs.get(name)
         if whole is None or ref is None or not has_digest(ref) or digest_of(whole) == ref.digest:
             return None
         log.error("block %s in memory does not match its checksum and was deleted", name)

@@ -95,7 +95,8 @@ class TieredBlockStore:
         self._disk.watch(changed)
 
     def usage(self) -> tuple[int, int]:
-        memory, disk = self._memory.usage(), self._disk.usage()
+        memory = self._memory.usage()
+        disk = self._disk.usage()
         return memory[0] + disk[0], memory[1] + disk[1]
 
     def bytes_by_job(self) -> Counter[str]:

@@ -93,7 +93,8 @@ def send(ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES) -> Bloc
         Unreachable: the peer does not answer.
         Refused: the peer does not take the block.
     """
-    offset, has_more = 0, True
+    offset = 0
+    has_more = True
     while has_more:
         data: bytes = yield LoadPiece(ref, offset, piece_bytes)
         yield Throttle(len(data))
@@ -117,7 +118,8 @@ def receive(
         Refused: the peer refuses to send the block.
         LocalDiskFull: there is no room here.
     """
-    offset, digest = 0, new_digest()
+    offset = 0
+    digest = new_digest()
     whole: bool = ref.size_bytes == 0 and (yield from _store_piece(ref, 0, b""))
     while offset < ref.size_bytes and not whole:
         length_bytes = min(piece_bytes, ref.size_bytes - offset)

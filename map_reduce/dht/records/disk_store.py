@@ -142,7 +142,9 @@ class DiskRecordStore:
                 return
             self._check()
             self._syncing = True
-            file, appended, size_bytes = self._file, self._appended, self._size_bytes
+            file = self._file
+            appended = self._appended
+            size_bytes = self._size_bytes
         synced = failure = None
         try:  # without the lock, so that others can append meanwhile
             file.sync()
@@ -163,7 +165,8 @@ class DiskRecordStore:
             self._changed.wait_for(lambda: not self._syncing)
             if self._closed:
                 self._check()
-            before, self._held = self._held, {entry.name: entry for entry in held}
+            before = self._held
+            self._held = {entry.name: entry for entry in held}
             old = self._file
             try:
                 self._file = self._rewrite()
@@ -190,7 +193,8 @@ class DiskRecordStore:
     def _compact(self) -> None:
         self._changed.wait_for(lambda: not self._syncing)
         self._check()
-        old, self._file = self._file, self._rewrite()
+        old = self._file
+        self._file = self._rewrite()
         old.close()
         self._synced = self._appended
         self._changed.notify_all()

@@ -80,7 +80,8 @@ def records_health(
         for line in lines:
             if line.name not in latest or latest[line.name].epoch < line.epoch:
                 latest[line.name] = line
-    short, blocked = [], []
+    short = []
+    blocked = []
     wanted = round_down_to_odd(min(members_max, len(live)))
     for name, line in sorted(latest.items()):
         live_counts = [sum(replica in live for replica in config) for config in line.configs]

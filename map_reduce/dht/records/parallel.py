@@ -98,7 +98,8 @@ class ParallelRequester:
         """Send no more requests, and return when the running ones have ended."""
         self._lanes.close()
         with self._lock:
-            unread, self._unread = self._unread, []
+            unread = self._unread
+            self._unread = []
         _drop(unread)
 
     def _post(
@@ -146,7 +147,8 @@ class ParallelRequester:
     def _read_late_replies(self) -> None:
         """Read the replies that have come since nobody waits for them, to use their connections."""
         with self._lock:
-            unread, self._unread = self._unread, []
+            unread = self._unread
+            self._unread = []
         if not unread:
             return
         poller = select.poll()

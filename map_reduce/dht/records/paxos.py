@@ -504,10 +504,12 @@ class Proposer:
         """Write in one round trip by rule 7 or 8; None if that is impossible or failed."""
         own = self._own.pop(record.name, None)  # each step is used once
         if own is not None:
-            read, ballot = own.state, self._next_step(own.ballot)
+            read = own.state
+            ballot = self._next_step(own.ballot)
         elif self._may_begin(record):
             self._begun.add(record.name)
-            read, ballot = record.initial_state, Ballot(0, 0, self.me)
+            read = record.initial_state
+            ballot = Ballot(0, 0, self.me)
         else:
             return None
         new = change(read)
@@ -653,10 +655,12 @@ class Proposer:
     def _latest(self, record: Record, answers: HeldAnswers) -> tuple[Ballot, RecordState]:
         """Return the state accepted at the highest ballot; the initial state if none was
         accepted."""
-        accepted, state = NO_BALLOT, record.initial_state
+        accepted = NO_BALLOT
+        state = record.initial_state
         for reply in answers.values():
             if reply.state is not None and reply.accepted > accepted:
-                accepted, state = reply.accepted, reply.state
+                accepted = reply.accepted
+                state = reply.state
         return accepted, state
 
     def _is_stale(self, record: Record, ballot: Ballot | None, answers: HeldAnswers) -> bool:

@@ -162,7 +162,8 @@ class RecordRepair:
         self, entries: Iterable[Held], ring: dict[Address, Member]
     ) -> RecordSteps[None]:
         self._tracker.begin_round()
-        me, now_s = self._own.me, self._clock.now_s()
+        me = self._own.me
+        now_s = self._clock.now_s()
         co_members: dict[Replica, None] = {}  # in a fixed order
         for configs in dict.fromkeys(
             entry.state.configs for entry in entries if entry.state is not None
@@ -178,7 +179,8 @@ class RecordRepair:
         responders = yield ProbeReplicas(unsure[:PROBES_MAX])
         displaced = False
         for replica in unsure[:PROBES_MAX]:
-            place, responder = self._place_of(replica), responders.get(replica)
+            place = self._place_of(replica)
+            responder = responders.get(replica)
             if responder is not None and responder.identity == replica.identity:
                 self._tracker.saw(replica, away=place != replica.address)
             elif responder is not None and responder.address == replica.address:
@@ -263,7 +265,8 @@ class RecordRepair:
         until_s = self._clock.now_s() + within_s
         ring = {member.address: member for member in self._ring()}
         for held in self._own.all_entries():
-            state, me = held.state, self._own.me
+            state = held.state
+            me = self._own.me
             if state is None or state.deleted or me not in state.configs[-1]:
                 continue
             if self._clock.now_s() >= until_s:

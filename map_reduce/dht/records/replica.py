@@ -120,7 +120,8 @@ class LocalReplica:
         return True
 
     def _fail(self, error: OSError) -> None:
-        first, self._failure = self._failure is None, error
+        first = self._failure is None
+        self._failure = error
         if first and not self.leaving:  # otherwise, the store was closed before the last request
             log.error("%s cannot store records until its disk works again: %s", self.me, error)
 

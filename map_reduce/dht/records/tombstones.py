@@ -41,7 +41,8 @@ class TombstoneChecks:
         """Whether to read the record; the caller buries it if a tombstone is committed."""
         if held.state is None:
             return False
-        now_s, deleted = self._now_s(), held.state.deleted
+        now_s = self._now_s()
+        deleted = held.state.deleted
         noted = self._due_s.get(held.name)
         if noted is None or noted[0] != deleted:
             wait_s = TOMBSTONE_KEPT_S if deleted else DELETION_CHECK_S * self._draw()

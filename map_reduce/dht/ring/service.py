@@ -95,7 +95,9 @@ class RingService:
         Raises:
             ClusterError: why the node could not join.
         """
-        began_s, limit_s, timeout_s = self._clock.now_s(), JOIN_S_MAX, self._peers.timeout_s
+        began_s = self._clock.now_s()
+        limit_s = JOIN_S_MAX
+        timeout_s = self._peers.timeout_s
         while True:
             overdue_at_s = self._peers.overdue_at_s
             try:

@@ -222,7 +222,8 @@ class MembershipView:
                     refuted.append(self._me)
                     self._add_news(address)
                 continue
-            version, since_s = received.version, now_s - received.silent_s * (1 - CLOCK_ERROR)
+            version = received.version
+            since_s = now_s - received.silent_s * (1 - CLOCK_ERROR)
             at_s = heard_s(received.member) if received.gone else None
             if received.gone and (at_s is None or at_s <= since_s):
                 changed = self._add_tombstone(

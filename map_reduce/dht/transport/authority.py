@@ -74,7 +74,8 @@ def issue_to(
     target = folder / name
     if renew:
         holder = _read_holder(target)
-        role, hosts = holder.role, hosts or holder.hosts
+        role = holder.role
+        hosts = hosts or holder.hosts
     elif target.exists():
         raise ConfigError(f"{target} already exists; pass --renew to replace its certificates")
     if role is Role.NODE and not hosts:

@@ -128,7 +128,8 @@ class Outbox(Generic[P, T]):
         if peer is None:
             return None
         del self._ready[peer]
-        waiting, room_bytes = self._waiting[peer], self._bytes_max
+        waiting = self._waiting[peer]
+        room_bytes = self._bytes_max
         keys: list[Hashable] = []
         for key, put in waiting.items():
             room_bytes -= put.size_bytes

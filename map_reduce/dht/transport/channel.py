@@ -301,7 +301,8 @@ class Channel:
             raise TimeoutError(f"{activity}: time limit reached")
         # Each change is a system call, which TLS would repeat for each 16 KiB.
         if deadline != self._deadline or now > self._timeout_set_at + DEADLINE_SLACK_S:
-            self._deadline, self._timeout_set_at = deadline, now
+            self._deadline = deadline
+            self._timeout_set_at = now
             self.sock.settimeout(deadline - now)
 
 

@@ -99,7 +99,8 @@ class Connection(Channel):
         The peer reads a request only after it has sent the previous reply. So either the requests
         or the replies must be small, or each end would wait for the other to read.
         """
-        unsent, replies = deque(requests), []
+        unsent = deque(requests)
+        replies = []
         sizes: deque[int] = deque()  # of the unanswered requests
         while unsent or sizes:
             if unsent and len(sizes) < UNANSWERED_MAX and sum(sizes) < UNANSWERED_BYTES_MAX:

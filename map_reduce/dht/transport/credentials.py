@@ -316,7 +316,8 @@ def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path
     client.check_hostname = False
     client.verify_mode = ssl.CERT_NONE  # only the other direction is tested
     client.load_cert_chain(certificate, key, password=_no_password)
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     answering = server.wrap_bio(to_server, to_client, server_side=True)
     calling = client.wrap_bio(to_client, to_server)
     for end in (calling, answering, calling, answering):

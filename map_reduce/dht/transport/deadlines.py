@@ -70,7 +70,8 @@ class LoadAllowance:
         with self._lock:
             now_s = self._clock.now_s()
             if late_s >= self._decayed_delay_s(now_s):
-                self._delay_s, self._noted_s = late_s, now_s
+                self._delay_s = late_s
+                self._noted_s = now_s
 
     @property
     def allowance_s(self) -> float:

@@ -129,7 +129,8 @@ def translated(
             except StopIteration as end:
                 result: T = end.value
                 return result
-        reply, error = None, None
+        reply = None
+        error = None
         try:
             reply = yield from translate(effect)
         except Exception as failure:  # noqa: BLE001  # the procedure handles it

@@ -22,7 +22,8 @@ GREETING_BYTES_MAX = 512
 CALL_NAMES_BYTES_MAX = 64
 OBJECT_ID = "map_reduce"
 METHOD = "rpc"
-RESULT_HEAD, GREETING_HEAD = b"b", b"h"
+RESULT_HEAD = b"b"
+GREETING_HEAD = b"h"
 
 
 def call_head(obj: str, method: str) -> bytes:

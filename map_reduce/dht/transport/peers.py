@@ -294,7 +294,8 @@ def perform(
         while True:
             with atomically:
                 wanted = procedure.send(reply) if error is None else procedure.throw(error)
-            reply, error = None, None
+            reply = None
+            error = None
             try:
                 reply = carry_out(wanted)
             except Exception as failure:  # noqa: BLE001  # the procedure handles it

@@ -84,7 +84,8 @@ def normalize_host(host: str) -> str:
 
 def explain_denial(caller: Caller, request: Request) -> str | None:
     """Why the caller may not send this request, for people; None if it may."""
-    body, sender = request.body, request.sender
+    body = request.body
+    sender = request.sender
     if caller.role is Role.NODE:
         if sender is not None and not caller.may_be_at(sender.address.host):
             return f"the certificate of {caller} is not for {sender.address.host}"

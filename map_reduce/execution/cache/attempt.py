@@ -98,7 +98,8 @@ class CachedAttempt:
         bad_file: BadRecordFile,
     ) -> None:
         assert work.cache is not None
-        self._work, self._cache = work, work.cache
+        self._work = work
+        self._cache = work.cache
         self._entries = local.entries
         self._block = local.split
         self._member: range | None = None  # the bytes of that file that a group's split has
@@ -130,11 +131,13 @@ class CachedAttempt:
                 self._add_pieces()
             joined = self._joiner.finish()
         counts = replace(self._counts, records_out=joined.values, bytes_out=joined.size_bytes)
-        tally, rest = _add_tallies(self._tallies), self._tracker.window.rest
+        tally = _add_tallies(self._tallies)
+        rest = self._tracker.window.rest
         return MapOutput("", joined.sizes, counts, tally, rest, joined.kept), joined.path
 
     def _add_group(self, group: SplitGroup) -> None:
-        whole, offset = self._cache.split, 0
+        whole = self._cache.split
+        offset = 0
         members = zip(group.splits, whole.members, whole.ranges, self._entries, strict=True)
         for number, (split, member, cached, entry) in enumerate(members):
             self._prefix = f"{number}-"
@@ -217,7 +220,8 @@ class CachedAttempt:
         self, block: Path | None, first: int, last: int | None, patience_s: float
     ) -> int | None:
         """Map and store one piece. Returns the record after it, or None at the split's end."""
-        tracker, path = self._tracker, self._output.with_name("piece")
+        tracker = self._tracker
+        path = self._output.with_name("piece")
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
         piece_s = PIECE_S_SOON if self._work.stores_soon else PIECE_S
         window.make_piece(piece_s, tracker.window.rest, self._counts.bytes_in)
@@ -228,7 +232,8 @@ class CachedAttempt:
         tracker.on_restart = return_none  # it would hide the lines that later pieces print
         if window.rest is not None:
             self._last = window.rest.first
-        counts, kept = piece.output.counts, piece.output.kept
+        counts = piece.output.counts
+        kept = piece.output.kept
         if kept is not None and kept.part.ref is None:
             path.write_bytes(kept.part.inline)
         has_sums = self._joiner.add(PieceOutput(LocalEntry(path), counts.bytes_out))
@@ -248,13 +253,13 @@ class CachedAttempt:
         self, piece: MappedPiece, path: Path, first: int, last: int | None, has_sums: bool
     ) -> None:
         """Hand a piece's file to the node as an entry, or delete it."""
-        counts, tally, split = piece.output.counts, piece.output.tally, self._cache.split
+        counts = piece.output.counts
+        tally = piece.output.tally
+        split = self._cache.split
         records = counts.records_in
         if piece.settled is not None:
-            records, tally = (
-                records - 1,
-                replace(piece.settled, counters=tally.counters, warnings=tally.warnings),
-            )
+            records = records - 1
+            tally = replace(piece.settled, counters=tally.counters, warnings=tally.warnings)
             last = first + records
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
             delete_file(path)

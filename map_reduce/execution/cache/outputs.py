@@ -90,7 +90,8 @@ class SegmentJoiner:
         if self._held_bytes > HELD_BYTES_MAX:
             held = self._held
             self._runs.add((number, data) for number, own in enumerate(held) for data in own)
-            self._held, self._held_bytes = [[] for _ in held], 0
+            self._held = [[] for _ in held]
+            self._held_bytes = 0
 
     def finish(self) -> JoinedOutput:
         with closing(MapOutputWriter(self._path, self._small)) as output:

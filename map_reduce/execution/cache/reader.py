@@ -64,9 +64,11 @@ class ResumingReader:
         """
         is_later = first > self._first >= 0 and first >= self._records_before
         if not is_later or mode != self._mode:
-            self._batches, self._current = open_batches(), None
+            self._batches = open_batches()
+            self._current = None
             self._records_before = self._bytes_before = 0
-        self._first, self._mode = first, mode
+        self._first = first
+        self._mode = mode
         if self._records_before:
             numbers = range(self._records_before)
             yield Batch(numbers, numbers, numbers, self._bytes_before)

@@ -54,7 +54,8 @@ class StateGuard:
     def end_wait(self) -> None:
         """Note that the script's own code runs next."""
         if self._is_waiting:
-            self._parts, self._is_waiting = self._take_parts(), False
+            self._parts = self._take_parts()
+            self._is_waiting = False
 
     def _take_parts(self) -> dict[str, bytes]:
         """Leave out source files, whose edits do not reach loaded code, and what cannot be

@@ -49,7 +49,8 @@ def list_other_forms(item: Any) -> Iterator[Any]:
 
 def _can_have_decimals(item: Any) -> bool:
     """Search an item without copying it. Most items have no Decimals."""
-    parts, seen = [item], set()
+    parts = [item]
+    seen = set()
     for part in parts:  # the list grows
         kind = type(part)
         if kind is Decimal:

@@ -116,7 +116,9 @@ class AttemptCalls:
     ) -> None:
         assert isinstance(order.work, MapWork)
         assert order.work.calls is not None
-        self._order, self._work, self._calls = order, order.work, order.work.calls
+        self._order = order
+        self._work = order.work
+        self._calls = order.work.calls
         self._local = local
         self._journal = JournalWriter(
             output.with_name("journal"), self._calls.tokens, tracker.on_entry, tracker.open_journal
@@ -159,7 +161,8 @@ class AttemptCalls:
             if self._managed.seeder is not None and self._calls.limits.concurrency > 1:
                 from map_reduce.execution import seeding  # late: few jobs have a seed
 
-                seeder, function = self._managed.seeder, self._managed.function
+                seeder = self._managed.seeder
+                function = self._managed.function
                 stack.enter_context(seeding.watching_concurrent_calls(seeder, function))
             journals = None
             if self._local.journals:
@@ -214,25 +217,30 @@ class AttemptCalls:
     def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
         """Yield the attempt's records, with the outcomes that they have had before."""
         for records in self._read_groups():
-            group, size_bytes = [], 0
+            group = []
+            size_bytes = 0
             for call in earlier.restore(records):
                 if call.number >= self._records.start:
                     group.append(call)
                     size_bytes += call.size_bytes
                 if size_bytes >= GROUP_BYTES_MAX:
                     yield group
-                    group, size_bytes = [], 0
+                    group = []
+                    size_bytes = 0
             if group:
                 yield group
 
     def _read_groups(self) -> Iterator[deque[RecordCall]]:
         group: deque[RecordCall] = deque()
-        length, start_bytes = GROUP_RECORDS_MIN, 0
+        length = GROUP_RECORDS_MIN
+        start_bytes = 0
         for call, bytes_in in self._read_records():
             group.append(call)
             if len(group) >= length or bytes_in - start_bytes >= GROUP_BYTES_MAX:
                 yield group
-                group, length, start_bytes = deque(), min(2 * length, GROUP_RECORDS_MAX), bytes_in
+                group = deque()
+                length = min(2 * length, GROUP_RECORDS_MAX)
+                start_bytes = bytes_in
         yield group
 
     def _read_records(self) -> Iterator[tuple[RecordCall, int]]:
@@ -242,7 +250,8 @@ class AttemptCalls:
         The records of an earlier task that have the origin of the first one come before it.
         Otherwise an equal record of this task would take their answer in place of its own.
         """
-        work, skipping = self._work, self._order.skipping
+        work = self._work
+        skipping = self._order.skipping
         known_bad = {suspect.position for suspect in skipping.known} if skipping else set()
         look_back = LOOK_BACK_RECORDS if self._calls.limits.cache_key else 0
         before: deque[tuple[Batch, int]] = deque(maxlen=look_back)
@@ -281,7 +290,8 @@ class AttemptCalls:
             call.leave_uncalled(stand_in())
             return False
         if self._managed.is_dry:
-            call.result, call.is_restored = NotCalled(call.item), True
+            call.result = NotCalled(call.item)
+            call.is_restored = True
             return False
         self._serial_calls -= 1
         if not self._serial_calls:
@@ -367,7 +377,8 @@ class AttemptCalls:
         if not failure.is_final or failure.is_further_item:
             return
         assert failure.original is not None
-        before, now_s = self._streak, time.monotonic()
+        before = self._streak
+        now_s = time.monotonic()
         if not before.failures:
             self._streak_since_s = now_s
         self._streak = replace(

@@ -56,12 +56,14 @@ class BatchCall(RecordCall):
         """Take the result that a run without ``per_item`` has stored. Returns whether it fits."""
         self.counters, self.needs_origin = whole.counters, whole.needs_origin
         self.conclude(whole.result, None)
-        self.is_cached, self.error = self.error is None, None
+        self.is_cached = self.error is None
+        self.error = None
         self.answer_id = whole.answer_id if self.is_cached else 0
         return self.is_cached
 
     def conclude(self, result: Any, error: BaseException | None) -> None:
-        self.result, self.error = None, error
+        self.result = None
+        self.error = error
         self.raised = error
         if error is not None:
             for part in self.missing:
@@ -79,7 +81,8 @@ class BatchCall(RecordCall):
             part.counters = {  # equal shares, which add up to the amount
                 name: (amount + index) // len(results) for name, amount in self.counters.items()
             }
-        self.result, self.counters = [part.result for part in self.parts], {}
+        self.result = [part.result for part in self.parts]
+        self.counters = {}
         for part in self.parts:
             for name, amount in part.counters.items():
                 self.counters[name] = self.counters.get(name, 0) + amount

@@ -95,7 +95,8 @@ class Dispatcher(CallRunner):
         Raises:
             MapReduceError, OSError: the records cannot be read, or a journal cannot be written.
         """
-        records, flushed_s = ReadAhead(groups, thread, self.wake), time.monotonic()
+        records = ReadAhead(groups, thread, self.wake)
+        flushed_s = time.monotonic()
         try:
             while not self._is_ending:
                 if self._tracker.is_stopped and isinstance(self._invoker, ScriptInvoker):
@@ -127,7 +128,8 @@ class Dispatcher(CallRunner):
         """Stop admitting records ahead of the map loop, or begin that again."""
         if upcoming is None:
             return
-        buffer, window = self._buffer, self._tracker.window
+        buffer = self._buffer
+        window = self._tracker.window
         if self._tracker.is_preempted:
             buffer.is_draining = True
             window.keep_before(upcoming.number)

@@ -100,11 +100,14 @@ class JournalWriter:
     def flush(self) -> None:
         """Hand over the rows that have come since the last call. Raises OSError."""
         with self._lock:
-            rows, self._rows, self.size_bytes = self._rows, [], 0
+            rows = self._rows
+            self._rows = []
+            self.size_bytes = 0
             if rows:
                 self._hand_over(_write(self._path, _JournalFile(self._tokens, rows)), self._path)
             if self._open is not None and self._open_path is not None:
-                file, self._open = self._open, None
+                file = self._open
+                self._open = None
                 discard_file(self._open_path)
                 file.close()
 
@@ -132,7 +135,8 @@ def read_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
 
 def read_open_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
     """Return the tokens and the whole rows of an open journal. Raises as :func:`close_journal`."""
-    data, frames = memoryview(path.read_bytes()), []
+    data = memoryview(path.read_bytes())
+    frames = []
     while (end := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")) <= len(data):
         frames.append(data[_LENGTH_BYTES:end])
         data = data[end:]

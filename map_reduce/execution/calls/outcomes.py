@@ -84,7 +84,8 @@ class RecordCall:
 
     def conclude(self, result: Any, error: BaseException | None) -> None:
         """Take what a call has returned or raised."""
-        self.result, self.error = result, error
+        self.result = result
+        self.error = error
 
     def count_failed(self) -> int:
         """Return how many of its items have no result."""
@@ -131,7 +132,8 @@ class RecordCall:
             log.info("the stored outcome of a call does not unpickle: %r", error)
             return False
         self.result, self.error = (None, outcome) if row.has_failed else (outcome, None)
-        self.counters, self.is_restored = row.counters, True
+        self.counters = row.counters
+        self.is_restored = True
         self.needs_origin, self.answer_id = row.needs_origin, row.answer_id
         self.size_bytes += len(row.pickled)
         # The node leaves out the lines that an earlier attempt has shown.
@@ -141,7 +143,9 @@ class RecordCall:
     def take_answer(self, found: FoundAnswer) -> None:
         """Take the outcome from the cache."""
         self.result, stored = found.result, found.stored
-        self.counters, self.is_cached, self.is_restored = stored.counters, True, True
+        self.counters = stored.counters
+        self.is_cached = True
+        self.is_restored = True
         self.needs_origin, self.answer_id = stored.needs_origin, stored.id
         self.size_bytes += len(stored.pickled)
 

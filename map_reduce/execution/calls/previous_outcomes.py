@@ -100,7 +100,8 @@ class EarlierCalls:
         if self._has_cache:
             call.digest = self._digester.digest(values)
         if self._origin != call.origin:
-            self._origin, self._occurrences = call.origin, {}
+            self._origin = call.origin
+            self._occurrences = {}
         row = self._journals and self._journals.find_by_number(call.number)
         if self._has_cache and isinstance(call, BatchCall) and not (row and row.has_failed):
             missing = self._search_journals_by_item(call, questions)
@@ -115,7 +116,8 @@ class EarlierCalls:
         self, call: BatchCall, questions: list[Question]
     ) -> list[RecordCall]:
         """Do the same for each item of a batch. Returns those that still have no outcome."""
-        missing, origin = [], call.origin_digest
+        missing = []
+        origin = call.origin_digest
         for part in call.parts:
             values = ["item of a batch", part.item, self._job_seed]
             part.digest = self._digester.digest(values)

@@ -33,7 +33,8 @@ class Pacer:
             asked_s = clock()
             while True:
                 allowance, arrived_s = get_allowance()
-                now_s, due_s = clock(), self._due_s(allowance, asked_s)
+                now_s = clock()
+                due_s = self._due_s(allowance, asked_s)
                 has_lease = time.monotonic() - arrived_s <= allowance.lease_s
                 if has_lease and now_s >= due_s:
                     self._last_s = max(due_s, now_s - CATCH_UP_S)

@@ -36,7 +36,8 @@ class UsedAnswers:
 
     def add(self, step: str, ids: Iterable[int]) -> Warnings:
         """Note that items of a step received these answers. Returns the warning, if one is due."""
-        self._step, is_shared = step, False
+        self._step = step
+        is_shared = False
         for one in ids:
             is_shared = is_shared or one in self._ids
             if one <= self._id_max:

@@ -35,7 +35,8 @@ from map_reduce.messages.work import (
     StartAttempt,
 )
 
-_ONE_RESULT, _NO_RESULT = Counts(records_in=1, records_out=1), Counts(records_in=1)
+_ONE_RESULT = Counts(records_in=1, records_out=1)
+_NO_RESULT = Counts(records_in=1)
 
 
 class FedItem(NamedTuple):

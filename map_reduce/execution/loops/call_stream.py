@@ -189,7 +189,8 @@ class _LaneCaller(CallRunner):
         outbox: LaneOutbox,
     ) -> None:
         assert isinstance(order.work, LaneWork)
-        calls, managed = order.work.calls, ManagedFunction(loop.function, loop.retry)
+        calls = order.work.calls
+        managed = ManagedFunction(loop.function, loop.retry)
         invoker = (
             ScriptInvoker(tracker.inbox.put)
             if is_in_script()
@@ -264,7 +265,8 @@ class _LaneCaller(CallRunner):
     def _tell_news(self) -> bool:
         """Send what is due, and return whether the lane goes on."""
         allowance, arrived_s = self._allowance = self._tracker.allowance or self._allowance
-        now_s, outbox = time.monotonic(), self._outbox
+        now_s = time.monotonic()
+        outbox = self._outbox
         self._is_ending |= self._is_single and self._tracker.is_stopped
         can_call = now_s - arrived_s <= allowance.lease_s and not self._is_ending
         outbox.is_closing |= self._tracker.is_preempted or self._is_ending
@@ -309,7 +311,8 @@ class _LaneCaller(CallRunner):
             self.abort()
 
     def _answer(self, call: RecordCall) -> None:
-        fed, outbox = self._items.pop(call), self._outbox
+        fed = self._items.pop(call)
+        outbox = self._outbox
         outbox.called_s += self._invoker.take_called_s()
         outbox.journal(call)
         outcome = self._answerer.conclude(fed, call)

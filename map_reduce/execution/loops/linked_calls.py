@@ -126,7 +126,8 @@ class CallLinker:
         from map_reduce.execution.calls import cached_results  # late: as above
 
         # Its own digester keeps the tokens of this process from competing with the script's.
-        find, digester = self._channel.find, self._make_digester()
+        find = self._channel.find
+        digester = self._make_digester()
         lookup = cached_results.AnswerLookup(
             find, digester, self._tokens, pickle.loads, self._digester
         )

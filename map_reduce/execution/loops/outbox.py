@@ -66,8 +66,11 @@ class LaneOutbox:
         self._answers: list[ItemAnswer] = []
         self._given_back: list[int] = []
         self._counters: Counter[str] = Counter()
-        self._size_bytes, self._is_urgent, self._sent_s = 0, False, -math.inf
-        self._told_cpu_s, self._told_s = time.process_time(), time.monotonic()
+        self._size_bytes = 0
+        self._is_urgent = False
+        self._sent_s = -math.inf
+        self._told_cpu_s = time.process_time()
+        self._told_s = time.monotonic()
 
     @property
     def has_answers(self) -> bool:
@@ -152,7 +155,9 @@ class LaneOutbox:
         self._sent_s = time.monotonic()  # only now, since sending can take longer than GROUP_S
 
     def _take_counts(self) -> Counts:
-        status, cpu_s, now_s = self._tracker.call_status(), time.process_time(), time.monotonic()
+        status = self._tracker.call_status()
+        cpu_s = time.process_time()
+        now_s = time.monotonic()
         assert status is not None
         counts = Counts(
             user_s=cpu_s - self._told_cpu_s,
@@ -160,5 +165,6 @@ class LaneOutbox:
             calls_started=status.started,
             calls_retried=status.retried,
         )
-        self._told_cpu_s, self._told_s = cpu_s, now_s
+        self._told_cpu_s = cpu_s
+        self._told_s = now_s
         return counts

@@ -152,7 +152,8 @@ def _read(source: bytes | str) -> bytes:
 
 class _CallUnpickler(pickle.Unpickler):
     def __init__(self, data: bytes, buffers: Buffers, definitions: Mapping[Hashable, Any]) -> None:
-        self._file, self._size_bytes = io.BytesIO(data), len(data)
+        self._file = io.BytesIO(data)
+        self._size_bytes = len(data)
         super().__init__(self._file, buffers=map(_open_buffer, buffers))
         self._definitions = definitions
 

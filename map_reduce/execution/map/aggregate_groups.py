@@ -29,7 +29,8 @@ class FigureGrouper(column_groups.ColumnGrouper):
         return super()._get_keys() if self._fields.fields else [()]
 
     def _get_rows(self, keys: list[Any], start: int) -> Iterator[tuple[Any, Any]]:
-        groups, columns = self._groups, []
+        groups = self._groups
+        columns = []
         for position in range(len(self._fields.values) or 1):
             groups.choose(position, False)
             own_keys, values = groups.rows(keys, start, column_groups.ROWS_AT_A_TIME)

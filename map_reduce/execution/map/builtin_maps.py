@@ -73,7 +73,8 @@ class TextCounter:
             InputError: the split cannot be read.
             OSError: data that does not fit in memory cannot be written to disk.
         """
-        function, table = self._function, self._collector.table
+        function = self._function
+        table = self._collector.table
         matching = LinePrefilter(function.pattern) if type(function) is maps.Matches else None
         add = choose_text_adder(function, table) if matching is None else None
         for chunk in chunks:

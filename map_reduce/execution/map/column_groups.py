@@ -80,7 +80,8 @@ class ColumnGrouper:
         return chain.from_iterable(self._take_parts(collector))
 
     def _take_parts(self, collector: Collector) -> Iterator[Iterator[tuple[Any, Any]]]:
-        groups, keys = self._groups, self._get_keys()
+        groups = self._groups
+        keys = self._get_keys()
         if (pairs := self._condense(keys, collector)) is not None:
             yield pairs
         else:

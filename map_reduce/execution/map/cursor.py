@@ -86,12 +86,14 @@ class SplitCursor:
         window = self._tracker.window
         self._clear_note()
         for part in window.parts(self._batches, sizer):
-            batch, values = part.batch, iter(part.batch.values)
+            batch = part.batch
+            values = iter(part.batch.values)
             remainder = RemainingRecords(values)
             if not window.enter(part, remainder):
                 break
             self.batch, keys = batch, self._keys(batch)
-            self._values, self._located = values, _NOT_LOCATED
+            self._values = values
+            self._located = _NOT_LOCATED
             name = partial(describe_record, self._split, batch, without_reading=True)
             sizes = self.bytes_in, batch.bytes_in
             self._tracker.enter(
@@ -109,7 +111,8 @@ class SplitCursor:
                 raise BatchEndedEarly
         window.close()
         self.batch = _NO_BATCH
-        self._values, self._located = iter(()), _NOT_LOCATED
+        self._values = iter(())
+        self._located = _NOT_LOCATED
 
     def _clear_note(self) -> None:
         if self._note is not None:
@@ -145,7 +148,8 @@ class SplitCursor:
 
     def task_input(self) -> TaskInput:
         """Return the current record, with its true key."""
-        batch, index = self.batch, self._index()
+        batch = self.batch
+        index = self._index()
         key, value = record_key(self._split, batch, index), without_place(batch.values[index])
         if type(value) is MapArguments:
             if value.key is not None or batch.unit == KEY_UNIT:
@@ -161,7 +165,8 @@ class SplitCursor:
         A record can produce many items that each need its location. So its number is cached until
         the count of remaining records changes.
         """
-        batch, remaining = self.batch, length_hint(self._values)
+        batch = self.batch
+        remaining = length_hint(self._values)
         cached_for, number = self._located
         if remaining != cached_for:
             number = record_origin(self._split, batch, self._index()).number or 0
@@ -194,7 +199,8 @@ class SplitCursor:
         self, failure: UserCodeFailure, step: StepLabel | None, call: tuple[Any, Any] | None
     ) -> UserCodeFailure:
         """Put the function and the current record before the failure's ``where``."""
-        batch, function = self.batch, "map" if step is None else step.text
+        batch = self.batch
+        function = "map" if step is None else step.text
         failure.step = step
         if not batch.values:
             if step is not None and step.follows_batch and self._last is not None:
@@ -203,7 +209,8 @@ class SplitCursor:
             if call is not None:  # the last batch of a step; an attempt can look for its bad record
                 failure.location = RecordLocation("map", -1, function, "", call)
             return failure
-        index, name = self._index(), self.name()
+        index = self._index()
+        name = self.name()
         value = batch.values[index]
         if step is None:
             key, value, _ = self.task_input()

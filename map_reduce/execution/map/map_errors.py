@@ -46,7 +46,8 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
     if isinstance(error, StepFailure):
         return cursor.step_failure(error)
     if isinstance(error, RejectedPair):
-        pair, error = error.pair, error.error
+        pair = error.pair
+        error = error.error
     if pair is not NO_PAIR and (failure := _pair_failure(cursor, error, pair)):
         return failure
     if isinstance(error, StopIteration):

@@ -78,11 +78,13 @@ def take_from_groups(groups: Groups) -> UnfinishedPairs:
 
 def take_from_pairs(pairs: Pairs) -> UnfinishedPairs:
     """Remove the pairs with unfinished values, and the later pairs with their keys."""
-    taken, total = Pairs(), len(pairs)
+    taken = Pairs()
+    total = len(pairs)
     in_use = objects_in_use(pairs.values) if can_change(pairs.values) else {}
     positions = positions_with(in_use, pairs.values)
     if positions:
-        first, unfinished = positions[0], set(positions)
+        first = positions[0]
+        unfinished = set(positions)
         rest = zip(range(first, total), pairs.keys[first:], pairs.values[first:], strict=True)
         del pairs.keys[first:], pairs.values[first:]
         keys_taken = set()

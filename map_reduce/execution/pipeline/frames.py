@@ -119,13 +119,17 @@ def in_frames(
             if reads_batches and type(item) is not ArrowRows:
                 item = _to_rows(item)
                 rows_read.items_out += len(item)
-            rows, start = item if type(item) is ArrowRows else [item], 0
+            rows = item if type(item) is ArrowRows else [item]
+            start = 0
             while start < len(rows):
                 part = rows[start : start + missing]
                 held += part if isinstance(part, list) else [part]
-                start, missing = start + len(part), missing - len(part)
+                start = start + len(part)
+                missing = missing - len(part)
                 if not missing:
-                    batch, held, missing = held, [], size
+                    batch = held
+                    held = []
+                    missing = size
                     yield batch
 
     batched = fusion.over_batches(function, size, fill, lambda: held, label, rest)

@@ -38,7 +38,8 @@ from map_reduce.pickling.job_functions import JobFunctions
 if TYPE_CHECKING:
     from map_reduce.execution.seeding import SeededMap
 
-STORE_STAGE, CALL_STAGE = 1, 2
+STORE_STAGE = 1
+CALL_STAGE = 2
 
 
 class JobProgram(StagedFunctions):
@@ -86,7 +87,8 @@ class JobProgram(StagedFunctions):
             writer = _KeySamplingWriter if last.sorts else _RecordPairsWriter
             return _map_only(call, writer)._replace(managed=managed)
         if last.sorts and task.input is not None:
-            sample, combines = task.samples[CALL_STAGE], last.combine is not None
+            sample = task.samples[CALL_STAGE]
+            combines = last.combine is not None
             return last._replace(bounds=partial(_find_bounds, sample, task.partitions, combines))
         return last
 

@@ -54,7 +54,8 @@ class BroadcastJoin:
             probe = joins.probe_stored(operation, probe)
         if operation.known:
             blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
-            probe, extra = side_columns.with_blanks(probe, blanks), (blanks,)
+            probe = side_columns.with_blanks(probe, blanks)
+            extra = (blanks,)
         lookup = None if is_stored or self._empty_keys else self._look_up(operation, extra, seen)
         return probe, lookup, partial(self._check_keys, operation, seen)
 
@@ -104,7 +105,9 @@ class ShuffledJoin:
     def __init__(
         self, output: plan.JoinGroups, keys: Sequence[Any], samples: Mapping[int, Path]
     ) -> None:
-        self._output, self._key, where = output, keys[0], output.label.text
+        self._output = output
+        self._key = keys[0]
+        where = output.label.text
         paths = [samples[side] for side in output.sides]
         lefts, rights = ([key for key, weight in read_sample(path) if weight] for path in paths)
         some = key_type_warnings.spread(lefts), key_type_warnings.spread(rights)

@@ -48,7 +48,9 @@ _CELL = "\0a cell of a join"
 
 _NO_MATCH: Any = object()
 
-_TAG, _ITEM, _IS_COPY = itemgetter(0), itemgetter(1), itemgetter(2)
+_TAG = itemgetter(0)
+_ITEM = itemgetter(1)
+_IS_COPY = itemgetter(2)
 
 ItemExpander = Callable[[Any], list[Any]]
 Unpacker = Callable[[Iterator[Any]], Iterator[Any]]

@@ -125,7 +125,8 @@ class LaterStepsWriter(ResultWriter):
     def _while_quick(self, items: Iterator[Any]) -> Iterator[Any]:
         """Yield items until the steps prove slow."""
         now = time.perf_counter
-        start_s, count = now() - self._spent_s, self._items_in
+        start_s = now() - self._spent_s
+        count = self._items_in
         for item in items:
             yield item
             count += 1
@@ -136,14 +137,17 @@ class LaterStepsWriter(ResultWriter):
                 if self._spare_s < 0:
                     self._steps = None
                     break
-                start_s, count = now(), 0
-        self._spent_s, self._items_in = now() - start_s, count
+                start_s = now()
+                count = 0
+        self._spent_s = now() - start_s
+        self._items_in = count
 
     def _store(self, results: Iterator[Any], combiner: Reducer | None) -> None:
         """Write results in lists that grow as long as they take little memory."""
         output = self._output
         while some := list(islice(results, self._results_at_a_time)):
-            count, bytes_before = len(some), output.bytes
+            count = len(some)
+            bytes_before = output.bytes
             output.values += some if combiner is None else _combine(some, combiner)
             output.keys += [None] * len(output.values)
             output.flush()
@@ -183,11 +187,13 @@ def _combine(pairs: list[Any], combiner: Reducer) -> Iterable[Any]:
 
 
 def _explain(failed: StepFailure) -> UserCodeFailure:
-    label, item = failed.label, without_place(failed.item)
+    label = failed.label
+    item = without_place(failed.item)
     location = RecordLocation("reduce", -1, label.text, "", (label.number, (failed.item,)))
     where = f"in {label.text}: {format_value(item)}{failed.hint}"
     failure = UserCodeFailure(MapError, where, original=failed.error, location=location)
-    failure.step, failure.items = label, (item,)
+    failure.step = label
+    failure.items = (item,)
     return failure
 
 

@@ -53,7 +53,8 @@ class MergeRows(PlanFunction, frozen=True):
 
     def _fill(self, left: Any, right: Any, blanks: tuple[Any, Any]) -> tuple[Any, Any]:
         """Give each side that can be missing all of its columns (``side_columns.py``)."""
-        filled_left, filled_right = _fill_row(left, blanks[0]), _fill_row(right, blanks[1])
+        filled_left = _fill_row(left, blanks[0])
+        filled_right = _fill_row(right, blanks[1])
         if left is None and isinstance(right, Mapping):
             keys = _find_shared(tuple(filled_left), tuple(filled_right), self.shared)
             filled_left = filled_left | {name: filled_right[name] for name in keys}

@@ -38,7 +38,8 @@ _decode = msgpack.Decoder().decode
 def pack_items(items: list[Any]) -> list[Any]:
     """Return the items in their packed form."""
     packed: list[Any] = []
-    size, packs_rows = 1, True
+    size = 1
+    packs_rows = True
     while some := items[len(packed) : len(packed) + size]:
         if packs_rows and (rows := _pack_rows(some)) is not None:
             packs_rows = max(map(len, rows)) <= PACKED_BYTES_MAX

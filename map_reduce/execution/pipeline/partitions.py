@@ -166,7 +166,8 @@ class PartitionWriter(ResultWriter):
 
     def _add_files(self, partition: Partition) -> Iterator[PartitionFile]:
         """Append the files of a partition to the output."""
-        rows, first = self._rows.pop(partition), 0
+        rows = self._rows.pop(partition)
+        first = 0
         part: OutputPart
 
         def write(count: int) -> int:

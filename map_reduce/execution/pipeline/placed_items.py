@@ -110,7 +110,8 @@ def adapt(operation: plan.PlacedOperation, function: ItemFunction) -> ItemFuncti
 
 
 def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Iterable[Placed]:
-    results, place = _call(function, seeder, placed), placed.place
+    results = _call(function, seeder, placed)
+    place = placed.place
     items = fusion.iterate_results(results)
     if seeder is not None:
         items = _in_seeded_runs(items, function, seeder, place)

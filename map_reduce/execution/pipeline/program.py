@@ -187,7 +187,8 @@ class _StageProgram:
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
         output = self._stage.output
-        fuse, divide = partial(self._fuse_feed, task), partial(self._divide_feed, task)
+        fuse = partial(self._fuse_feed, task)
+        divide = partial(self._divide_feed, task)
         mapper = _FusedMap(fuse, divide, task.is_keyed)
         if isinstance(output, plan.Shuffle):
             functions = self._shuffle_functions(mapper, output, task)
@@ -399,7 +400,8 @@ class _StageProgram:
 
     def _fuse_feed(self, task: StageTask) -> ItemChain:
         assert task.input is not None
-        feed, end = self._stage.feeds[task.input], self._end_of_feed(task)
+        feed = self._stage.feeds[task.input]
+        end = self._end_of_feed(task)
         if isinstance(output := self._stage.output, plan.CountCalls):
             assert self._managed is not None
             needs_call = partial(self._managed.needs_call, output.has_batches)

@@ -35,7 +35,8 @@ def keep_in_arrow(frame: Any) -> ArrowRows | None:
     own = DataFrameRows.of(frame).list_columns()
     if not own:
         return None
-    fields, arrays = [], []
+    fields = []
+    arrays = []
     try:
         columns, _ = split_item(dict.fromkeys(name for name, _, _ in own))
         for (_, name), (_, field, cells) in zip(columns, own, strict=True):

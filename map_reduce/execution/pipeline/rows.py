@@ -111,7 +111,8 @@ class DirectedKey(PlanFunction, frozen=True, dict=True):
     turned: tuple[bool, ...]
 
     def __call__(self, item: Any) -> tuple[Any, ...]:
-        key, length = self._get_key(item), len(self.turned)
+        key = self._get_key(item)
+        length = len(self.turned)
         if not isinstance(key, tuple | list) or len(key) != length:
             raise ValueError(
                 f"reverse has {length} directions, so each key must be a tuple of {length} values, "
@@ -146,7 +147,8 @@ class RenameColumns(PlanFunction, frozen=True, dict=True):
     new_names: tuple[str, ...]
 
     def __call__(self, row: Any) -> dict[str, Any]:
-        kind, renamed = _row_type("rename", row), self._renamed
+        kind = _row_type("rename", row)
+        renamed = self._renamed
         if not renamed.keys() <= row.keys():
             renamed = {_find_own("rename", old, row): new for old, new in renamed.items()}
         new = {renamed.get(name, name): value for name, value in row.items()}

@@ -21,7 +21,8 @@ _DIGEST_BYTES = 8
 def make_sampler(sample: SampleItems, locate: Callable[[], RecordPlace]) -> Callable[[Any], bool]:
     """Return the function that says whether the next item is in the sample."""
     threshold = sample.fraction * (1 << 8 * _DIGEST_BYTES)
-    last_record, ordinal = None, 0
+    last_record = None
+    ordinal = 0
 
     def find_place() -> str:
         """Items have no places in the plans that earlier releases have stored."""

@@ -53,7 +53,8 @@ class _Border:
                 self._skip_or_raise(failed, count_other_items(failed, self._rest.counts))
 
     def hold_results(self, items: Iterable[Any]) -> Iterator[Any]:
-        many, length = self._rest.many, min(ITEMS_AT_FIRST, self._skipper.limit or ITEMS_AT_FIRST)
+        many = self._rest.many
+        length = min(ITEMS_AT_FIRST, self._skipper.limit or ITEMS_AT_FIRST)
         for item in self._note_counters(items):
             try:
                 stream = many((item,))
@@ -70,7 +71,8 @@ class _Border:
 
     def _hold_more(self, held: list[Any], stream: Iterator[Any]) -> Iterable[Any]:
         """Return all results of an item. If too many would wait, a later error is its record's."""
-        length, limit = ITEMS_AT_FIRST, HoldingLimit(self._skipper.limit)
+        length = ITEMS_AT_FIRST
+        limit = HoldingLimit(self._skipper.limit)
         while not limit.is_reached(len(held), held[-1]):
             start_s = time.perf_counter()
             if not (some := [*islice(stream, length)]):

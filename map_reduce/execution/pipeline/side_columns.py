@@ -59,7 +59,8 @@ class RowSamplingWriter(SamplingWriter):
 
     def sample(self) -> OutputPart:
         """Its ``columns`` tell the master which samples it must not leave out."""
-        part, names = super().sample(), sorted(map(ascii, self._blank))
+        part = super().sample()
+        names = sorted(map(ascii, self._blank))
         if len(names) > PART_COLUMNS_MAX:
             names = [digest_text(" ".join(names)).hex()]
         noted = dump_lists([_NotedNames(tuple(self._blank))], [0])

@@ -124,14 +124,17 @@ class StagingWriter:
         digests: bool,
     ) -> None:
         self._writer = open_writer(path, digests)
-        self._staging, self._output, self._digests = staging, path, digests
+        self._staging = staging
+        self._output = path
+        self._digests = digests
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._writer, name)
 
     def finish(self) -> OutputPart:
         """Return the part, which lists the staged files if there are any."""
-        part, folder = self._writer.finish(), self._staging.folder
+        part = self._writer.finish()
+        folder = self._staging.folder
         is_small = part.ref is None or (is_address(folder) and part.size_bytes < UPLOAD_BYTES_MIN)
         if is_small or folder in _unreachable:
             return part
@@ -148,7 +151,8 @@ class StagingWriter:
         return replace(part, inline=listing.inline, ref=listing.ref, is_staged=True)
 
     def _stage(self, whole: OutputPart) -> list[StagedFile]:
-        staging, path = self._staging, self._output.with_name(f"{self._output.name}.staged")
+        staging = self._staging
+        path = self._output.with_name(f"{self._output.name}.staged")
         place = _StorePlace(staging) if is_address(staging.folder) else _FolderPlace(staging)
         files = []
         try:
@@ -198,7 +202,8 @@ def _apply_header(
     names = name_columns(columns, PIPELINE)
     if header and len(header) != len(names):
         return part, None
-    format, written = f"{part.form}.{part.packing}", FileColumns([columns], [0, part.records])
+    format = f"{part.form}.{part.packing}"
+    written = FileColumns([columns], [0, part.records])
     running_task().keep_alive()
     csv_files.rewrite_csv(path, format.rstrip("."), written, names, header or None, has_header=True)
     return replace(part, columns=tuple(names)), header
@@ -233,7 +238,8 @@ class _FolderPlace:
         self._is_remote = staging.host != host_name()
 
     def put(self, path: Path, name: str) -> None:
-        target, token = self._folder / name, self._token
+        target = self._folder / name
+        token = self._token
         try:
             if not self._link(path, target):
                 self._copy(path, target)

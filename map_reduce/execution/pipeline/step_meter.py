@@ -134,7 +134,9 @@ class StepMeter:
 
     def __init__(self, steps: StepMap, stage: plan.PlannedStage, feed: plan.Feed | None) -> None:
         self.has_shortcut = False
-        self._map, self._stage, self._feed = steps, stage, feed
+        self._map = steps
+        self._stage = stage
+        self._feed = feed
         self._rest = steps.steps[(stage.call or stage.output).label.number]
         self._reader = self._rest if feed is None or stage.call else steps.reader_of(stage, feed)
         self._seconds: defaultdict[StepFigures, float] = defaultdict(float)
@@ -176,8 +178,11 @@ class StepMeter:
         """Return the metrics of the attempt or piece that has ended with these counts, and begin
         those of the next piece."""
         self.keep_counts()
-        items_in, items_out = Counter[StepFigures](), Counter[StepFigures]()
-        output, feed, kept = self._stage.output, self._feed, self._kept
+        items_in = Counter[StepFigures]()
+        items_out = Counter[StepFigures]()
+        output = self._stage.output
+        feed = self._feed
+        kept = self._kept
         if feed is None:
             kept.setdefault(output.label.number, counts.records_out)
         else:

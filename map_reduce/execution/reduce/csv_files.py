@@ -111,7 +111,8 @@ def read_rows(path: Path, packing: str) -> Generator[list[str], None, None]:
 
 def read_raw_row(file: Any) -> bytes:
     """Read the bytes of the next row, which can have several lines."""
-    lines, quotes = [], 0
+    lines = []
+    quotes = 0
     while line := file.readline():
         lines.append(line)
         quotes += line.count(b'"')

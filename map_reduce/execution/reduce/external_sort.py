@@ -163,7 +163,8 @@ class _RunReader:
             self.index = end
 
     def take_read_bytes(self) -> int:
-        read_bytes, self.read_bytes = self.read_bytes, 0
+        read_bytes = self.read_bytes
+        self.read_bytes = 0
         return read_bytes
 
 
@@ -223,9 +224,11 @@ def group_merged_blocks(
             else:
                 keys.insert(0, key)
                 lists.insert(0, pending)
-        key, pending = keys.pop(), lists.pop()
+        key = keys.pop()
+        pending = lists.pop()
         if filled and not keys and type(pending) is list:
-            values, pending = pending, DiskValuesBuilder(file)
+            values = pending
+            pending = DiskValuesBuilder(file)
             pending.extend(values)
             del values
             gauge.note_spilled()

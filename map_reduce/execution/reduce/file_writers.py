@@ -80,7 +80,8 @@ class CsvWriter(TextWriter):
     ) -> None:
         super().__init__(path, format, digests=digests)
         self.columns = FileColumns()
-        self._rule, self._schema = rule, schema
+        self._rule = rule
+        self._schema = schema
         self._union = ColumnUnion()
         self._header: tuple[ResultColumn, ...] = ()
         self._format_row: Callable[[Sequence[Any]], str] | None = None
@@ -130,7 +131,8 @@ class CsvWriter(TextWriter):
     def _rewrite(self, part: OutputPart, names: dict[ResultColumn, str]) -> OutputPart:
         from map_reduce.execution.reduce.csv_files import rewrite_csv  # late: it imports csv
 
-        path, digests = self._path, self._digest is not None
+        path = self._path
+        digests = self._digest is not None
         if part.ref is None:
             write_file(path, part.inline)
         written = FileColumns([self._union.columns], [0, part.records])
@@ -153,7 +155,9 @@ class ParquetWriter(ResultWriter):
         self, path: Path, rule: ColumnRule, schema: Schema, metadata: dict[bytes, bytes] | None
     ) -> None:
         super().__init__(path, digests=False)  # it always computes that of the finished file
-        self._rule, self._schema, self._metadata = rule, schema, metadata
+        self._rule = rule
+        self._schema = schema
+        self._metadata = metadata
         self._union = ColumnUnion()
         self._pickle_sizes: list[int] = []
 

@@ -137,7 +137,9 @@ class GeneralMerger:
     def _merge_runs(self, runs: SortedRuns, groups: Groups) -> Iterator[KeyBatch]:
         """Yield the keys of the sorted runs, and among them those of the groups."""
         others = sorted_keys(groups)
-        total_bytes, done_bytes, start = max(1, runs.held_bytes), 0, 0.0
+        total_bytes = max(1, runs.held_bytes)
+        done_bytes = 0
+        start = 0.0
         blocks = group_merged_blocks(runs.merged(), self._context.gauge, self._overflow.values)
         for keys, lists, read_bytes in blocks:
             if others and keys:
@@ -153,19 +155,23 @@ class GeneralMerger:
 
     def _merge_parts(self, groups: Groups) -> Iterator[KeyBatch | SumBatch]:
         """Yield the groups that are in memory, and then those of each part on disk."""
-        overflow, runs = self._overflow, self._overflow.runs
+        overflow = self._overflow
+        runs = self._overflow.runs
         groups.update(self._part.carried)
         carried = self._take_by_range(groups)
         yield self._take_all(groups, end=0.0 if runs.runs else 1.0)
-        done_bytes, samples = 0, overflow.samples_of_parts()
+        done_bytes = 0
+        samples = overflow.samples_of_parts()
         for number in range(runs.partitions if runs.runs else 0):
-            start, share = done_bytes / runs.bytes, runs.bytes_of(number) / runs.bytes
+            start = done_bytes / runs.bytes
+            share = runs.bytes_of(number) / runs.bytes
             done_bytes += runs.bytes_of(number)
             segments = ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
             part = PartOfPartition(overflow.level + 1, carried.get(number, {}), samples[number])
             for batch in self._merge_part(segments, self._context, part):
                 if isinstance(batch, KeyBatch):
-                    start_in_whole, end = start + share * batch.start, start + share * batch.end
+                    start_in_whole = start + share * batch.start
+                    end = start + share * batch.end
                     batch = batch._replace(start=start_in_whole, end=end)
                 yield batch
 
@@ -183,7 +189,8 @@ class GeneralMerger:
             keys = sorted_keys(groups)
             lists = list(map(groups.__getitem__, keys))
         else:
-            keys, lists = list(groups), list(groups.values())
+            keys = list(groups)
+            lists = list(groups.values())
         groups.clear()
         return KeyBatch(keys, lists, 0.0, end)
 

@@ -139,7 +139,8 @@ class ResultWriter:
                 self._inline += data
                 return
             self._file = open_for_writing(self._path)  # closed by close()
-            data, self._inline = self._inline + data, b""
+            data = self._inline + data
+            self._inline = b""
         self._file.write(data)
         if self._digest is not None:
             self._digest.update(data)
@@ -251,7 +252,8 @@ def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> 
         Exception: whatever the iterator raises, or the format for the last result.
     """
     assert compiled is not None
-    text, add_lines = bytearray(), compiled.add_lines
+    text = bytearray()
+    add_lines = compiled.add_lines
     count = 0
     for count, result in enumerate(results, 1):
         if not add_lines(text, result):  # it is not plain, or does not fit

@@ -175,7 +175,8 @@ class PartitionOverflow:
 
     def _leave_merging(self) -> None:
         """Continue with parts instead of merging."""
-        merging, self.merging = self.merging, None
+        merging = self.merging
+        self.merging = None
         if not merging:
             return
         groups = Groups()
@@ -194,7 +195,8 @@ class PartitionOverflow:
         if not groups:
             return
         ranges = self._choose_ranges() if self._sorts else None
-        plain, level = not groups.irregular, 0 if self._sorts else self.level
+        plain = not groups.irregular
+        level = 0 if self._sorts else self.level
         segments = encode_groups(groups, PARTS, plain=plain, level=level, ranges=ranges)
         self.runs.add((part, data) for part, data, _ in segments)
 

@@ -46,7 +46,8 @@ class PartitionTotals:
             segment = Segment(keys[done:], None, values[done:])
             if len(self.table) > KEYS_MOVED_MAX:
                 return segment
-            self._sums, self.table = table_to_dict(self.table), None
+            self._sums = table_to_dict(self.table)
+            self.table = None
         return None if _add_to_dict(self._sums, segment) else segment
 
     def as_dict(self) -> dict[Any, int]:

@@ -237,7 +237,8 @@ class DiskValues:
         most = VALUES_MAX
         while 0 <= at < len(self):
             values = self._chunk(at, most) if step > 0 else self._chunk_before(at, most)
-            iterator, length = iter(values), len(values)
+            iterator = iter(values)
+            length = len(values)
             self._readers[id(values)] = values, iterator
             try:
                 yield iterator
@@ -280,7 +281,9 @@ class DiskValues:
         numbers = range(len(self._runs))
         sign = 1 if wanted.step > 0 else -1
         for number in numbers[::sign]:
-            run, first, last = self._runs[number], ends[number], ends[number + 1] - 1
+            run = self._runs[number]
+            first = ends[number]
+            last = ends[number + 1] - 1
             if sign < 0:
                 first, last = last, first
             begin = bisect_left(wanted, sign * first, key=sign.__mul__)
@@ -384,7 +387,8 @@ class DiskValues:
         """``self[start:stop] = values``"""
         number = bisect_right(self._ends, start)
         if number < len(self._runs) and stop <= self._ends[number]:
-            run, before = self._runs[number], self._ends[number] - len(self._runs[number])
+            run = self._runs[number]
+            before = self._ends[number] - len(self._runs[number])
             if isinstance(run, list):
                 run[start - before : stop - before] = values
                 self._set(self._runs)
@@ -480,10 +484,12 @@ class DiskValues:
         """Write the last run, which was added, to disk if it can be pickled."""
         *runs, added = self._runs
         assert isinstance(added, list)
-        pieces, first = _PieceList(file := self._file.of_this_process()), 0
+        pieces = _PieceList(file := self._file.of_this_process())
+        first = 0
         if runs and isinstance(before := runs[-1], _FileRange) and before.grows_in(file):
             runs.pop()
-            pieces, first = before.pieces, before.range.start
+            pieces = before.pieces
+            first = before.range.start
         with suppress(Exception):  # a class can raise anything here: the run stays in memory
             pieces.add(added, set(map(id, added)))
             self._set([*runs, _FileRange(pieces, range(first, len(pieces)))])
@@ -517,7 +523,8 @@ class DiskValues:
         Raises:
             Exception: whatever the comparisons raise.
         """
-        cache, file = self._file.cache, self._file.sibling()
+        cache = self._file.cache
+        file = self._file.sibling()
         pinned = cache.flush()
         pinned.update(
             (id(item), item) for run in self._runs if isinstance(run, list) for item in run

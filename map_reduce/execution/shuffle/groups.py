@@ -47,7 +47,8 @@ class Groups(dict[Any, list[Any]]):
             if done is None:
                 return
             values = values[done if counts is None else sum(counts[:done]) :]
-            keys, counts = keys[done:], counts and counts[done:]
+            keys = keys[done:]
+            counts = counts and counts[done:]
         if are_plain(keys) and self.keys().isdisjoint(keys):
             taken = dict(zip(keys, _split_values(counts, values), strict=True))
             if len(taken) == len(keys):  # no key occurs twice, so no look-up is needed

@@ -144,7 +144,8 @@ class MemoryGauge:
         self._spill_bytes = max(self.bound_bytes, self._spill_bytes_min)
 
     def growth(self) -> float:
-        before, self._baseline_bytes = self._baseline_bytes, self._latest_bytes
+        before = self._baseline_bytes
+        self._baseline_bytes = self._latest_bytes
         return (self._baseline_bytes - before) * self._share
 
 

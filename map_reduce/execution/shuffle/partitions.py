@@ -56,7 +56,8 @@ def encode_groups(
     if listed and sum(map(len, groups.values())) == len(groups):
         # One value each: take them out in the order in which their lists were made, which is their
         # order in memory. Taking them by partition would be slower.
-        all_payloads, listed = chain.from_iterable(groups.values()), False
+        all_payloads = chain.from_iterable(groups.values())
+        listed = False
         if ranges is not None:
             groups = dict(zip(groups, all_payloads, strict=True))
     if ranges is not None:
@@ -95,7 +96,8 @@ def _distribute(
         )
         if done is None:
             return
-        keys, payloads = keys[done:], payloads[done:]
+        keys = keys[done:]
+        payloads = payloads[done:]
     targets = assign_partitions(hash_keys(keys, plain), len(keys_by_partition), level)
     add_key, add_payload = [
         [bucket.append for bucket in subset]
@@ -205,7 +207,8 @@ def _cut_by_values(
 ) -> Iterator[_Piece]:
     """Pieces with at most ``values_max`` values each."""
     ends = list(accumulate(counts))
-    first, start = 0, 0
+    first = 0
+    start = 0
     while start < len(values):
         end = min(len(values), start + values_max)
         last = bisect_left(ends, end)  # the key of the last value

@@ -83,7 +83,8 @@ class Segment:
     def packed(cls, body: bytes | memoryview) -> Segment:
         """Create a segment that is not unpickled yet."""
         segment = cls([], None, [])
-        segment._lists, segment.body = None, body
+        segment._lists = None
+        segment.body = body
         return segment
 
     @property
@@ -91,7 +92,8 @@ class Segment:
         """Keys, counts and values. Raises FunctionError if one cannot be unpickled here."""
         if self._lists is None:
             keys, counts, values = load_lists(self.body, "keys or values of the job")
-            self._lists, self.body = (keys, counts or None, values), b""
+            self._lists = (keys, counts or None, values)
+            self.body = b""
         return self._lists
 
     @property

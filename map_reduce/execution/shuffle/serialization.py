@@ -38,7 +38,8 @@ PIECE_BYTES = 4 << 20
 """The approximate limit of a pickle. A reader needs only a few times this much memory."""
 
 _SAMPLES = 16
-_CHECKED_MIN, _CHECKED_SHARE = 1 << 10, 8
+_CHECKED_MIN = 1 << 10
+_CHECKED_SHARE = 8
 
 
 def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes:

@@ -80,7 +80,8 @@ class ShuffleReader:
         if not source.length_bytes:
             return
         name = self._names[number]
-        position, end = source.offset, source.offset + source.length_bytes
+        position = source.offset
+        end = source.offset + source.length_bytes
         last = -1
         file = opened.descriptor(source.path)
         while position < end:

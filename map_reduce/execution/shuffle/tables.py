@@ -60,7 +60,9 @@ class SumTable:
     def __init__(self, *, counts: bool = False) -> None:
         assert compiled is not None
         self.table = table = compiled.Table(os.urandom(_SEED_BYTES), counts)
-        self.add, self.add_from, self.merge = table.add, table.add_from, table.merge
+        self.add = table.add
+        self.add_from = table.add_from
+        self.merge = table.merge
 
     def __len__(self) -> int:
         return len(self.table)
@@ -131,7 +133,8 @@ class GroupTable:
                 end = start + sum(key_counts)
                 pieces = cut_flat_groups(keys[first : first + size], key_counts, values[start:end])
                 yield from encode_pieces(partition, pieces)
-                first, start = first + size, end
+                first = first + size
+                start = end
 
     def segment(self) -> Segment:
         self._table.deal(1, PRIMES[0])
@@ -142,7 +145,8 @@ class GroupTable:
         lists or dicts, which map might still fill."""
         if len(self) < ONCE_SHARE_MIN * self.count_pairs():
             return None
-        pairs, packed = Pairs(), PackedPairs(sorts=False)
+        pairs = Pairs()
+        packed = PackedPairs(sorts=False)
         pairs.take(self.segment())
         assert compiled is not None
         if compiled.Pairs().dumped(pairs.values) is None:

@@ -147,7 +147,8 @@ class PieceCache:
         self._loaded: dict[ValuePiece, list[Any]] = {}  # oldest first
         self._had_pins: set[ValuePiece] = set()  # of the loaded ones
         self._with_pins: dict[ValuePiece, None] = {}
-        self._pins, self._pins_max = 0, PIECES_KEPT
+        self._pins = 0
+        self._pins_max = PIECES_KEPT
         self._singletons: Objects = {}
 
     def read(self, piece: ValuePiece, positions: Any) -> Any:

@@ -7,7 +7,8 @@ from typing import Any
 from map_reduce.execution.pipeline.fusion import estimate_bytes
 from map_reduce.execution.shuffle.memory import choose_memory_probe
 
-HELD_ITEMS_MAX, HELD_BYTES_MAX = 1 << 16, 32 << 20
+HELD_ITEMS_MAX = 1 << 16
+HELD_BYTES_MAX = 32 << 20
 
 UNMEASURED_CHECKS = 2
 """Most lists are complete after this many checks, which are not worth measuring the process."""

@@ -90,7 +90,9 @@ class _Run:
 
     def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
         """Yield the inputs, and note where the items and the counts of each begin."""
-        items, wanted, bad_items = self.items, self.wanted, self.bad_items
+        items = self.items
+        wanted = self.wanted
+        bad_items = self.bad_items
         for given in inputs:
             if counters:
                 self.counters = counters.copy()
@@ -139,7 +141,8 @@ class GoodRecords:
         return inputs
 
     def _admit(self, cursor: SplitCursor, given: Any) -> bool:
-        bad_records, record = self._bad_records, given[1] if self._steps.is_keyed else given
+        bad_records = self._bad_records
+        record = given[1] if self._steps.is_keyed else given
         known = bad_records.known("map", cursor.position) if bad_records.has_known else None
         if known is not None:
             bad = known.bad
@@ -164,11 +167,13 @@ class GoodRecords:
         Raises:
             UserCodeFailure: skipping a record would not help, or is not allowed.
         """
-        bad_records, self.is_exhausted = self._bad_records, False
+        bad_records = self._bad_records
+        self.is_exhausted = False
         is_alone = self._context.limit is not None or bad_records.caution is Caution.ALL
         run = _Run(1 if is_alone else min(self._length, enough or self._length))
         self._run = run
-        start_s, rehearses = time.perf_counter(), bad_records.caution > Caution.NONE
+        start_s = time.perf_counter()
+        rehearses = bad_records.caution > Caution.NONE
         failure = yield from self._map(cursor, inputs, run, rehearses)
         self.is_exhausted = run.is_exhausted
         if run.items:
@@ -192,7 +197,9 @@ class GoodRecords:
         Args:
             rehearses: whether a record with too many items is first mapped just to see if it fails.
         """
-        bad_records, tracker, items = self._bad_records, self._context.tracker, run.items
+        bad_records = self._bad_records
+        tracker = self._context.tracker
+        items = run.items
         note = self._context.note
         head = self._steps.head if note is None else partial(trace_head, self._steps, cursor, note)
         if (skipper := self._steps.skipper) is not None:
@@ -200,9 +207,11 @@ class GoodRecords:
             skipper.counters = bad_records.counters
             skipper.limit = self._context.limit
         stream = head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
-        length, limit = run.wanted + ITEMS_AT_FIRST, HoldingLimit(self._context.limit)
+        length = run.wanted + ITEMS_AT_FIRST
+        limit = HoldingLimit(self._context.limit)
         while True:
-            start_s, count = time.perf_counter(), len(items)
+            start_s = time.perf_counter()
+            count = len(items)
             outer = tracker.origin, tracker.locate
             tracker.origin, tracker.locate = cursor.origin, cursor.locate
             try:
@@ -275,7 +284,8 @@ class GoodRecords:
         self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
     ) -> ItemLists:
         """Map the current record again, as it was read."""
-        inputs, run = iter([given]), _Run(1, is_repeat=True)
+        inputs = iter([given])
+        run = _Run(1, is_repeat=True)
         if self._context.is_narrow or can_change([given]):
             cursor, batches = self._rereader.read(cursor.number, cursor.number + 1)
             inputs = self.inputs(cursor, *next(batches))
@@ -300,7 +310,8 @@ class GoodRecords:
             self._note(cursor, failure, is_repeated)
 
     def _note(self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool) -> None:
-        bad_records, given = self._bad_records, cursor.task_input()
+        bad_records = self._bad_records
+        given = cursor.task_input()
         record = identify_record(cursor)
         is_confirmed = is_repeated and bad_records.doubts.confirms(
             "map", record, failure, cursor.number

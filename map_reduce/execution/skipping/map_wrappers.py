@@ -77,7 +77,8 @@ class TracingMap:
 
 
 def _note_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
-    position, name = cursor.position, cursor.name()
+    position = cursor.position
+    name = cursor.name()
     if type(record) not in (str, bytes):  # its repr is user code, which can crash too
         note("map", position, name, "")
     note("map", position, name, format_value(record))

@@ -149,7 +149,8 @@ class BadRecordFilter:
     @contextmanager
     def looking_back(self) -> Iterator[None]:
         """Inside the ``with`` block, earlier records than the task's current one are mapped."""
-        before, self.is_looking_back = self.is_looking_back, True
+        before = self.is_looking_back
+        self.is_looking_back = True
         try:
             yield
         finally:

@@ -60,7 +60,8 @@ def probe_records(
                 break
             faults[hash(("map", identify_record(cursor)))] = fault
     finally:
-        tracker.origin, tracker.locate = return_none, locate
+        tracker.origin = return_none
+        tracker.locate = locate
     return Probed(tuple(faults), any(fault.is_local for fault in faults.values()))
 
 

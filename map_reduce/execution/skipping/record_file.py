@@ -128,18 +128,23 @@ def _describe(
     from map_reduce.pickling import skipped_records
     from map_reduce.readers.text.lines import Undecodable
 
-    source, step, error = given.value, phase, bad.error
+    source = given.value
+    step = phase
+    error = bad.error
     error_type = InputUnreadableError.__name__
     if type(source) is Undecodable:
-        source, step = source.data, "read"
+        source = source.data
+        step = "read"
         if isinstance(source, bytes):
             error_type = InputEncodingError.__name__
     elif type(source) is UnreadableInput:
-        source, step = None, "read"
+        source = None
+        step = "read"
     record = source
     if isinstance(reason, UserCodeFailure):
         kind = reason.kind if reason.original is None else type(reason.original)
-        error_type, error = kind.__name__, reason.headline or format_error(reason.original)
+        error_type = kind.__name__
+        error = reason.headline or format_error(reason.original)
         step = step if reason.step is None else reason.step.text
         record = reason.items[0] if reason.items else source
     elif reason is not None:

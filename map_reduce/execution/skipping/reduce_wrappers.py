@@ -44,7 +44,8 @@ class FlatteningReduce:
         self._results = results
 
     def __call__(self, key: Any, values: list[Any]) -> None:
-        results, items = self._results, self._function(key, values)
+        results = self._results
+        items = self._function(key, values)
         if items is SKIPPED:
             return
         rest = iter(items)
@@ -117,7 +118,8 @@ class SkippingReduce:
             bad_records.doubts.note_result("reduce")
             self._report_items(key, values)
             return result
-        position, is_confirmed = key_position(key), False
+        position = key_position(key)
+        is_confirmed = False
         if self._needs_repeat(key, original, failure):
             assert original is not None
             result, failure = self._try(key, original)
@@ -223,12 +225,11 @@ def reduce_failure(
     hint = ""
     items: tuple[Any, ...] = ()
     if isinstance(original, StepFailure):
-        hint, items = original.hint, (without_place(original.item),)
-        step, call, original = (
-            original.label,
-            (original.label.number, (original.item,)),
-            original.error,
-        )
+        hint = original.hint
+        items = (without_place(original.item),)
+        step = original.label
+        call = (original.label.number, (original.item,))
+        original = original.error
     elif step is not None and call is not None:
         call = step.number, call
     place = where if step is None else f"{where}, in {step.text}"

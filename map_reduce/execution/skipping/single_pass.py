@@ -145,7 +145,8 @@ class _Batched(_Unbatched):
             self._make_reports()
 
     def _make_reports(self) -> None:
-        reports, self._reports = self._reports, []
+        reports = self._reports
+        self._reports = []
         for report in reports:
             report()
 
@@ -175,14 +176,16 @@ class _Batched(_Unbatched):
         assert self._group is not None
         if (note := self._context.note) is not None:
             note(BATCH_PHASE, self._group.start, "a batch", "")
-        results, stream = self._results, iter(run())
+        results = self._results
+        stream = iter(run())
         length = min(self._steps.batchers[0].size, ITEMS_AT_A_TIME) + ITEMS_AT_FIRST
         while True:
             if results and (self._has_escaped or self._limit.is_reached(len(results), results[-1])):
                 self._has_escaped = True
                 yield results[:]
                 results.clear()
-            start_s, count = time.perf_counter(), len(results)
+            start_s = time.perf_counter()
+            count = len(results)
             try:
                 results += islice(stream, length)
             except StepFailure as error:
@@ -213,7 +216,8 @@ class _Batched(_Unbatched):
 
     def _take_back(self) -> None:
         """Discard all that the group's records have made."""
-        self._results, self._reports = [], []
+        self._results = []
+        self._reports = []
         self._bad_records.restore_counters(self._counters)
         for batcher in self._steps.batchers:
             batcher.get_held().clear()
@@ -223,7 +227,8 @@ class _Batched(_Unbatched):
     def _search(self, group: range) -> ItemLists:
         """Yield the results of the good records of a group."""
         has_several = not self._ends_groups and self._items_in > self._steps.batchers[0].size
-        context, self._ends_groups = self._context._replace(is_narrow=False), True
+        context = self._context._replace(is_narrow=False)
+        self._ends_groups = True
         source = _Batched(self._steps, context, True) if has_several else self._one_by_one
         cursor, batches = self._rereader.read(group.start, group.stop)
         with self._bad_records.looking_back():

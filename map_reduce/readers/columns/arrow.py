@@ -24,7 +24,8 @@ from map_reduce.util.native import compiled
 
 PLACES_MAX = 38
 
-_INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1
+_INT_MIN = -(1 << 63)
+_INT_MAX = (1 << 63) - 1
 
 
 def scan_table(
@@ -36,7 +37,8 @@ def scan_table(
         rows = batch.select(wanted.sole_names) if has_all and wanted.sole_names else batch
         scans = has_all and wanted.scans and _are_others_valid(rows, wanted.names)
         columns = _describe_columns(rows, wanted) if scans else None
-        start, unusual_rows = 0, 1 if columns else ROWS_MAX
+        start = 0
+        unusual_rows = 1 if columns else ROWS_MAX
         while start < len(rows):
             if columns:
                 assert compiled is not None
@@ -49,7 +51,8 @@ def scan_table(
             if (end := min(len(rows), start + unusual_rows)) > start:
                 dicts = to_dicts(lines, simplify(rows.slice(start, end - start)), number + start)
                 yield range(number + start, number + end), dicts, bytes_in
-            start, unusual_rows = end, min(4 * unusual_rows, ROWS_MAX)
+            start = end
+            unusual_rows = min(4 * unusual_rows, ROWS_MAX)
         number += len(rows)
 
 
@@ -62,7 +65,8 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
     """Return the wanted columns as the scanner takes them, or None if it cannot read one."""
     descriptions = []
     for index, name in enumerate(wanted.function.all):
-        field, column = batch.schema.field(name), batch.column(name)
+        field = batch.schema.field(name)
+        column = batch.column(name)
         is_number = wanted.function.is_number and index == len(wanted.function.fields)
         has_codes = has_text_codes(column)
         column = column if has_codes else _to_plain_layout(column)
@@ -72,7 +76,8 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
             return None
         if kind == cells.TEXT and not has_valid_texts(values):
             return None
-        least, most = _INT_MIN, len(values) - 1 if has_codes else _INT_MAX
+        least = _INT_MIN
+        most = len(values) - 1 if has_codes else _INT_MAX
         if unit := cells.TIME_UNITS.get(kind):
             least = (datetime.datetime.min - cells.EPOCH) // unit
             most = (datetime.datetime.max - cells.EPOCH) // unit

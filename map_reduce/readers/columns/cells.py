@@ -19,7 +19,11 @@ PLAIN_ROWS_MIN = 1 << 8
 """With fewer plain rows between two unusual ones, scanning them does not pay."""
 
 # The kinds of cells, as in native/cells.h. Those from DATE on are coded as ints.
-INT, FLOAT, TEXT, BOOL, DATE = 0, 1, 2, 4, 8
+INT = 0
+FLOAT = 1
+TEXT = 2
+BOOL = 4
+DATE = 8
 TIMESTAMPS = {"s": 9, "ms": 10, "us": 11}
 DECIMAL = 128  # plus the number of decimal places
 

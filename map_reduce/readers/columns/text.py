@@ -55,8 +55,10 @@ def choose_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
     if any(find_name(name, unscanned) for name in wanted.function.all):
         return None
     assert compiled is not None
-    kind, read = rows.kind, partial(get_record_kind(lines.format).read, lines)
-    fields, positions = wanted.function.all, _find_positions(wanted)
+    kind = rows.kind
+    read = partial(get_record_kind(lines.format).read, lines)
+    fields = wanted.function.all
+    positions = _find_positions(wanted)
     if kind == "csv":
         return _choose_csv_scanner(lines, wanted)
     if kind in ("json", "items") and wanted.names:
@@ -146,7 +148,8 @@ def scan_text(
     """Yield the records of a text whose first line has this number. Raises as its reader does."""
     before = unusual_bytes = 0
     for data, bytes_in in get_record_kind(lines.format).whole(lines, pieces):
-        start, is_valid = 0, _is_utf8(data)
+        start = 0
+        is_valid = _is_utf8(data)
         while start < len(data):
             if is_valid:
                 cells, end = scanner.scan(data, start)
@@ -154,7 +157,8 @@ def scan_text(
                     lines.skip_bytes(memoryview(data)[start:end])
                     read = before + (bytes_in - before) * end // len(data)
                     yield range(number, number + count), ScannedRows(cells), read
-                    start, number = end, number + count
+                    start = end
+                    number = number + count
                 if count >= PLAIN_ROWS_MIN:
                     unusual_bytes = 0
                 if start == len(data):

@@ -78,7 +78,8 @@ def create_parser(
         headers: rows that are not records.
         skipped: columns that the rows do not get.
     """
-    rows, encoding = lines.format.rows, lines.ends.encoding
+    rows = lines.format.rows
+    encoding = lines.ends.encoding
     if (
         compiled is None
         or lines.format.line_end != "\n"
@@ -116,7 +117,8 @@ def _divide(
             items = texts[line : line + count_line_ends(data, start, end - 1) + 1]
             unusual_bytes *= 4
         yield items, end, is_parsed
-        start, line = end, line + len(items)
+        start = end
+        line = line + len(items)
     if not texts:
         lines.skip_bytes(data)
 

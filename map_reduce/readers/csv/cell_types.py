@@ -118,7 +118,9 @@ class CellReader:
 
     def read_cell(self, text: str) -> Any:
         """Return the value of a cell whose type is not ``str``; None or a :class:`Misfit`."""
-        text, kind, form = text.strip(), self._column.type, self._column.form
+        text = text.strip()
+        kind = self._column.type
+        form = self._column.form
         if text in NULL_TEXTS or text in self._missing:
             return None
         parse, description = _TYPES[kind]
@@ -158,7 +160,8 @@ class CellReader:
 
     def _read_plain(self, texts: list[str]) -> list[Any] | None:
         """Return the values if all cells are plain numbers or timestamps; otherwise None."""
-        kind, form = self._column.type, self._column.form
+        kind = self._column.type
+        form = self._column.form
         if kind in ("date", "bool") or (self._missing and not self._missing.isdisjoint(texts)):
             return None
         # Among missing values, equal timestamps share one object. That affects their pickles, and

@@ -117,7 +117,8 @@ def detect_header(
     line = next(islice(remaining, rows.skip, None), "")
     separator = rows.separator
     if line.startswith("sep=") and len(line.strip("\r\n")) == len("sep=;"):  # as written by Excel
-        separator, line = separator or line[4], next(remaining, "")
+        separator = separator or line[4]
+        line = next(remaining, "")
     while line and not line.strip(_EMPTY_ROW):
         line = next(remaining, "")
     if not line and len(first) >= DETECTION_BYTES:
@@ -131,14 +132,16 @@ def detect_header(
         raise InputUnreadableError(
             f"{path!r} is not CSV but {description}: {shortened(line.strip())!r}. {advice}"
         )
-    sample, title_lines = sample_lines(), 0
+    sample = sample_lines()
+    title_lines = 0
     if rows.guesses_title:
         with long_fields():
             title = find_title(sample, separator, rows.quoted)
         _warn_of_doubt(title, sample, path, len(line_sizes) - 1)
         if title.lines:
             line = next(islice(remaining, title.lines - 1, None))
-            sample, title_lines = sample_lines(), len(line_sizes) - 1
+            sample = sample_lines()
+            title_lines = len(line_sizes) - 1
     number = len(line_sizes) - 1
     where = f"line {number + 1} of {path!r}"
     if not separator:
@@ -160,7 +163,8 @@ def detect_header(
     else:
         columns = name_given_columns(rows.columns)
         line_sizes.pop()  # the first row, which was only inspected
-    size_bytes, lines = sum(line_sizes), len(line_sizes)
+    size_bytes = sum(line_sizes)
+    lines = len(line_sizes)
     if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
         below = zip(count(lines), sample[lines - number :])
         _check_no_title(columns[0], below, separator, where)

@@ -84,7 +84,8 @@ class QuotedFields:
             if self._quote not in block:
                 continue  # the field that is open at its end is open in all of it
             is_open = self.is_open_after(blocks_before(end), was_open)
-            position, row_end = end, 0 if is_open else end
+            position = end
+            row_end = 0 if is_open else end
             for line in self._ends.lines(block):
                 position += len(line)
                 is_open = self.is_open_after([line], is_open)

@@ -112,7 +112,9 @@ class CsvRows(RecordKind):
 
     def skip(self, lines: Iterator[bytes], format: TextFormat, is_open: bool) -> tuple[int, int]:
         """Skip to the end of the row if the cut is inside one of its quoted fields."""
-        fields, size_bytes, skipped = QuotedFields(format), 0, 0
+        fields = QuotedFields(format)
+        size_bytes = 0
+        skipped = 0
         while is_open and (line := next(lines, None)):
             is_open = fields.is_open_after([line], was_open=True)
             size_bytes += len(line)
@@ -220,7 +222,9 @@ class CsvReader:
             if values:
                 yield keys, values, bytes_in
             pending, first = pending[used:], first + used
-            parsed_lines, characters, can_end = len(pending), sum(map(len, pending)), False
+            parsed_lines = len(pending)
+            characters = sum(map(len, pending))
+            can_end = False
             is_endless = parsed_lines > ROW_LINES_MAX or characters > ROW_BYTES_MAX
             if is_endless:
                 break
@@ -328,7 +332,8 @@ class CsvReader:
         """Warn of the first row that seems to contain other rows between stray quotes."""
         if self._has_warned or self._lines.is_sample:
             return
-        separator, columns = self._separator, len(self._columns)
+        separator = self._separator
+        columns = len(self._columns)
         if columns != 1 and set(map(type, rows)) == {list}:  # check all rows at once, for speed
             cells = [cell for row in rows for cell in row if "\n" in cell]
             if not has_separators("\0".join(cells), separator):

@@ -178,9 +178,11 @@ def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
     if not table:
         return _Candidate(sign, sample[0].split(sign), sample[0].count(sign) + 1, 0.0)
     if has_header:
-        columns, data = len(table[0]), table[1:]
+        columns = len(table[0])
+        data = table[1:]
     else:
-        columns, data = len(rows.columns) or Counter(map(len, table)).most_common(1)[0][0], table
+        columns = len(rows.columns) or Counter(map(len, table)).most_common(1)[0][0]
+        data = table
     complete = sum(len(row) >= columns and not any(row[columns:]) for row in data)
     short = sum(1 < len(row) < columns for row in data)
     divided = sum(len(row) > 1 for row in data)

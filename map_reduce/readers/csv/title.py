@@ -116,7 +116,9 @@ def judge_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Ti
         for at, (line, cells) in enumerate(sample[: index + 1 + ROWS_COMPARED])
     ]
     above = [row._replace(cells=[*filter(str.strip, row.cells)]) for row in rows[:index]]
-    names, below, first = rows[index], rows[index + 1 :], rows[0].line
+    names = rows[index]
+    below = rows[index + 1 :]
+    first = rows[0].line
     wide = [row for row in above if len(row.cells) > 1]
     filled = names._replace(cells=[*filter(str.strip, names.cells)])
     if names.has_figure and any(not (row.is_marked or row.has_figure) for row in wide):
@@ -131,7 +133,8 @@ def judge_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Ti
 def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
     reader = csv_reader(sample, separator, quoted=quoted)
     rows: list[_Row] = []
-    line, follows_gap = 0, False
+    line = 0
+    follows_gap = False
     with suppress(csv.Error):  # the job reports the damaged row; those before it are the sample
         for cells in islice(reader, TITLE_ROWS_MAX + ROWS_COMPARED):
             width = len(cells)
@@ -163,7 +166,8 @@ def _is_regular(rows: list[_Row]) -> bool:
 def _find_names(rows: list[_Row]) -> Title:
     title = Title()
     for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
-        above, below = rows[:index], rows[index + 1 : index + 1 + ROWS_COMPARED]
+        above = rows[:index]
+        below = rows[index + 1 : index + 1 + ROWS_COMPARED]
         is_apart = names.follows_gap and not all(row.follows_gap for row in below)
         if not _can_name(names, below) or _has_table(above, names, is_apart):
             continue
@@ -181,7 +185,8 @@ def _find_names_below_preamble(rows: list[_Row]) -> Title:
     """Return a title that looks like a table itself, which is always in doubt."""
     widest = 0
     for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
-        above, below = rows[:index], rows[index + 1 : index + 1 + ROWS_COMPARED]
+        above = rows[:index]
+        below = rows[index + 1 : index + 1 + ROWS_COMPARED]
         widest = max(widest, len(above[-1].cells))
         if widest >= len(names.cells) and not names.follows_gap:
             continue  # most rows, so they are told quickly

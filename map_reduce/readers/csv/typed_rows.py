@@ -174,7 +174,9 @@ class TypedRows:
             )
 
     def _refuse(self, number: int, row: dict[str, str], name: str, misfit: Misfit) -> Any:
-        text, column, rules = row[name], self._types[name], self._rules
+        text = row[name]
+        column = self._types[name]
+        rules = self._rules
         reason = f"has {shown(text)} in column {name!r}, {misfit.reason}"
         if rules.infers(column.name):
             wider = _widen(column, text)

@@ -81,7 +81,8 @@ class WorkbookCells:
         formulas = _Formulas(self._parts)
         number = column = -1
         row: dict[int, Any] = {}
-        saved, characters = "", 0
+        saved = ""
+        characters = 0
         runs: list[str] = []  # a text has one for each change of its font
         formula: tuple[dict[str, str], str] | None = None
         for parent, tag, attributes, text in self._parts.elements(sheet):
@@ -102,7 +103,9 @@ class WorkbookCells:
                 if value != "":
                     row[column] = value
                     characters += len(value) if type(value) is str else 0
-                saved, formula, runs = "", None, []
+                saved = ""
+                formula = None
+                runs = []
                 if column >= COLUMNS_MAX or characters > TEXT_BYTES_MAX:
                     raise self._parts.too_large(
                         f"a row has more than {COLUMNS_MAX:,} columns or {TEXT_BYTES_MAX:,} "
@@ -118,7 +121,9 @@ class WorkbookCells:
                     raise self._parts.too_large(f"a sheet has more than {ROWS_MAX:,} rows")
                 if row:
                     yield number, row
-                row, column, characters = {}, -1, 0
+                row = {}
+                column = -1
+                characters = 0
 
     def _value(self, saved: str, kind: str, style: str | None) -> Any:
         """Excel has one type for all numbers, and one for dates and times."""

@@ -104,7 +104,8 @@ class ArrayParser:
         if at < len(text) and self._expected != "end" and (batch := self._take_batch(text, at)):
             lines, end = batch
             item_texts.append(lines)
-            self._expected, at = ",", end
+            self._expected = ","
+            at = end
         while self._expected != "end" and (at := self._find_start(text, at)) < len(text):
             if self._expected == "end":
                 break
@@ -112,7 +113,8 @@ class ArrayParser:
             if not end:
                 break
             item_texts.append(text[at:end].translate(LINE_ENDS) + "\n")
-            self._expected, at = ",", end
+            self._expected = ","
+            at = end
             self._count += 1
         return at
 

@@ -79,7 +79,8 @@ class JsonItems(ConvertedText):
         elif first == "{":
             yield from self._object_items()
             while self._array and text.peek() == "{":  # such as pages of a web service
-                self._chosen, self._others = None, {}
+                self._chosen = None
+                self._others = {}
                 yield from self._object_items()
         elif first == "[":
             raise InputUnreadableError(
@@ -105,7 +106,8 @@ class JsonItems(ConvertedText):
                 lines.append(self._text.value().translate(LINE_ENDS) + "\n")
                 if (length := length + len(lines[-1])) >= BATCH_CHARACTERS:
                     yield "".join(lines)
-                    lines, length = [], 0
+                    lines = []
+                    length = 0
         except InputUnreadableError:
             yield "".join(lines)  # the values before the damage
             raise
@@ -209,12 +211,14 @@ class _JsonText:
 
     def _read_more(self) -> bool:
         """Double the text after the position, so that a long value is parsed only a few times."""
-        parts, length = [self._text[self._at :]], 0
+        parts = [self._text[self._at :]]
+        length = 0
         for part in self._parts:
             parts.append(part)
             if (length := length + len(part)) >= len(parts[0]):
                 break
-        self._text, self._at = "".join(parts), 0
+        self._text = "".join(parts)
+        self._at = 0
         return length > 0
 
     def peek(self, after: int = 0) -> str:
@@ -277,7 +281,8 @@ class _JsonText:
         """Pass the array at the position, and yield its items as lines."""
         array = ArrayParser(self._path)
         first = self._text[self._at :]
-        self._text, self._at = "", 0
+        self._text = ""
+        self._at = 0
         for part in chain((first,), self._parts, ("",)):
             if items := array.items(part, is_last=not part):
                 yield "".join(items)

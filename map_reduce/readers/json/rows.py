@@ -65,7 +65,8 @@ class JsonLine(RecordKind):
             numbers: Sequence[int]
             if lines.is_plain and (values := _parse_all(io.BytesIO(data))):  # no str for a line
                 lines.skip_bytes(data)
-                numbers, count = range(number, number + len(values)), len(values)
+                numbers = range(number, number + len(values))
+                count = len(values)
             else:
                 texts = lines.decoded(data)
                 (numbers, values), count = _parse_each(lines, number, texts), len(texts)
@@ -106,7 +107,8 @@ def _parse_all(lines: Iterable[bytes | str]) -> list[Any]:
 
 def _parse_each(lines: Lines, first: int, texts: list[Any]) -> tuple[Sequence[int], list[Any]]:
     """Return the numbers and values of the lines that are not empty."""
-    numbers, values = [], []
+    numbers = []
+    values = []
     for number, text in enumerate(texts, first):
         try:
             value = text if type(text) is Undecodable else _decode(text)

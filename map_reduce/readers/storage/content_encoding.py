@@ -100,5 +100,6 @@ class _PieceStream:
         while (size < 0 or len(self._buffer) < size) and (piece := next(self._pieces, b"")):
             self._buffer += piece
         end = len(self._buffer) if size < 0 else size
-        data, self._buffer = self._buffer[:end], self._buffer[end:]
+        data = self._buffer[:end]
+        self._buffer = self._buffer[end:]
         return data

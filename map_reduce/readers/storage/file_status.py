@@ -81,7 +81,8 @@ def status_from_info(address: str, info: Mapping[str, Any]) -> StoredFile:
             address, None, version_checksum(info), in_ranges=False, encodings=encodings
         )
     encodings = parse_encodings(info.get("ContentEncoding"))
-    mark, version = version_checksum(info), strong_version(info)
+    mark = version_checksum(info)
+    version = strong_version(info)
     return StoredFile(address, info["size"], mark, encodings=encodings, version=version)
 
 

@@ -96,7 +96,8 @@ class RemoteFile:
         elif self._next_range is not None:
             self._next_range[3].cancel()
         self._next_range = None
-        self._data, self._data_start = self._fetch(start, end, pending), start
+        self._data = self._fetch(start, end, pending)
+        self._data_start = start
         now_s = time.monotonic()
         if now_s - since_s < QUICK_S:
             self._range_bytes = min(RANGE_GROWTH * self._range_bytes, RANGE_BYTES_MAX)

@@ -42,7 +42,8 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     """Connect to an address's store. Raises InputUnreadableError if fsspec cannot do that."""
     scheme = address.partition("://")[0].lower()
     address = f"{scheme}{address[len(scheme) :]}"
-    credentials, name = split_address(address)[1], redact_address(address)
+    credentials = split_address(address)[1]
+    name = redact_address(address)
     if credentials and scheme in S3_SCHEMES:
         raise InputUnreadableError(
             f"the address {name!r} cannot contain keys; pass them as storage_options="

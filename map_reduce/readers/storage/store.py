@@ -119,7 +119,8 @@ class RemoteStore:
 
         Raises its last error, which can contain credentials, or for a read as :meth:`retry`.
         """
-        start_s, address = time.monotonic(), address or self.address
+        start_s = time.monotonic()
+        address = address or self.address
         pauses_s = iter(timeouts.PAUSES_S[: 1 if self.retries_itself else None])
         for tries in itertools.count(1):
             try:

@@ -100,7 +100,8 @@ def vanished_error(path: str) -> InputMissingError:
 
 
 def _advise_access(name: str) -> str:
-    scheme, machines = name.partition("://")[0].lower(), hints.on_machines()
+    scheme = name.partition("://")[0].lower()
+    machines = hints.on_machines()
     if scheme == "hdfs":
         return f"Run kinit {machines}, or {hints.set_variable('HADOOP_USER_NAME')}"
     passing = f"Pass credentials, as in Files({name!r}, storage_options={{…}})"
@@ -127,7 +128,8 @@ def read_error(
     Args:
         expiry_statuses: the answers which mean that the credentials are no longer valid.
     """
-    name, status = redact_address(address), _http_status(error)
+    name = redact_address(address)
+    status = _http_status(error)
     reason = describe_store_error(error, storage, address)
     code = s3.get_error_code(error)
     # Hugging Face turns its 401 into a FileNotFoundError.

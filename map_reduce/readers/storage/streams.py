@@ -95,5 +95,6 @@ class PushbackStream:
             return self._stream.read(size)
         if size < 0:
             size = len(self._first)
-        data, self._first = self._first[:size], self._first[size:]
+        data = self._first[:size]
+        self._first = self._first[size:]
         return data

@@ -92,7 +92,9 @@ class _QuickMove:
     """One request renames a file in HDFS, or copies it inside a bucket of Google Cloud Storage."""
 
     def __init__(self, store: RemoteStore, source: str, key: str) -> None:
-        self._files, self._source, self._key = store.files, source, key
+        self._files = store.files
+        self._source = source
+        self._key = key
         self._renames = store.address.partition("://")[0] in hdfs.SCHEMES
 
     def commit(self) -> None:

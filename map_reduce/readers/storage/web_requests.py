@@ -58,7 +58,8 @@ async def send_request(files: Any, address: str, headers: dict[str, str]) -> Web
 def with_credentials(link: str, address: str) -> str:
     """Give a link the user and password of an address on the same server, if the link is
     encrypted at least as well."""
-    url, own = urlsplit(link), urlsplit(address)
+    url = urlsplit(link)
+    own = urlsplit(address)
     credentials, at, _ = own.netloc.rpartition("@")
     if (
         "@" in url.netloc

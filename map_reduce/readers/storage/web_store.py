@@ -240,7 +240,8 @@ class WebStore(RemoteStore):
             size = int(content_range[2]) if content_range else None
             encodings = parse_encodings(response.headers.get("Content-Encoding"))
             modified_ns = _modified_ns(response.headers.get("Last-Modified", ""))
-            mark, version = version_checksum(response.headers), strong_version(response.headers)
+            mark = version_checksum(response.headers)
+            version = strong_version(response.headers)
             result = _RangeResponse(
                 b"", size, mark, True, encodings, redirect, version, modified_ns
             )

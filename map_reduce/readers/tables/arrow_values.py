@@ -142,7 +142,8 @@ def simplify(rows: Any, *, keeps_codes: bool = False) -> Any:
     Args:
         keeps_codes: leave the columns for which :func:`has_text_codes` holds.
     """
-    fields, columns = [], []
+    fields = []
+    columns = []
     for field, column in zip(rows.schema, rows.columns, strict=True):
         columns.append(
             column if keeps_codes and has_text_codes(column) else simplify_column(column)
@@ -190,7 +191,8 @@ def _as_py(scalar: Any) -> Any:
 
 def _converter(column: _Column, field: Any) -> Converter | None:
     """Return the converter for a field, or None if pyarrow's own conversion is exact."""
-    kind, metadata = field.type, field.metadata or {}
+    kind = field.type
+    metadata = field.metadata or {}
     if isinstance(kind, pa.BaseExtensionType):
         serialize = getattr(kind, "__arrow_ext_serialize__", bytes)
         convert_storage = _extension_converter(

@@ -167,11 +167,13 @@ class TableFile:
         for index in metadata.get("index_columns", ()):
             if not isinstance(index, dict) or index.get("name") is None:
                 continue
-            name, values = str(index["name"]), range(index["start"], index["stop"], index["step"])
+            name = str(index["name"])
+            values = range(index["start"], index["stop"], index["step"])
             if name in self.names or (columns and name not in columns):
                 continue
             if len(values) == sum(map(self.row_count, range(len(self.places) - 1))):
-                self.names, self._index = [*self.names, name], (name, values)
+                self.names = [*self.names, name]
+                self._index = (name, values)
 
     def _with_index(self, group: int, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield the batches of a group, with the column of :meth:`add_range_index`."""
@@ -243,7 +245,8 @@ class _ParquetTable(TableFile):
 
         buffer_bytes = REMOTE_BUFFER_BYTES if is_remote else BUFFER_BYTES
         opened = partial(parquet.ParquetFile, source, buffer_size=buffer_bytes, pre_buffer=False)
-        self._file, self._open = opened(), opened
+        self._file = opened()
+        self._open = opened
         self._source = source
         self._columns = list(columns) or None
         self.names = self._file.schema_arrow.names
@@ -332,7 +335,8 @@ class _ArrowTable(TableFile):
     def __init__(self, source: _PyarrowSource, file_size: int, columns: tuple[str, ...]) -> None:
         pa = import_pyarrow()
         whole = pa.ipc.open_file(source)
-        self.schema, self.names = whole.schema, whole.schema.names
+        self.schema = whole.schema
+        self.names = whole.schema.names
         self._order = [name for name in columns if name in self.names] if columns else None
         wanted = sorted(self.names.index(name) for name in self._order or ())
         self._first = pa.ipc.open_file(source, options=pa.ipc.IpcReadOptions(included_fields=[0]))
@@ -363,7 +367,8 @@ def open_table(
     file: OpenFile | RangeSource, split: FileText, columns: tuple[str, ...]
 ) -> TableFile:
     """Open a file. Raises InputUnreadableError if it is no such file, or lacks columns."""
-    path, size = split.path, split.file_size
+    path = split.path
+    size = split.file_size
     is_remote = not isinstance(file, OpenFile)
     # A Parquet file ends as it begins. Its end is needed anyway, so this saves a request.
     ends_as_parquet = is_remote and file.read_at(max(0, size - 4), 4) == b"PAR1"

@@ -70,11 +70,13 @@ def _side_by_side(batches: Iterator[Any], others: Iterator[Any]) -> Iterator[tup
                 other = next(others)
             rows = min(batch.num_rows, other.num_rows)
             yield batch.slice(0, rows), other.slice(0, rows)
-            batch, other = batch.slice(rows), other.slice(rows)
+            batch = batch.slice(rows)
+            other = other.slice(rows)
 
 
 def _repair(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
-    fields, columns = [*batch.schema], batch.columns
+    fields = [*batch.schema]
+    columns = batch.columns
     for field, column in zip(coarse.schema, coarse.columns, strict=True):
         at = batch.schema.get_field_index(field.name)
         needs = [_needed_units(*pair, from_pyarrow) for pair in _timestamps(columns[at], column)]

@@ -95,7 +95,8 @@ def parse_partition_columns(
     """
     columns: dict[str, int | str | None] = {}
     for name, text in _PARTITION_FOLDER.findall(path):
-        name, text = unquote(name), unquote(text)
+        name = unquote(name)
+        text = unquote(text)
         if name not in known and (wanted is None or name in wanted):
             is_number = _INTEGER.fullmatch(text) and name not in texts
             columns[name] = int(text) if is_number else text

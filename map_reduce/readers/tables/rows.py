@@ -113,7 +113,8 @@ class TableRows(RecordKind):
             named = read_partition_scalars(split.path, self.rows)
             partition_values |= {name: named[name] for name in named.keys() & partition_values}
         if self.batches or is_narrow or (is_scanned and not needed):
-            piece_bytes, rows_max = BATCH_FACTOR * piece_bytes, BATCH_ROWS_MAX
+            piece_bytes = BATCH_FACTOR * piece_bytes
+            rows_max = BATCH_ROWS_MAX
         else:
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
             # A row's size counts all columns, but those that are read can be the large ones.
@@ -121,7 +122,8 @@ class TableRows(RecordKind):
             if may_grow:
                 table.measure_rows(factor * piece_bytes)
                 factor = max(factor, ROWS_FACTOR)
-            piece_bytes, rows_max = factor * piece_bytes, ROWS_MAX
+            piece_bytes = factor * piece_bytes
+            rows_max = ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
@@ -143,12 +145,15 @@ class TableRows(RecordKind):
                     pending and rows.schema != pending[0].schema
                 ):  # units of time depend on the values
                     yield _encode_frame(pending), pending_place - split.start
-                    pending, pending_bytes = [], 0
+                    pending = []
+                    pending_bytes = 0
                 pending.append(rows)
-                pending_bytes, pending_place = pending_bytes + batch_bytes(batch), place
+                pending_bytes = pending_bytes + batch_bytes(batch)
+                pending_place = place
                 if pending_bytes >= piece_bytes:
                     yield _encode_frame(pending), place - split.start
-                    pending, pending_bytes = [], 0
+                    pending = []
+                    pending_bytes = 0
             if pending:
                 yield _encode_frame(pending), place - split.start
 
@@ -178,7 +183,8 @@ class TableRows(RecordKind):
                 yield [number], [batch], bytes_in
             else:
                 for start in range(0, batch.num_rows, ROWS_MAX):
-                    some, first = batch.slice(start, ROWS_MAX), number + start
+                    some = batch.slice(start, ROWS_MAX)
+                    first = number + start
                     rows = lazy_rows(some) or to_dicts(lines, some, first)
                     yield range(first, first + len(rows)), cast("list[Any]", rows), bytes_in
             number += batch.num_rows

@@ -140,11 +140,14 @@ def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
             "The text around it is UTF-8, so it is probably damaged; to skip such lines, pass "
             f'Options(on_bad_record="skip:10"); {lenient}'
         )
-    encoding, purpose = "cp1252", "for Western European text from Windows"
+    encoding = "cp1252"
+    purpose = "for Western European text from Windows"
     if _OTHER_SCRIPT.search(around):
-        encoding, purpose = "cp1251", 'for Cyrillic ("gbk", "cp932", "cp949": East Asian)'
+        encoding = "cp1251"
+        purpose = 'for Cyrillic ("gbk", "cp932", "cp949": East Asian)'
     elif _DOS_LETTER.search(around):
-        encoding, purpose = "cp850", 'for Western European text from DOS ("mac_roman": old Macs)'
+        encoding = "cp850"
+        purpose = 'for Western European text from DOS ("mac_roman": old Macs)'
     return (
         f'If it has another encoding, pass it, as in Files({path!r}, encoding="{encoding}") '
         f"or --encoding {encoding} {purpose}; {lenient}"

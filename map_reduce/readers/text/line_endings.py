@@ -24,7 +24,8 @@ WIDE_ENCODINGS = {"utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"}
 _STATEFUL = ("utf_7", "hz", "iso2022")
 """The beginnings of the names of encodings in which a byte's meaning depends on earlier ones."""
 
-BACKWARDS_BYTES_MIN, BACKWARDS_BYTES_MAX = 1 << 10, 4 << 20
+BACKWARDS_BYTES_MIN = 1 << 10
+BACKWARDS_BYTES_MAX = 4 << 20
 
 
 class LineEnds(NamedTuple):
@@ -54,7 +55,8 @@ class LineEnds(NamedTuple):
     def lines(self, data: bytes) -> Iterator[bytes]:
         """Yield each line of ``data`` with its line end."""
         width = len(self.mark)
-        start, at = 0, data.find(self.mark)
+        start = 0
+        at = data.find(self.mark)
         while at >= 0:
             if at % width:
                 at = data.find(self.mark, at + 1)

@@ -190,7 +190,8 @@ def bad_record(lines: Lines, number: int, data: str, reason: str) -> Undecodable
 
 
 def _cut_at_characters(pieces: Iterable[PieceAt], width: int) -> Iterator[PieceAt]:
-    rest, bytes_in = b"", 0
+    rest = b""
+    bytes_in = 0
     for data, bytes_in in pieces:
         data = rest + data
         cut = len(data) - len(data) % width

@@ -49,7 +49,8 @@ class SeparatedRecords(RecordKind):
         for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
             if "" in texts:
                 kept = [at for at, text in enumerate(texts) if text != ""]
-                numbers, texts = [numbers[at] for at in kept], [texts[at] for at in kept]
+                numbers = [numbers[at] for at in kept]
+                texts = [texts[at] for at in kept]
             if texts:
                 yield numbers, texts, bytes_in
 
@@ -72,7 +73,8 @@ class MultilineRecords(RecordKind):
             cut = self._last_cut(lines, data)
             if cut is not None and (cut or pending):
                 yield b"".join((*pending, data[:cut])), bytes_in if cut else before
-                pending, data = [], data[cut:]
+                pending = []
+                data = data[cut:]
             pending.append(data)
             before = bytes_in
         if rest := b"".join(pending):

@@ -155,7 +155,9 @@ def decode_entry(line: bytes) -> PastJob:
 def _shorten(job: PastJob) -> PastJob:
     """Leave out some of the least useful data."""
     replace = msgspec.structs.replace
-    tally, failure, stages = job.tally, job.failure, job.progress.stages
+    tally = job.tally
+    failure = job.failure
+    stages = job.progress.stages
     name_length = max((len(stage.name) for stage in stages), default=0)
     has_long_stages = len(msgspec.json.encode(stages)) > PAST_BYTES_MAX // 2
     if has_long_stages and name_length > STAGE_NAME_CHARACTERS_MIN:

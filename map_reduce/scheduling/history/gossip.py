@@ -83,7 +83,8 @@ class MissedEntries(NamedTuple):
 def fingers(me: Member, members: Sequence[Member]) -> Iterator[Member]:
     """The members at the distances 1, 2, 4 … from this one on the ring."""
     ring = sorted({me, *members}, key=lambda member: (member.identifier, member))
-    place, distance = ring.index(me), 1
+    place = ring.index(me)
+    distance = 1
     while distance < len(ring):
         yield ring[(place + distance) % len(ring)]
         distance *= 2

@@ -60,7 +60,8 @@ from map_reduce.system.files import DELETABLE, lock_file, open_descriptor, read_
 
 log = logging.getLogger("map_reduce.jobs.history.store")
 
-CURRENT_FILE, PREVIOUS_FILE = "jobs.jsonl", "jobs-before.jsonl"
+CURRENT_FILE = "jobs.jsonl"
+PREVIOUS_FILE = "jobs-before.jsonl"
 
 
 FILE_BYTES_MAX = 32 << 20
@@ -166,7 +167,8 @@ class History:
         wall_s: Callable[[], float] = time.time,
     ) -> None:
         self.jobs_max = jobs_max
-        self._new, self._before = folder / CURRENT_FILE, folder / PREVIOUS_FILE
+        self._new = folder / CURRENT_FILE
+        self._before = folder / PREVIOUS_FILE
         self._days_max = days_max
         self._later = later
         self._command = command

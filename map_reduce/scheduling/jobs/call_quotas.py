@@ -130,7 +130,10 @@ class CallShares:
         self, attempt: AttemptId, openings: int, now_s: float, total: int | None = None
     ) -> Allowance:
         """Give a new attempt its part of the free share, divided among the :meth:`openings`."""
-        calls, rate, lane, delay_s = 1, math.inf, 0, 0.0
+        calls = 1
+        rate = math.inf
+        lane = 0
+        delay_s = 0.0
         if self.is_limited:
             free_calls, free_rate = self._free(now_s)
             calls = int(free_calls) // openings if self._limits.concurrency else 1
@@ -194,7 +197,8 @@ class CallShares:
         is_confirmed = self.is_current(attempt, status)
         if is_confirmed:
             share.held_calls = max(share.allowance.calls, status.admitted)
-            share.held_rate, share.is_known = share.allowance.rate_per_s, True
+            share.held_rate = share.allowance.rate_per_s
+            share.is_known = True
         if total != share.allowance.total or self._pace_per_s != share.allowance.pace_per_s:
             return self._allow(share, share.allowance.calls, share.allowance.rate_per_s, now_s)
         is_needed = not is_confirmed or math.isfinite(self._lease_s)
@@ -245,9 +249,11 @@ class CallShares:
         self, waiting: int, now_s: float, claims: Mapping[int, float]
     ) -> Iterator[tuple[int, float]]:
         """The calls and the rate that each attempt should have."""
-        shares, newcomers = self._shares.values(), [math.inf] * waiting
+        shares = self._shares.values()
+        newcomers = [math.inf] * waiting
         attempts = len(shares) + waiting
-        calls, rates = [1] * attempts, [math.inf] * attempts
+        calls = [1] * attempts
+        rates = [math.inf] * attempts
         if concurrency := self._limits.concurrency:
             wanted = [share.wanted_calls(now_s) for share in shares]
             calls = _round_parts(divide_by_claims(concurrency, wanted + newcomers, claims, 1))
@@ -258,7 +264,8 @@ class CallShares:
 
     def _confirm_adopted(self, share: _AttemptShare, status: CallStatus, now_s: float) -> Allowance:
         """Let an adopted attempt keep what it has, as far as the limits permit."""
-        calls, rate = 1, math.inf
+        calls = 1
+        rate = math.inf
         if self.is_limited:
             free_calls, free_rate = self._free(now_s)
             if self._limits.concurrency:
@@ -312,7 +319,8 @@ def _measure(share: _AttemptShare, status: CallStatus, now_s: float) -> None:
 def divide_fairly(total: float, wanted: Sequence[float]) -> list[float]:
     """Divide ``total`` into equal parts, except that nobody gets more than it wants while another
     wants more (max-min fairness). What nobody wants is divided equally."""
-    parts, left = [0.0] * len(wanted), total
+    parts = [0.0] * len(wanted)
+    left = total
     for served, index in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
         parts[index] = min(wanted[index], left / (len(wanted) - served))
         left -= parts[index]
@@ -328,7 +336,8 @@ def divide_by_claims(
         claims: fractions of the total, by their positions in ``wanted``.
         least: what remains for each of the others.
     """
-    parts, others = dict[int, float](), list(range(len(wanted)))
+    parts = dict[int, float]()
+    others = list(range(len(wanted)))
     for index, claim in claims.items():
         left = total - sum(parts.values())
         part = min(claim * total, wanted[index], left - least * (len(others) - 1))

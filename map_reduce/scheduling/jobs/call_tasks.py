@@ -70,7 +70,8 @@ def divide_among_lanes(ledger: Ledger, lanes: int) -> None:
     total = sum(task.records or 0 for task in ledger.maps)
     lane_records = max(LANE_RECORDS_MIN, total / lanes)
     for task in [task for task in ledger.map_tasks() if task.state is TaskState.PENDING]:
-        first, end = task.first, task.end or 0
+        first = task.first
+        end = task.end or 0
         parts = min(round((end - first) / lane_records), ledger.room_for_parts(task) + 1)
         for number in range(1, parts):
             at = first + math.ceil((end - first) * number / parts / step) * step

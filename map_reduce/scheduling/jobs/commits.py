@@ -171,7 +171,8 @@ class CommitBatcher:
         """The written batch, or None if it is not the one being written."""
         if self.in_flight is None or self.in_flight.number != number:
             return None
-        batch, self.in_flight = self.in_flight, None
+        batch = self.in_flight
+        self.in_flight = None
         return batch
 
 
@@ -214,7 +215,8 @@ def final_wins(ledger: Ledger, tasks: list[FinalTask]) -> list[FinalWin]:
 
 def collect_failure_histories(tasks: Iterable[Task]) -> tuple[FailureHistory, ...]:
     """Return the failure histories of these tasks, as many as fit into a shard."""
-    histories, room = [], FAILURE_HISTORIES_BYTES_MAX
+    histories = []
+    room = FAILURE_HISTORIES_BYTES_MAX
     for task in tasks:
         if task.endings or task.known_bad:
             index, first = task.place

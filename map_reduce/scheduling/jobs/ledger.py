@@ -272,7 +272,8 @@ class Ledger:
 
     def final_tally(self, parts: Sequence[OutputPart] | None) -> Tally:
         """The tally at the end of the stage, whose output is ``parts``; None if it has failed."""
-        tally, earlier = self.tally.final(), self.stage.earlier
+        tally = self.tally.final()
+        earlier = self.stage.earlier
         records_skipped = tally.records_skipped - earlier.records_skipped
         if self.stage.has_default:
             tally = replace(tally, defaults=earlier.defaults + records_skipped)
@@ -319,16 +320,19 @@ class Ledger:
         if isinstance(task, MapTask) and isinstance(output, ReduceOutput):
             task = self._promote_to_whole(task)
         task.step(TaskStep.COMMITTED)
-        task.winner, task.held = winner, None
+        task.winner = winner
+        task.held = None
         tally = self.tally.add(task.phase, task.rank, output.tally)
         if isinstance(task, MapTask) and isinstance(output, MapOutput):
             task.output = StoredOutput(node, output, tally)
-            task.settled, task.lost = True, None
+            task.settled = True
+            task.lost = None
             self.partition_bytes = list(map(add, self.partition_bytes, output.sizes))
             self.maps_missing -= 1
             self.records += output.counts.records_in
         elif isinstance(task, FinalTask) and isinstance(output, ReduceOutput):
-            task.part, task.tally = output.part, tally
+            task.part = output.part
+            task.tally = tally
             task.winner_node, task.counts = node, output.counts
             self.keys += output.part.records
             if isinstance(task, WholeTask):
@@ -342,8 +346,11 @@ class Ledger:
             task.index, task.state, attempts_begun=task.attempts_begun, withdrawn=task.withdrawn
         )
         whole.endings, whole.known_bad, whole.losses = task.endings, task.known_bad, task.losses
-        self.maps, self.maps_missing, self.maps_total = [], 0, 0
-        self.finals, self.finals_missing = [whole], 1
+        self.maps = []
+        self.maps_missing = 0
+        self.maps_total = 0
+        self.finals = [whole]
+        self.finals_missing = 1
         self.reduce_planned = True
         return whole
 

@@ -55,10 +55,12 @@ class LossTracker:
 
     def note_lost_sources(self, attempt: Attempt, sources: Sequence[Source]) -> str:
         """Note that a reduce attempt could not use these sources. Returns the reason as text."""
-        task, at = attempt.task, attempt.node.member
+        task = attempt.task
+        at = attempt.node.member
         if task.losses:
             task.avoid |= {at}
-        first, more = sources[0], len(sources) - 1
+        first = sources[0]
+        more = len(sources) - 1
         others = f", nor {more} more" if more else ""
         return f"{at} could not fetch or use {first.name} from {first.node}{others}"
 

@@ -51,7 +51,8 @@ class ProgressCounter:
 
     def sample(self, ledger: Ledger, now_s: float) -> None:
         """Note how far the job is, for the estimate of the time left."""
-        maps, total = ledger.maps_total, self._input_bytes_total
+        maps = ledger.maps_total
+        total = self._input_bytes_total
         if maps and not ledger.maps_missing:
             self._time_left.note_reduced(reduced_share(ledger), now_s)
         elif total:
@@ -67,11 +68,17 @@ class ProgressCounter:
         return min(self.input_bytes, total) if total else self.input_bytes
 
     def show(self, phase: JobPhase, ledger: Ledger, now_s: float) -> Progress:
-        maps, finals = ledger.maps_total, len(ledger.finals) - ledger.replaced
-        mapped, reduced = maps - ledger.maps_missing, finals - ledger.finals_missing
+        maps = ledger.maps_total
+        finals = len(ledger.finals) - ledger.replaced
+        mapped = maps - ledger.maps_missing
+        reduced = finals - ledger.finals_missing
         if not maps:  # the one task that does both is shown as a map task
-            maps, mapped, finals, reduced = finals, reduced, 0, 0
-        shown, total = self._shown, self._input_bytes_total
+            maps = finals
+            mapped = reduced
+            finals = 0
+            reduced = 0
+        shown = self._shown
+        total = self._input_bytes_total
         input_bytes = self._bytes_done
         if 0 < mapped == maps:
             input_bytes = max(input_bytes, total)

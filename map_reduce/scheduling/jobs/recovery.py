@@ -32,7 +32,8 @@ def restore(
     ledger: Ledger, nodes: NodeTable, progress: ProgressCounter, spec: JobSpec, event: TakenOver
 ) -> None:
     """Fill an empty ledger. ``nodes`` are those that the event lists."""
-    written, stage = event.written, ledger.stage.number
+    written = event.written
+    stage = ledger.stage.number
     ledger.cut(spec)
     for win in written.maps:
         task = ledger.part_of(win.task, win.first, win.last)
@@ -64,7 +65,8 @@ def restore(
 
 
 def _count_attempts(ledger: Ledger, event: TakenOver) -> None:
-    counts, stage = ledger.attempt_counts, ledger.stage.number
+    counts = ledger.attempt_counts
+    stage = ledger.stage.number
     counts.add(event.written.begun)
     counts.add_attempts(
         task.winner for task in (*ledger.map_tasks(), *ledger.finals) if task.winner
@@ -105,7 +107,8 @@ def adopt(
 
 def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask | None:
     """The task of a running attempt. It begins after the pieces that the ledger has."""
-    first, task = id_.first, ledger.task_of(id_)
+    first = id_.first
+    task = ledger.task_of(id_)
     while ledger.stage.can_have_pieces and isinstance(task, MapTask) and task.winner is not None:
         if task.following is None or (end is not None and task.following.first >= end):
             return None

@@ -87,7 +87,8 @@ class RetryPolicy:
 
     def verdict(self, attempt: Attempt, failed: Failed) -> Failure | None:
         """Note an attempt's failure. Returns the job's failure, or None to try again."""
-        task, suspect = attempt.task, failed.suspect
+        task = attempt.task
+        suspect = failed.suspect
         if not failed.retry:
             return with_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
@@ -121,7 +122,8 @@ class RetryPolicy:
     def note_doubts(self, attempt: Attempt, failed: Failed | Probed) -> bool:
         """Note an attempt's doubtful records. Returns False if it ends a round that has confirmed
         no further record, which counts as a failed attempt."""
-        task, node = attempt.task, attempt.node.member
+        task = attempt.task
+        node = attempt.node.member
         task.avoid |= {node}
         task.unfit -= {node}
         task.evidence = evidence = task.evidence.after(node, failed.doubtful, failed.is_local)
@@ -164,7 +166,8 @@ class RetryPolicy:
         A limit that is a share is checked only when all records are mapped, or all keys reduced.
         It holds for each stage of a pipeline.
         """
-        rules, tally = self._rules, ledger.tally
+        rules = self._rules
+        tally = ledger.tally
         if counter_problem := tally.counter_problem():
             return too_many_counters(counter_problem)
         if not rules.skips or not tally.skipped:

@@ -70,11 +70,13 @@ class RunningAttempts:
         attempt.heard_s = now_s
         if attempt.behind_others_s:
             if running.records or running.bytes_in or running.memory_bytes:
-                attempt.behind_others_s, attempt.since_s = 0.0, now_s
+                attempt.behind_others_s = 0.0
+                attempt.since_s = now_s
             else:
                 self.behind_others(attempt, now_s)
         if running.bytes_in > attempt.bytes_done:
-            attempt.bytes_done, attempt.progressed_s = running.bytes_in, now_s
+            attempt.bytes_done = running.bytes_in
+            attempt.progressed_s = now_s
         if not isinstance(attempt.task, ReduceTask):
             piece_records = attempt.task.place[1] - attempt.id.first
             self._count(
@@ -107,8 +109,11 @@ class RunningAttempts:
 
     def move_on(self, attempt: Attempt, rest: MapTask, piece: Counts) -> None:
         """Let an attempt that has made a piece go on with the task for the rest of its records."""
-        done, counts = attempt.task, attempt.counts
-        attempt.task, done.attempts, rest.attempts = rest, (), (attempt,)
+        done = attempt.task
+        counts = attempt.counts
+        attempt.task = rest
+        done.attempts = ()
+        rest.attempts = (attempt,)
         rest.step(TaskStep.STARTED)
         # Later attempts go on with the numbers, since these decide how a crash is traced.
         rest.attempts_begun, rest.withdrawn = done.attempts_begun, max(0, done.attempts_begun - 1)
@@ -142,12 +147,14 @@ class RunningAttempts:
 
     def end(self, attempt: Attempt, now_s: float) -> NodeState:
         """End an attempt's flight. Returns the node that it was on."""
-        task, node = attempt.task, attempt.node
+        task = attempt.task
+        node = attempt.node
         del self.attempts[attempt.id], node.attempts[attempt.id]
         task.attempts = tuple(other for other in task.attempts if other is not attempt)
         self._progress.take_back(attempt.counts)
         if (successor := node.next_to_run()) is not None:
             successor.slot = node.free_slot()
-            successor.waits, successor.since_s = False, now_s
+            successor.waits = False
+            successor.since_s = now_s
         self._nodes.place(node)
         return node

@@ -402,7 +402,8 @@ class JobScheduler:
         return replace(figures, calls_charged=self.calls.budget.charged)
 
     def _mark(self) -> None:
-        ledger, progress = self.ledger, self._progress
+        ledger = self.ledger
+        progress = self._progress
         missing = ledger.maps_missing + ledger.finals_missing
         tasks = ledger.maps_total + len(ledger.finals) - ledger.replaced - missing
         at_work = [attempt.node for attempt in self.attempts.values() if not attempt.is_queued]
@@ -415,7 +416,9 @@ class JobScheduler:
         return self._now_s + max(0.0, now_s - self._real_s)
 
     def _advance(self, backs_up: bool) -> None:
-        ledger, slots, splits = self.ledger, self.nodes.slots_total, self.spec.splits
+        ledger = self.ledger
+        slots = self.nodes.slots_total
+        splits = self.spec.splits
         if self.phase is JobPhase.WAITING and splits:
             if not slots:
                 return
@@ -551,7 +554,8 @@ class JobScheduler:
         self.phase = next_state(JOB_TRANSITIONS, self.phase, step)
 
     def _assign(self) -> None:
-        maps, sources_max = self.ledger.maps_total, self.limits.sources_per_event_max
+        maps = self.ledger.maps_total
+        sources_max = self.limits.sources_per_event_max
         in_order = self.stream is not None or self.calls is not None
         assigned = assign_tasks(self._queue, self.nodes, maps, sources_max, in_order=in_order)
         if self.calls is None or not self.calls.shares.is_limited:
@@ -786,7 +790,8 @@ class JobScheduler:
     def _on_ended(self, event: AttemptEnded) -> None:
         if (attempt := self._on_pieces(event)) is None:
             return
-        task, outcome = attempt.task, event.outcome
+        task = attempt.task
+        outcome = event.outcome
         if isinstance(outcome, Failed) and outcome.lacks_files:
             self._on_files_lacking(attempt)
             return
@@ -835,7 +840,8 @@ class JobScheduler:
 
     def _hold(self, held: HeldOutput) -> None:
         """Rule 5. Keep an unconfirmed output if probes can confirm it. Else its attempt fails."""
-        task, failed = held.attempt.task, held.unconfirmed.failed
+        task = held.attempt.task
+        failed = held.unconfirmed.failed
         after = task.evidence.after(held.attempt.node.member, failed.doubtful, failed.is_local)
         if task.attempts or not after.can_confirm(failed.doubtful):
             self._on_attempt_failed(held.attempt, failed)
@@ -846,7 +852,8 @@ class JobScheduler:
 
     def _on_probe_ended(self, probe: Attempt, outcome: Outcome) -> None:
         """Rule 5. A probe without a held output was started by an earlier master."""
-        task, held = probe.task, probe.task.held
+        task = probe.task
+        held = probe.task.held
         self._drop(probe, is_over=True)
         self.nodes.wake(probe.node)
         if held is None:
@@ -1007,7 +1014,8 @@ class JobScheduler:
             longest_s = TASKS_SILENT_TIMES_MAX * self.limits.node_silence_s_max
             needed_s = min(2 * (self._now_s - node.silent_since_s), longest_s)
             self._silence_s_max = max(self._silence_s_max, needed_s)
-        node.heard_s, node.silent_since_s = self._now_s, None
+        node.heard_s = self._now_s
+        node.silent_since_s = None
 
     def _drop(
         self, attempt: Attempt, stop: bool = False, kind: str = "stopped", is_over: bool = False

@@ -46,7 +46,9 @@ def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartIte
         is_too_large = size_bytes > bytes_max or inline_bytes > JOINED_INLINE_BYTES_MAX
         if group and (is_too_large or len(group) == JOINED_PARTS_MAX):
             yield _join(group)
-            group, size_bytes, inline_bytes = [], get_split_bytes(split), len(split.inline)
+            group = []
+            size_bytes = get_split_bytes(split)
+            inline_bytes = len(split.inline)
         group.append(split)
     if group:
         yield _join(group)

@@ -38,7 +38,8 @@ def group_cached_splits(spec: JobSpec, stage: StageTasks) -> tuple[JobSpec, Stag
     reads = {(read.stage, read.input): read for read in spec.cache.inputs}
     starts: list[int] = []  # of each task, among the splits that the stage had
     for number, (start, end) in enumerate(pairwise((0, *(stage.input_ends or [len(spec.splits)])))):
-        own, read = spec.splits[start:end], reads.get((stage.number, number))
+        own = spec.splits[start:end]
+        read = reads.get((stage.number, number))
         if read is None or len(read.splits) != len(own):
             splits += own
             starts += range(start, end)
@@ -67,7 +68,8 @@ def _find_groups(
         is_full = total_bytes > GROUP_BYTES_MAX or number - start == SPLITS_MAX
         if number and (is_full or number in input_ends):
             yield range(start, number)
-            start, total_bytes = number, size_bytes
+            start = number
+            total_bytes = size_bytes
     if splits:
         yield range(start, len(splits))
 

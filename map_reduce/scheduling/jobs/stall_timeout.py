@@ -39,7 +39,8 @@ class StallTimeout:
     def served(self, now_s: float) -> None:
         """Start the wait again: a node accepted, ran or ended an attempt, or was busy, or new nodes
         came."""
-        self._served_s, self._is_new = now_s, False
+        self._served_s = now_s
+        self._is_new = False
 
     def note_nodes(self, nodes: NodeTable) -> None:
         """Record whether the job has a node with the GPUs that it needs."""
@@ -53,7 +54,8 @@ class StallTimeout:
         self, now_s: float, nodes: NodeTable, queue: TaskQueue, at_work: bool
     ) -> Failure | None:
         """The failure of a job that has waited too long for its input or for nodes, else None."""
-        bound_s, slots = self._no_node_s_max, nodes.slots_total
+        bound_s = self._no_node_s_max
+        slots = nodes.slots_total
         gpus = self._spec.rules.gpus_per_worker
         if self.had_gpus and not slots:
             bound_s = CUT_OFF_S_MAX

@@ -44,7 +44,8 @@ class PartStream:
         self._gathered.append(part_with_span(task))
 
     def begin_batch(self) -> None:
-        self._being_written, self._gathered = self._gathered, []
+        self._being_written = self._gathered
+        self._gathered = []
 
     def end_batch(self) -> None:
         self.ready += self._being_written
@@ -74,8 +75,10 @@ class PartStream:
         A result that cannot be stored is noticed after later records were mapped, so its record is
         unknown. Then both halves of these records run again, and one of them fails again.
         """
-        cut_off, together = self._divider.cut_off, self._ledger.stage.records_at_a_time
-        task.endings, task.is_repeat = (), True
+        cut_off = self._divider.cut_off
+        together = self._ledger.stage.records_at_a_time
+        task.endings = ()
+        task.is_repeat = True
         if failed.suspect is not None:
             return cut_off(task, failed.record)
         if failed.retry:

@@ -74,7 +74,8 @@ class TaskDivider:
         """Shorten a task to about ``records`` records, or more if the ledger has no room."""
         if not isinstance(task, MapTask) or task.settled or task.end is None:
             return
-        length, waiting = task.end - task.first, len(queue) + 1
+        length = task.end - task.first
+        waiting = len(queue) + 1
         if records >= length or not (room := self._ledger.room_for_parts(task)):
             return
         records = max(records, length * waiting // room)
@@ -106,7 +107,8 @@ class TaskDivider:
         piece is not the next one, or if there is no room for it."""
         if not isinstance(task, MapTask) or len(task.attempts) > 1:
             return None
-        ledger, end = self._ledger, get_piece_span(piece).end
+        ledger = self._ledger
+        end = get_piece_span(piece).end
         is_next = ledger.fits(task, piece) and is_next_output(task, piece) and end < (task.end or 0)
         # Pieces have no samples. That leaves room for counters that were unknown at the start.
         if not (is_next and ledger.room_for_parts(task, with_samples=False)):

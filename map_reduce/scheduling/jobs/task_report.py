@@ -26,7 +26,8 @@ LARGE = 2.0
 def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
     """Describe the tasks of a job. Takes time in proportion to the running attempts."""
     now_s = scheduler.awake_time_s(now_s)
-    ledger, timeline = scheduler.ledger, scheduler.timeline
+    ledger = scheduler.ledger
+    timeline = scheduler.timeline
     in_flight = list(scheduler.attempts.values())
     slowest = heapq.nsmallest(
         SLOW_TASKS_MAX, in_flight, key=lambda other: (other.is_queued, other.since_s)
@@ -55,7 +56,8 @@ def _bars(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
 
 def _waits_for(scheduler: JobScheduler) -> str:
     """Why waiting tasks are not given to a node."""
-    nodes, ledger = scheduler.nodes, scheduler.ledger
+    nodes = scheduler.nodes
+    ledger = scheduler.ledger
     if scheduler.awaits_gpus:
         return "no node has enough GPUs"
     if not nodes.slots_total:
@@ -87,7 +89,8 @@ def _slow(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> SlowTask:
 
 def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
     """Why an attempt has not ended yet: the first reason that applies."""
-    task, node = attempt.task, attempt.node
+    task = attempt.task
+    node = attempt.node
     for_s = now_s - attempt.since_s
     quiet_s = now_s - node.heard_s
     if quiet_s > QUIET_SHARE * scheduler.limits.node_silence_s_max:

@@ -242,7 +242,9 @@ class MapTask(Task, eq=False, kw_only=True):
             block=self.block,
             is_repeat=self.is_repeat,
         )
-        self.last, self.following, self.size_bytes = at, rest, kept_bytes
+        self.last = at
+        self.following = rest
+        self.size_bytes = kept_bytes
         self.held = None  # that output has the records of both
         return rest
 

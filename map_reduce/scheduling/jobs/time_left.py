@@ -59,7 +59,8 @@ class Pace:
             else:
                 self._step_s = max(REPORT_S, 0.9 * self._step_s, now_s - self._last_gain_s)
             self._last_gain_s = now_s
-        self._share, self._now_s = share, now_s
+        self._share = share
+        self._now_s = now_s
         if self._first_gain_s is None or now_s < self._first_gain_s + REPORT_S:
             return
         samples = self._samples
@@ -72,7 +73,9 @@ class Pace:
         """The time for the rest, by the whole pace and the present one; None if it is too early."""
         if not self._samples or self._share is None:
             return None
-        now_s, step_s, first = self._now_s, self._step_s, self._samples[0]
+        now_s = self._now_s
+        step_s = self._step_s
+        first = self._samples[0]
         if now_s - first.at_s < WATCHED_S_MIN or self._gained <= first.gained:
             return None
         recent_s = max(WATCHED_S_MIN, 4 * step_s, RECENT_SHARE * (now_s - first.at_s))
@@ -95,7 +98,8 @@ class TimeLeftEstimator:
 
     def __init__(self, reduces: bool) -> None:
         self._reduces = reduces
-        self._mapping, self._reducing = Pace(), Pace()
+        self._mapping = Pace()
+        self._reducing = Pace()
         self._mapped: float | None = 0.0  # None while it reduces
 
     def note_mapped(self, share: float, now_s: float) -> None:

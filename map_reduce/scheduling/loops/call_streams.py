@@ -152,7 +152,9 @@ class LaneScheduler(LoopScheduler):
         self._is_ending = False
         self._stop_at_s = math.inf  # when a lane is preempted for an urgent item
         self._outages = OutageDetector(limits.concurrency)
-        self._ticked_s, self._ticked_calls, self._calls_per_s = now_s(), 0, 0.0
+        self._ticked_s = now_s()
+        self._ticked_calls = 0
+        self._calls_per_s = 0.0
 
     @property
     def batches_wanted(self) -> int:
@@ -209,15 +211,19 @@ class LaneScheduler(LoopScheduler):
             self._rebalance()
 
     def tick(self) -> None:
-        now_s, lanes = self._now_s(), self._lanes.values()
+        now_s = self._now_s()
+        lanes = self._lanes.values()
         if (passed_s := now_s - self._ticked_s) > 0:
-            weight, calls = min(1.0, passed_s / PACE_S), self.metrics.calls_started
+            weight = min(1.0, passed_s / PACE_S)
+            calls = self.metrics.calls_started
             recent_per_s = (calls - self._ticked_calls) / passed_s
             self._calls_per_s += weight * (recent_per_s - self._calls_per_s)
-            self._ticked_s, self._ticked_calls = now_s, calls
+            self._ticked_s = now_s
+            self._ticked_calls = calls
             for lane in lanes:
                 lately_per_s = lane.answers_per_s * (1 - weight)
-                lane.answers_per_s, lane.answered = max(lately_per_s, lane.answered / passed_s), 0
+                lane.answers_per_s = max(lately_per_s, lane.answered / passed_s)
+                lane.answered = 0
         for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
             self._on_status(lane, lane.status)
         if all(lane.is_idle for lane in lanes):
@@ -241,7 +247,8 @@ class LaneScheduler(LoopScheduler):
         elif math.isinf(self._stop_at_s):
             self._stop_at_s = self._now_s() + URGENT_WAIT_S
         elif self._now_s() >= self._stop_at_s:
-            nodes, lanes = self._choose_nodes(task), [*self._lanes.values()]
+            nodes = self._choose_nodes(task)
+            lanes = [*self._lanes.values()]
             lanes = [lane for lane in lanes if lane.attempt.node in nodes] or lanes
             if all(lane.has_begun for lane in lanes):
                 self._stop_one_of(lanes)
@@ -304,7 +311,8 @@ class LaneScheduler(LoopScheduler):
                 self._open_lanes(task)
                 break
             self.ledger.pop()
-            batch, rescued = self.ledger.batches[task.index], self._rescued.get(task.index, b"")
+            batch = self.ledger.batches[task.index]
+            rescued = self._rescued.get(task.index, b"")
             lane.items[batch.split.first_index] = task
             item = LaneItem(batch.split, len(task.endings), batch.digest, rescued)
             feeds.setdefault(lane, []).append(item)
@@ -367,7 +375,9 @@ class LaneScheduler(LoopScheduler):
         return int(max(0, min(free, wanted - len(self._lanes))))
 
     def _open_lanes(self, task: MapTask) -> None:
-        now_s, budget, is_isolated = self._now_s(), self._budget, self._is_suspect(task)
+        now_s = self._now_s()
+        budget = self._budget
+        is_isolated = self._is_suspect(task)
         if task.endings or self._crashes:  # it can need an isolated lane, or one on another node
             self._lanes_due = math.inf
         for openings in range(self._shares.openings(self._count_missing_lanes(task), now_s), 0, -1):
@@ -396,7 +406,8 @@ class LaneScheduler(LoopScheduler):
             self._budget.reserved = calls
 
     def _on_status(self, lane: _OpenLane, status: CallStatus) -> None:
-        id_, total = lane.attempt.id, None
+        id_ = lane.attempt.id
+        total = None
         self._count_calls(lane, status.started, status.retried)
         lane.status = status
         if self._budget is not None:
@@ -406,10 +417,12 @@ class LaneScheduler(LoopScheduler):
             self._allow(lane, allowance)
 
     def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
-        started, retried = max(started, lane.started), max(retried, lane.retried)
+        started = max(started, lane.started)
+        retried = max(retried, lane.retried)
         self.metrics.calls_started += started - lane.started
         self.metrics.calls_retried += retried - lane.retried
-        lane.started, lane.retried = started, retried
+        lane.started = started
+        lane.retried = retried
         if retried:  # the pauses between tries occupy a lane, too
             self._lanes_due = math.inf
 
@@ -448,7 +461,8 @@ class LaneScheduler(LoopScheduler):
             if (task := lane.items.get(rescued.number)) is not None:
                 self._rescued[task.index] = rescued.row
         for answer in event.answers:
-            task, outcome = lane.items.pop(answer.number), answer.outcome
+            task = lane.items.pop(answer.number)
+            outcome = answer.outcome
             if not self.ledger.is_open(task):
                 continue
             if isinstance(outcome, Failed):
@@ -478,7 +492,8 @@ class LaneScheduler(LoopScheduler):
     def _skip(self, task: MapTask, suspect: Suspect) -> None:
         """Skip an item that made earlier attempts fail."""
         kind = suspect.cause or "Error"
-        bad, number = replace(suspect.bad, kind=kind), self.ledger.number_of(task)
+        bad = replace(suspect.bad, kind=kind)
+        number = self.ledger.number_of(task)
         tally = Tally(records_skipped=1, skipped=(bad,), errors=((kind, 1),), left_out=(number,))
         self._complete(task, MapOutput(name="", sizes=(), counts=Counts(records_in=1), tally=tally))
 

@@ -62,7 +62,9 @@ class LentLoop:
     def drop_events(self) -> None:
         """Keep nothing for the script's return. It then has to repeat these calls."""
         self.events.clear()
-        self.cleared, self.results, self.kept_bytes = LinkCleared(), {}, 0
+        self.cleared = LinkCleared()
+        self.results = {}
+        self.kept_bytes = 0
 
     def count_calls(self) -> LinkCleared:
         """Return how many calls the lanes have begun that have not ended."""

@@ -26,7 +26,9 @@ class LoopMetrics:
         self.attempts = self.failed = self.calls_started = self.calls_retried = 0
         self._sums = dict.fromkeys(Counts.__struct_fields__, 0.0)
         self._times: list[float] = []  # of every ``_step``-th attempt that counts
-        self._step, self._counted, self._longest_s = 1, 0, 0.0
+        self._step = 1
+        self._counted = 0
+        self._longest_s = 0.0
 
     def count_attempt(self, *, has_failed: bool) -> None:
         """Count an attempt at a batch, or at an item of a lane."""
@@ -68,7 +70,8 @@ class LoopMetrics:
         self._longest_s = max(self._longest_s, counts.wall_s)
 
     def summarise(self, nodes: int, slots: int) -> Figures:
-        sums, times = self._sums, sorted(self._times) or [0.0]
+        sums = self._sums
+        times = sorted(self._times) or [0.0]
         return Figures(
             cpu_s=sums["user_s"],
             watched_s=sums["watched_s"],

@@ -60,7 +60,8 @@ class OutageDetector:
             self._successes += 1
             return None
         if items.streak.successes < self._successes or not items.streak.failures:
-            items.streak, items.streak_since_s = FailureStreak(), now_s
+            items.streak = FailureStreak()
+            items.streak_since_s = now_s
         items.streak = replace(
             failed,
             successes=self._successes,

@@ -162,7 +162,8 @@ class LoopScheduler:
 
     def note_members(self, members: Collection[Member]) -> None:
         """Note the nodes of a cluster that answers. Fail the loop if none will run its tasks."""
-        now_s, rules = self._now_s(), self._settings.rules
+        now_s = self._now_s()
+        rules = self._settings.rules
         if self.nodes or not self.ledger:
             self._stalled_s, self._listed_s = 0.0, math.inf
             return
@@ -212,7 +213,8 @@ class LoopScheduler:
         if problem := self.ledger.tally.counter_problem():
             self.ledger.fail(job_failures.too_many_counters(problem))
         self._assign()
-        orders, self._orders = self._orders, []
+        orders = self._orders
+        self._orders = []
         return orders
 
     def finish(self, *, is_done: bool) -> None:
@@ -230,7 +232,8 @@ class LoopScheduler:
 
     def _choose_nodes(self, task: MapTask) -> list[NodeState]:
         """Return the nodes on which a task should run, even if they are full."""
-        nodes, now_s = self.able(), self._now_s()
+        nodes = self.able()
+        now_s = self._now_s()
         if avoided := self.ledger.batches[task.index].avoided:
             nodes = [node for node in nodes if node.member not in avoided] or nodes
         if task.avoid:
@@ -242,11 +245,13 @@ class LoopScheduler:
         self, id_: AttemptId, task: MapTask, node: NodeState, work: Work, *, is_isolated: bool
     ) -> Attempt:
         """Order an attempt with the functions of this task."""
-        now_s, waits = self._now_s(), node.queued >= 0
+        now_s = self._now_s()
+        waits = node.queued >= 0
         slot = 0 if waits else node.free_slot()
         attempt = Attempt(id_, task, node, now_s, since_s=now_s, waits=waits, slot=slot)
         node.attempts[id_] = self.attempts[id_] = attempt
-        batch, skipping = self.ledger.batches[task.index], self._skipping(task, node)
+        batch = self.ledger.batches[task.index]
+        skipping = self._skipping(task, node)
         order = StartAttempt(
             attempt=id_,
             epoch=1,
@@ -273,13 +278,15 @@ class LoopScheduler:
 
     def _end(self, attempt: Attempt, kind: str) -> None:
         """Forget an attempt. ``kind``: for its bar in the timeline; "" if it has not run."""
-        node, now_s = attempt.node, self._now_s()
+        node = attempt.node
+        now_s = self._now_s()
         del self.attempts[attempt.id], node.attempts[attempt.id]
         if kind and not attempt.waits:
             self.metrics.timeline.ended(attempt, kind, now_s)
         if (successor := node.next_to_run()) is not None:
             successor.slot = node.free_slot()
-            successor.waits, successor.since_s = False, now_s
+            successor.waits = False
+            successor.since_s = now_s
 
     def _judge(self, attempt: Attempt, failed: Failed) -> Failure | None:
         """Return the failure of an attempt's task, or None if it is to be tried again."""

@@ -79,12 +79,15 @@ class JobWatch:
             return  # nothing new; a record that was never written has version 0
         if (lease.epoch, lease.master) != (self.lease.epoch, self.lease.master):
             self._silent = self._denied = False  # another master: ask it first
-        self._version, self.lease, self._changed_s = version, lease, now_s
+        self._version = version
+        self.lease = lease
+        self._changed_s = now_s
 
     def note_other_master(self, lease: Lease, now_s: float) -> None:
         """Note that this node tried to be master, or was it, and the record names another one."""
         if lease.epoch >= self.lease.epoch:
-            self.lease, self._changed_s = lease, now_s
+            self.lease = lease
+            self._changed_s = now_s
             self._silent = self._denied = False
 
     def step(self, now_s: float, rank: int, late_s: float = 0.0) -> WatchStep:
@@ -96,7 +99,8 @@ class JobWatch:
         """
         if self.has_live_master:
             return WatchStep.REST
-        lease_s, wait_s = self._lease_s, 0.0
+        lease_s = self._lease_s
+        wait_s = 0.0
         if self.lease.epoch == 0 or (self.lease.master is not None and not self._denied):
             recorded_s = min(self.lease.lease_s, STRETCHED_LEASE_TIMES_MAX * self._lease_s)
             lease_s = wait_s = max(self._lease_s, recorded_s) + late_s

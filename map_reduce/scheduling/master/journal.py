@@ -292,7 +292,8 @@ class Journal:
     def _write_stage_end(self, end: StageEnd) -> Steps[None]:
         name = names.stage_end(self.job_id, self.naming_epoch, self.stage)
         ref: BlockRef = yield StoreBlock(name, end.encode())
-        self._is_in_stage, self._uncreated = False, []
+        self._is_in_stage = False
+        self._uncreated = []
         stages = (*self.state.stages[: self.stage - 1], ref)
         members: Config = ()
         while members != self._members:  # a write can show that the job's record has moved
@@ -327,7 +328,8 @@ class Journal:
     def _change(
         self, label: str, change: ValueChange, within_s: float | None = None
     ) -> Steps[Lease]:
-        within_s, began_s = within_s or call_limit_s(self._allowance_s()), self._clock.now_s()
+        within_s = within_s or call_limit_s(self._allowance_s())
+        began_s = self._clock.now_s()
         settled: ChangeOutcome = yield ChangeRecord(self._record(label), change, within_s)
         self.wrote_s = self._clock.now_s()
         self.lease.note_write(self.wrote_s - began_s)

@@ -174,7 +174,8 @@ class LongPoll:
         """End the hold; see the port."""
         with self._lock:
             self._wake = None
-            over, self._over = self._over, True
+            over = self._over
+            self._over = True
         if not over:  # without this lock: the lock of the changes must be taken first
             self._changes.leave(self.name, self.note)
             self._ended(self)

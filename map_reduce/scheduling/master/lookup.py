@@ -17,7 +17,8 @@ NO_PARTS = 1 << 40
 def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
     """Ask for the latest master of a job. Returns None if no node knows the job."""
     latest: JobStatus | None = None
-    question, kinds = GetJob(job_id, NO_PARTS), (JobStatus, Busy, NoJob)
+    question = GetJob(job_id, NO_PARTS)
+    kinds = (JobStatus, Busy, NoJob)
     try:
         group = replica_group((yield FindOwners(identifier_of(job_id))), replicas)
     except ClusterError:

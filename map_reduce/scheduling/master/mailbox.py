@@ -64,7 +64,8 @@ class Mailbox(Generic[T]):
             if self._is_closed or not (self._queue or self._has_tick):
                 self._is_in_use = False
                 return None
-            is_tick, self._has_tick = self._has_tick, False
+            is_tick = self._has_tick
+            self._has_tick = False
             return self._tick if is_tick else self._queue.popleft()
 
     def close(self) -> None:

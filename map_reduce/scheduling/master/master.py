@@ -167,7 +167,8 @@ class JobMaster:
         self.ended_s: float | None = None
         self.result_ttl_s = 0.0  # 0: the node's setting
         self._context = context
-        self._seen_epoch, self._seen_master = seen.epoch, seen.master
+        self._seen_epoch = seen.epoch
+        self._seen_master = seen.master
         self._on_leave = on_leave
         self._mailbox: Mailbox[_Mail] = Mailbox(Tick(), EVENTS_MAX)
         self._stopped = threading.Event()
@@ -432,7 +433,8 @@ class JobMaster:
 
     def _advance_stage(self, end: StageEnd) -> None:
         """Go on to the next stage, after the end of the current one was written."""
-        stages, journal = self.state.stages, self.state.journal
+        stages = self.state.stages
+        journal = self.state.journal
         assert stages is not None
         assert journal is not None
         assert self._ender is not None
@@ -514,7 +516,8 @@ class JobMaster:
     def take_end_notice(self) -> EndJob | None:
         """Return the message about the end if it was not sent yet. The caller sends it."""
         with self._lock:
-            message, self._end_notice = self._end_notice, None
+            message = self._end_notice
+            self._end_notice = None
         return message
 
     def _add_to_history(self) -> bytes:
@@ -589,11 +592,13 @@ class JobMaster:
 
     def _handle(self, event: Event) -> None:
         with self._lock:
-            scheduler, journal = self.state.scheduler, self.state.journal
+            scheduler = self.state.scheduler
+            journal = self.state.journal
             assert scheduler is not None
             assert journal is not None
             assert self._ender is not None
-            ready, awaited_gpus = scheduler.parts_ready, scheduler.awaits_gpus
+            ready = scheduler.parts_ready
+            awaited_gpus = scheduler.awaits_gpus
             effects = scheduler.handle(event, self._context.clock.now_s())
             has_first_gpus = scheduler.had_gpus and not journal.had_gpus
             journal.had_gpus = scheduler.had_gpus
@@ -612,7 +617,8 @@ class JobMaster:
             self._context.changes.note(self.job_id)
 
     def _execute(self, effect: SchedulerEffect) -> None:
-        scheduler, ender = self.state.scheduler, self._ender
+        scheduler = self.state.scheduler
+        ender = self._ender
         assert self._orders is not None
         assert scheduler is not None
         assert ender is not None

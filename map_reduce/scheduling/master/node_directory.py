@@ -59,7 +59,8 @@ class NodeDirectory:
         """Change the slots of this node, which must be the only one."""
         with self._lock:
             self._slots = slots
-            old, self._nodes = self._nodes, (self._me,)
+            old = self._nodes
+            self._nodes = (self._me,)
         if old != self.nodes:
             self._changed(self.nodes)
 

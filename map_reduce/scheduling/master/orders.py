@@ -82,7 +82,8 @@ class Orders:
     def stop(self, effect: Stop) -> None:
         """Send an order to stop an attempt with the next :meth:`flush`. If the order to start it
         was not sent yet, drop both."""
-        node, attempt = effect.node.address, effect.attempt
+        node = effect.node.address
+        attempt = effect.attempt
         if not self._post.withdraw(node, attempt):
             order = StopAttempt(attempt, self._epoch)
             self._post.put(node, order, order, partial(_on_stop_answer, effect))

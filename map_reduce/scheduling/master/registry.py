@@ -42,7 +42,8 @@ COUNTING_JOBS_MAX = 100
 ENDED_LINES_MAX = 2000
 """Maximum number of finished jobs in the list. A week's jobs might not fit into one reply."""
 
-TICK_S_MIN, TICK_S_MAX = 0.25, 1.0
+TICK_S_MIN = 0.25
+TICK_S_MAX = 1.0
 
 TICKS_PER_S_MAX = 200
 """Ticks a second of all jobs together, for up to 200 jobs."""

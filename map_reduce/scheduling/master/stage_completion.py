@@ -60,7 +60,8 @@ class StageEnder:
         """Describe the current stage for :meth:`store`; None if the cache is not to have it."""
         if (described := self._stages.to_store(end)) is None:
             return None
-        spec, secrets = self._spec, self._spec.functions.secrets
+        spec = self._spec
+        secrets = self._spec.functions.secrets
         return EndedStage(spec.job_id, spec.name, *described, end, self._is_wanted, secrets)
 
     def store(self, stage: EndedStage) -> None:

@@ -61,7 +61,8 @@ class MasterState:
         with self.lock:
             if self.stages is None and self._is_takeover:
                 return Busy()  # without the specification, a pipeline would look like a plain job
-            ending, first_part = self.ending, message.first_part
+            ending = self.ending
+            first_part = message.first_part
             with_details = message.tally or (ending is not None and not first_part)
             parts = () if ending is None else ending.parts
             return JobStatus(

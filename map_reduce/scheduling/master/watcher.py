@@ -74,7 +74,8 @@ ENDINGS_KEPT_MAX = 64
 LINES_MAX = 1000
 
 
-PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 1.0
+PAUSE_S_MIN = 0.25
+PAUSE_S_MAX = 1.0
 
 
 JOBS_PER_S_MAX = 1000
@@ -328,7 +329,8 @@ class Watcher:
         if step is WatchStep.READ:
             self._start(job_id, job, self._load_ending)
         elif step is WatchStep.TAKE:
-            master, epoch = job.watch.lease.master, job.watch.lease.epoch
+            master = job.watch.lease.master
+            epoch = job.watch.lease.epoch
             log.info("job %s: its master %s does not answer, epoch %d", job_id, master, epoch)
             self._take_over(job_id, job.spec, job.watch.lease)
 
@@ -356,7 +358,8 @@ class Watcher:
 
     def _rank(self, job_id: str, silent: Member | None) -> int:
         """How many known nodes come before this one, starting at the job's place on the ring."""
-        place, me = identifier_of(job_id), self._context.me.member
+        place = identifier_of(job_id)
+        me = self._context.me.member
         mine = distance(place, me.identifier)
         return sum(
             distance(place, node.member.identifier) < mine
@@ -400,7 +403,8 @@ class Watcher:
                 job.waiting_for = silent
         finally:
             with self._lock:
-                job.busy, job.failed = False, failed
+                job.busy = False
+                job.failed = failed
 
     def _birth(self, job_id: str, job: _WatchedJob) -> Steps[Birth]:
         if job.birth is None:

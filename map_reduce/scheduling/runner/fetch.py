@@ -247,7 +247,8 @@ class NodeInputFetcher:
 
     def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
         """Add the outcomes of calls that earlier attempts have made."""
-        work, attempt = order.work, order.attempt
+        work = order.work
+        attempt = order.attempt
         if not isinstance(work, MapWork) or work.calls is None or self._journals is None:
             return local
         if not work.calls.is_repeat:
@@ -293,7 +294,8 @@ class NodeInputFetcher:
 
     def _side_input_path(self, job_id: str, side: SideInput) -> Path:
         """The name includes that of the stage's end, since a stage can run again."""
-        kind, end = "sample" if side.is_sample else "output", side.end.name.rpartition("/")[2]
+        kind = "sample" if side.is_sample else "output"
+        end = side.end.name.rpartition("/")[2]
         return self._job_folder(job_id) / f"side-{side.stage}-{kind}-{end}"
 
     def _fetch_work(self, order: StartAttempt) -> LocalInput:
@@ -339,7 +341,8 @@ class NodeInputFetcher:
 
     def share_split(self, order: StartAttempt) -> None:
         """Keep a running attempt's split for the tasks that take over some of its records."""
-        work, attempt = order.work, order.attempt
+        work = order.work
+        attempt = order.attempt
         if not isinstance(work, MapWork) or not _is_stored(work.split):
             return
         try:

@@ -121,7 +121,8 @@ class OutputStore:
     def _put_kept(
         self, order: StartAttempt, kept: KeptOutput, output: OutputData
     ) -> Steps[KeptOutput]:
-        part, sample = kept.part, kept.sample
+        part = kept.part
+        sample = kept.sample
         if isinstance(output, Path):
             part = yield from self._put_file(order, part, output)
         else:

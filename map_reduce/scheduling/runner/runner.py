@@ -367,7 +367,8 @@ class Executor:
         calls = order.work.calls if isinstance(order.work, MapWork) else None
         if calls is None or not calls.limits.cache_key or self._journals is None:
             return None
-        journals, stage = self._journals(), (order.attempt.job_id, order.attempt.stage)
+        journals = self._journals()
+        stage = (order.attempt.job_id, order.attempt.stage)
         with self._lock:
             if stage not in self._answers and self._state.is_wanted(order):
                 self._answers[stage] = journals.open_answers(order.attempt.job_id, calls)
@@ -445,7 +446,8 @@ class Executor:
         self, order: StartAttempt, answers: StageAnswers | None
     ) -> Callable[[str, Path], object] | None:
         """Return what stores the files that an attempt hands over while it runs, if it has any."""
-        work, store = order.work, self._cache
+        work = order.work
+        store = self._cache
         if not isinstance(work, MapWork):
             return None
         if work.calls is not None:

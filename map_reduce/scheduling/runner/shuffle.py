@@ -117,7 +117,8 @@ class ShuffleClient:
         local |= link_local_sources(self._peers, work, elsewhere, make_folder)
         elsewhere = [number for number in elsewhere if number not in local]
         if small or elsewhere:
-            path, at = make_folder() / SOURCES, 0
+            path = make_folder() / SOURCES
+            at = 0
             with open(path, "wb") as file:  # buffered, so that a short write raises an error
                 for number, data in small.items():
                     file.write(data)
@@ -255,7 +256,8 @@ class _ShuffleFetch:
         """
         if self._over.is_set():
             return
-        view, at = memoryview(data), run.at
+        view = memoryview(data)
+        at = run.at
         descriptor = open_descriptor(self._path, os.O_WRONLY)
         try:
             while view:

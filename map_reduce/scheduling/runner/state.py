@@ -196,7 +196,8 @@ class ExecutorState:
                 f"{job.master} has taken over job {job_id} with the newer epoch "
                 f"{job.epoch}; this request has epoch {epoch}"
             )
-        job.epoch, job.master = epoch, master
+        job.epoch = epoch
+        job.master = master
         job.known_s = job.looked_up_s = now_s
         return None
 
@@ -206,7 +207,8 @@ class ExecutorState:
         if refusal is not None:
             return refusal, []
         running = [attempt for attempt in self.orders if attempt.job_id == message.job_id]
-        job_id, stage = message.job_id, message.stage
+        job_id = message.job_id
+        stage = message.stage
         to_report = []
         for order, end, outcome in self._kept.take(message.job_id):
             attempt = order.attempt
@@ -304,7 +306,8 @@ class ExecutorState:
 
     def piece_report(self, attempt: AttemptId, me: Member) -> tuple[Address, PiecesMade] | None:
         """Return the master and the report about an attempt's pieces; None if none is due."""
-        job, kept = self._jobs.get(attempt.job_id), self.pieces.get(attempt)
+        job = self._jobs.get(attempt.job_id)
+        kept = self.pieces.get(attempt)
         if job is None or kept is None or not (pieces := kept.unconfirmed(job.epoch)):
             return None
         return job.master, PiecesMade(attempt, job.epoch, me, pieces)
@@ -334,7 +337,8 @@ class ExecutorState:
     def reported(self, attempt: AttemptId, epoch: int) -> None:
         """Note that the master of an epoch accepted a report, unless there is another by now."""
         job = self._jobs.get(attempt.job_id)
-        order, outcome = self.orders.get(attempt), self.unreported.get(attempt)
+        order = self.orders.get(attempt)
+        outcome = self.unreported.get(attempt)
         if job is None or order is None or outcome is None or job.epoch != epoch:
             return
         end = self._end_of(attempt)
@@ -388,7 +392,8 @@ class ExecutorState:
     def is_lookup_due(self, job_id: str, *, is_slow: bool = False) -> bool:
         """Whether to ask the watchers now for the current master of a job. If the master is only
         slow they are asked seldom, because they must answer its writes."""
-        job, pause_s = self._jobs.get(job_id), TASKS_SILENT_S if is_slow else INQUIRE_S
+        job = self._jobs.get(job_id)
+        pause_s = TASKS_SILENT_S if is_slow else INQUIRE_S
         if job is None or self._now_s() - job.looked_up_s < pause_s:
             return False
         job.looked_up_s = self._now_s()

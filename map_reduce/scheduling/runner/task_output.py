@@ -62,12 +62,16 @@ class _JobOutput:
 
     def get_lines(self, upto: int) -> TaskOutput:
         """As many lines from number ``upto`` on as fit into an answer. No answer spans the gap."""
-        begin, kept, cut = 0, self.first, 0
+        begin = 0
+        kept = self.first
+        cut = 0
         if upto >= len(self.first):
-            begin, kept = self.count - len(self.latest), [*self.latest]
+            begin = self.count - len(self.latest)
+            kept = [*self.latest]
             cut = max(0, begin - upto)
         at = max(0, upto - begin)
-        size_bytes, end = 0, at
+        size_bytes = 0
+        end = at
         while end < len(kept) and size_bytes < ANSWER_BYTES_MAX:
             size_bytes += _size_of(kept[end])
             end += 1

@@ -10,7 +10,8 @@ import re
 _EVERYONE = frozenset(("WD", "AU", "BU", "IU", "DU", "BG", "AN"))
 """Everyone, and the groups of authenticated, local, interactive and domain users, and of guests."""
 
-_READ, _WRITE = 0x90000001, 0x500C0006
+_READ = 0x90000001
+_WRITE = 0x500C0006
 _RIGHTS = {
     **dict.fromkeys(("FA", "GA"), _READ | _WRITE),
     **dict.fromkeys(("FR", "GR", "CC"), 1),

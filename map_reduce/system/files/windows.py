@@ -35,14 +35,21 @@ HELD_S_MAX = 3.0
 TREE_HELD_S_MAX = 1.0
 """The same for a folder that is removed. A later run removes what stays."""
 
-_ACCESS_DENIED, _SHARING_VIOLATION, _LOCK_VIOLATION, _MAPPED_FILE = 5, 32, 33, 1224
+_ACCESS_DENIED = 5
+_SHARING_VIOLATION = 32
+_LOCK_VIOLATION = 33
+_MAPPED_FILE = 1224
 _IN_USE = (_ACCESS_DENIED, _SHARING_VIOLATION, _LOCK_VIOLATION, _MAPPED_FILE)
 
-_READ, _WRITE, _APPEND = 0x80000000, 0x40000000, 0x120114
+_READ = 0x80000000
+_WRITE = 0x40000000
+_APPEND = 0x120114
 _SHARE_ALL = 7
 _CREATE_NEW, _CREATE_ALWAYS, _OPEN_EXISTING, _OPEN_ALWAYS, _TRUNCATE_EXISTING = range(1, 6)
-_OPEN_FOLDER, _OPEN_LINK = 0x02000000, 0x00200000
-_LOCK_AT_ONCE, _LOCK_EXCLUSIVE = 1, 2
+_OPEN_FOLDER = 0x02000000
+_OPEN_LINK = 0x00200000
+_LOCK_AT_ONCE = 1
+_LOCK_EXCLUSIVE = 2
 _ACCESS_LIST = 4
 
 _LOCKED_OFFSET = 1 << 62
@@ -158,7 +165,8 @@ def sync_path(path: AnyPath) -> None:
 
 def _pauses(seconds: float) -> Iterator[None]:
     """Yield at once, and then after growing pauses until the time is over."""
-    end_s, pause_s = time.monotonic() + seconds, 0.001
+    end_s = time.monotonic() + seconds
+    pause_s = 0.001
     yield
     while time.monotonic() < end_s:
         time.sleep(pause_s)
@@ -264,7 +272,9 @@ def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
 
 def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:
     security = ctypes.WinDLL("advapi32", use_last_error=True)
-    name, size, text = long_form(path), wintypes.DWORD(), wintypes.LPWSTR()
+    name = long_form(path)
+    size = wintypes.DWORD()
+    text = wintypes.LPWSTR()
     security.GetFileSecurityW(name, _ACCESS_LIST, None, 0, ctypes.byref(size))
     found = ctypes.create_string_buffer(size.value)
     if not (

@@ -48,7 +48,8 @@ make_appending = _system.make_appending
 
 # Waiting
 new_poller = _system.new_poller
-READABLE, WRITABLE = _system.READABLE, _system.WRITABLE
+READABLE = _system.READABLE
+WRITABLE = _system.WRITABLE
 Wakeup = _system.Wakeup
 awake_s = _system.awake_s
 

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from pathlib import Path
     from subprocess import Popen
 
-READABLE, WRITABLE = select.POLLIN, select.POLLOUT
+READABLE = select.POLLIN
+WRITABLE = select.POLLOUT
 
 OPEN_FILES_MAX = 8192
 """A node raises its limit at most to this. macOS can refuse more than 10240."""
@@ -153,7 +154,8 @@ def was_killed(status: int) -> bool:
 
 def join_parent() -> tuple[socket.socket, int]:
     """In a :class:`ChildProcess`: return the connection, and the argument of :func:`die_with`."""
-    lifeline, connection = int(sys.argv.pop()), int(sys.argv.pop())
+    lifeline = int(sys.argv.pop())
+    connection = int(sys.argv.pop())
     os.set_inheritable(connection, False)
     return socket.socket(fileno=connection), lifeline
 

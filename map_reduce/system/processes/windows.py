@@ -25,18 +25,22 @@ if TYPE_CHECKING:
 
 assert sys.platform == "win32"
 
-READABLE, WRITABLE = 1, 4
+READABLE = 1
+WRITABLE = 4
 
 OPEN_FILES_MAX = 8192
 """The limit of the C library."""
 
-_KILL_ON_JOB_CLOSE, _EXTENDED_LIMIT_INFORMATION = 0x2000, 9
+_KILL_ON_JOB_CLOSE = 0x2000
+_EXTENDED_LIMIT_INFORMATION = 9
 _NO_ERROR_DIALOGS = 0x0001 | 0x0002
-_BELOW_NORMAL_PRIORITY, _THIS_PROCESS = 0x4000, wintypes.HANDLE(-1)
+_BELOW_NORMAL_PRIORITY = 0x4000
+_THIS_PROCESS = wintypes.HANDLE(-1)
 _KILLED = 1
 """The status that the Task Manager and taskkill give to a process."""
 
-_APPEND_AND_STAT, _SHARE_ALL = 0x0004 | 0x0080 | 0x100000, 7
+_APPEND_AND_STAT = 0x0004 | 0x0080 | 0x100000
+_SHARE_ALL = 7
 _OUTPUT = os.O_BINARY | os.O_TEMPORARY
 
 _FOLDERS_VARIABLE = "MAP_REDUCE_WORKER_DLL_FOLDERS"
@@ -113,7 +117,8 @@ class Lifeline:
         pass
 
     def close(self) -> None:
-        job, self._job = self._job, None
+        job = self._job
+        self._job = None
         _kernel.CloseHandle(job)
 
 
@@ -339,7 +344,8 @@ def apply_time_zone() -> None:
 def library_folders() -> list[str]:
     """Python keeps no list of them, so this asks the loader. Folders named ``*.libs`` are left out:
     wheels add those on import, and waiting workers need not be replaced for that."""
-    path, unused = ctypes.c_wchar_p(), ctypes.c_void_p()
+    path = ctypes.c_wchar_p()
+    unused = ctypes.c_void_p()
     results = ctypes.byref(path), ctypes.byref(unused)
     find_path = getattr(_loader, "LdrGetDllPath", None)  # Microsoft does not document it
     if find_path is None or find_path("python.dll", _SEARCH_USER_FOLDERS, *results) != 0:

@@ -95,7 +95,8 @@ class VirtualDriver:
         return translated(steps, self._translate)
 
     def _translate(self, effect: StepEffect) -> VirtualProcess[Any]:
-        proposer, ring = self.proposer, self._ring
+        proposer = self.proposer
+        ring = self._ring
         match effect:
             case ChangeRecord(record, change, within_s):
                 return (yield from self.settle(proposer.compare_and_set(record, change), within_s))

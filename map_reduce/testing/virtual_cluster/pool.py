@@ -114,7 +114,8 @@ class SimulatedPool:
         self, assignment: Assignment, run: SimulatedAttempt
     ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
         """Return the work of the attempt, perhaps after it has given back some records."""
-        order, rest = assignment.order, None
+        order = assignment.order
+        rest = None
         work = order.work
         if isinstance(work, ReduceWork) and work.is_divisible and self._draws.chance(0.7):
             at = self._draws.within(work.first_partition + 1, work.last_partition - 1)

@@ -121,7 +121,8 @@ class JobRun:
         )
 
     def run(self) -> JobVerdict:
-        plan, world = self.plan, self.world
+        plan = self.plan
+        world = self.world
         self._schedule_faults()
         world.after(FAULTS_END_S + 7, self.network.heal)
         if plan.submitted:
@@ -129,7 +130,8 @@ class JobRun:
         stages = 1 if self.cluster.spec.plan is None else len(self.cluster.spec.plan.stages)
         stage_s_max = JOB_END_S_MAX + SLOW_STEPS_MAX * plan.step_s_max
         world.run((FAULTS_END_S + 7 + stages * stage_s_max) * SECOND_US, self._is_over)
-        self.judged, world.overload = True, None
+        self.judged = True
+        world.overload = None
         self.network.heal()
         return JobVerdict(
             self._violation(),

@@ -127,7 +127,8 @@ class UserWork:
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
         if node not in self._loaded:
             self._loaded[node] = assemble_functions(JobFunctions(*self._load()))
-        functions, attempt = self._loaded[node], order.attempt
+        functions = self._loaded[node]
+        attempt = order.attempt
         local = self._local(order)
         output = self._new_path()
         gauge = None if self._create_gauge is None else self._create_gauge()

@@ -382,7 +382,8 @@ class World(VirtualTime):
             self._step_after(delay_us, None, self._arrive, request, number, message, key)
 
     def _arrive(self, request: OpenRequest, number: int, message: Message, key: Any) -> None:
-        target, asker = self._hosts[number], request.host
+        target = self._hosts[number]
+        asker = request.host
         if target is None or not target.up:
             if target is None or not target.vanished:
                 error = NotListening(f"{self.addresses[number]} refuses connections")
@@ -463,7 +464,8 @@ class World(VirtualTime):
         one is in the queue of events. The others wait behind it, and are dropped if their request
         has been answered meanwhile.
         """
-        at_us, age = self.now_us + self._timeout_us, next(self._age)
+        at_us = self.now_us + self._timeout_us
+        age = next(self._age)
         if not self._timeouts:
             heapq.heappush(self._queue, (at_us, age, None, self._first_timeout, ()))
         self._timeouts.append((at_us, age, request))

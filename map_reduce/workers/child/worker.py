@@ -221,7 +221,8 @@ class WorkerProcess:
             # So that no report mixes this attempt with the previous one.
             profile = Profile() if run.order.rules.profile else None
             watch = TimeSampler(profile)
-            self._tracker, self._watch = self._trackers.get(run.number) or ProgressTracker(), watch
+            self._tracker = self._trackers.get(run.number) or ProgressTracker()
+            self._watch = watch
             self._running = run  # first this, so that the watcher sees it in one of the two
             del self._waiting[run.number]
             if self._run(run, leftovers):
@@ -235,8 +236,10 @@ class WorkerProcess:
 
     def _run(self, run: Run, leftovers: Leftovers) -> str:
         """Run an attempt. Returns why this process must not be used again, or ""."""
-        cpu_s, began_s = time.process_time(), time.monotonic()
-        tracker, watch = self._tracker, self._watch
+        cpu_s = time.process_time()
+        began_s = time.monotonic()
+        tracker = self._tracker
+        watch = self._watch
         tracker.on_restart = partial(self._output.mark, RESTARTED)
         tracker.on_piece = self._output.mark_piece
         tracker.on_entry = partial(self._hand_over_entry, run)
@@ -275,15 +278,14 @@ class WorkerProcess:
                 watch.begin(time.monotonic())
                 outcome, data = run_order(*arguments, partial(self._answer, run))
         except BaseException as error:  # noqa: BLE001  user code can raise anything
-            outcome, data = (
-                describe_exception(error, run.order.shown_attempt, self._node, mb_max),
-                None,
-            )
+            outcome = describe_exception(error, run.order.shown_attempt, self._node, mb_max)
+            data = None
         self._running = tracker.early_results = None
         self._trackers.pop(run.number, None)
         if trace is not None:
             trace.close()
-        cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - began_s
+        cpu_s = time.process_time() - cpu_s
+        wall_s = time.monotonic() - began_s
         watch.end()
         outcome = with_calls_started(_with_times(outcome, cpu_s, wall_s, watch), run.order, tracker)
         calls = run.order.work.calls if isinstance(run.order.work, MapWork | LaneWork) else None
@@ -570,7 +572,8 @@ def main() -> None:
     """Start a worker process with its own interpreter."""
     sock, lifeline = processes.join_parent()
     packages, *arguments = sys.argv[1:]
-    options, preloaded_bytes = LaunchOptions.read(arguments), 0
+    options = LaunchOptions.read(arguments)
+    preloaded_bytes = 0
     processes.die_with(lifeline)
     if packages:
         from map_reduce.workers.child.preload import preload_modules

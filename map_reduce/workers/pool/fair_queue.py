@@ -100,7 +100,8 @@ class FairQueue:
     def rebalance(self) -> list[Assignment]:
         """Divide the slots anew. Returns the tasks whose ``is_preempted`` has changed."""
         self._forget_idle()
-        now_s, shares = self._now_s(), [*self._shares.values()]
+        now_s = self._now_s()
+        shares = [*self._shares.values()]
         divide_slots(shares, self._slots, self._gpus, now_s)
         limit_lags(shares, now_s)
         self._enforces_shares = (
@@ -197,7 +198,8 @@ class FairQueue:
 
     def end(self, task: Assignment) -> None:
         """Note that a task has left its slot."""
-        share, now_s = self._shares[task.job.whole], self._now_s()
+        share = self._shares[task.job.whole]
+        now_s = self._now_s()
         share.ended_s += now_s - share.running.pop(task)
         is_tiny = share.ended_s < NEXT_TASK_S
         if self._enforces_shares and not (is_tiny or task.stopped):
@@ -271,7 +273,8 @@ class FairQueue:
 
     def _owed_extra_slots(self, now_s: float) -> list[JobShare]:
         """The jobs that may have an extra slot now, in the order of their turns."""
-        extra, shares = self.running - self._slots, self._shares.values()
+        extra = self.running - self._slots
+        shares = self._shares.values()
         owed = self._owed() if extra < self._count_blocked_slots(now_s) else []
         if any(share.long_tasks(now_s) for share in shares):  # also for a job without a first turn
             owed += [share for share in shares if share.is_unserved and not share.slots]
@@ -300,14 +303,17 @@ class FairQueue:
         return share
 
     def _get_share(self, task: Assignment) -> JobShare:
-        job, shares = task.job.whole, self._shares
+        job = task.job.whole
+        shares = self._shares
         if job not in shares:
-            weight, present = task.order.rules.priority, [*shares.values()]
+            weight = task.order.rules.priority
+            present = [*shares.values()]
             shares[job] = self._history.create_share(job, weight, present, self._now_s())
         return shares[job]
 
     def _forget_idle(self) -> None:
-        now_s, shares = self._now_s(), self._shares
+        now_s = self._now_s()
+        shares = self._shares
         for share in [share for share in shares.values() if not share.count_tasks(now_s)]:
             if self._enforces_shares:
                 self._history.note_departure(share, [*shares.values()], now_s)
@@ -330,5 +336,7 @@ def _preempt(share: JobShare, now_s: float) -> list[Assignment]:
     able = [task for task in share.long_tasks(now_s) if task.is_divisible and not task.is_preempted]
     chosen = able[: max(0, surplus)]
     for task in chosen:
-        task.is_preempted, share.was_preempted, share.first_turn_s = True, True, 0.0
+        task.is_preempted = True
+        share.was_preempted = True
+        share.first_turn_s = 0.0
     return chosen

@@ -149,7 +149,8 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
     given = [0] * len(shares)
 
     def claim(index: int) -> tuple[_Claim, int]:
-        share, count = shares[index], given[index]
+        share = shares[index]
+        count = given[index]
         is_change = count >= max(share.slots, share.keeps_gpus)
         if not count:
             if share.is_new(now_s):
@@ -168,7 +169,8 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
         wanted = min(share.count_tasks(now_s), share.job.workers_max or math.inf)
         if given[index] < wanted and share.job.gpus <= gpus:
             given[index] += 1
-            slots, gpus = slots - 1, gpus - share.job.gpus
+            slots = slots - 1
+            gpus = gpus - share.job.gpus
             heapq.heappush(claims, claim(index))
     are_gpus_given = any(
         share.job.gpus and count for share, count in zip(shares, given, strict=True)

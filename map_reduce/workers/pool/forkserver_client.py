@@ -75,7 +75,9 @@ class ForkServer:
         packages: Sequence[str] = (),
         variables: Mapping[str, str | None] | None = None,
     ) -> None:
-        origin, environment, as_user = inherited_state(), launch.environment(), launch.as_user()
+        origin = inherited_state()
+        environment = launch.environment()
+        as_user = launch.as_user()
         if packages and variables is None:
             environment = {**os.environ, **environment}
         self.modules = dict.fromkeys(packages)

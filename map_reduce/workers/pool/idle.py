@@ -385,7 +385,8 @@ class IdleWorkers:
 
     def _let_clean_up(self, retiring: list[WorkerHandle]) -> list[WorkerHandle]:
         """Ask those that need it to clean up. Returns the processes that can be killed now."""
-        now_s, done = time.monotonic(), []
+        now_s = time.monotonic()
+        done = []
         for worker in retiring:
             if worker.needs_clean_up:
                 worker.begin_clean_up()
@@ -432,10 +433,12 @@ class IdleWorkers:
         )
 
     def _take_retiring(self) -> list[WorkerHandle]:
-        retiring, self._retiring = self._retiring, []
+        retiring = self._retiring
+        self._retiring = []
         if self._closing:
             retiring += self._spares + self._assigned
-            self._spares, self._assigned = [], []
+            self._spares = []
+            self._assigned = []
         now_s = time.monotonic()
         for worker in [worker for worker in self._assigned if self._idle_until_s(worker) <= now_s]:
             self._assigned.remove(worker)

@@ -112,7 +112,8 @@ class OutputReader:
             size += 0 if line.record is None else len(line.record.data)
             if size >= CHUNK_BYTES:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
         if batch:
             yield batch
 
@@ -131,10 +132,12 @@ class OutputReader:
     def _read(self, order: StartAttempt, upto: int, last: bool) -> Iterator[WrittenLine]:
         pending = b""  # can be the beginning of a mark
         for chunk in self._stderr.chunks(upto):
-            data, start = pending + chunk, 0
+            data = pending + chunk
+            start = 0
             for mark in MARK_PATTERN.finditer(data):
                 yield from self._split_stderr(data[start : mark.start()], order)
-                start, number = mark.end(), int.from_bytes(mark[2], "big")
+                start = mark.end()
+                number = int.from_bytes(mark[2], "big")
                 self._record.clear()  # a full disk can cut a record short
                 self._record_bytes = number if mark[1] == RECORD else 0
                 if mark[1] == RECORD:
@@ -186,8 +189,10 @@ class OutputReader:
 
     def _take_record(self, order: StartAttempt) -> WrittenLine:
         encoded, _, line = self._record.partition(b"\n")
-        self._record, self._record_bytes = bytearray(), 0
-        data, is_lane = binascii.a2b_base64(encoded), isinstance(order.work, LaneWork)
+        self._record = bytearray()
+        self._record_bytes = 0
+        data = binascii.a2b_base64(encoded)
+        is_lane = isinstance(order.work, LaneWork)
         record = CarriedRecord(data, self._run, is_lane)
         return self._make_line(order, _decode(bytes(line)), is_output=False, record=record)
 

@@ -255,14 +255,16 @@ class WorkerSpawner:
 
     def _refresh(self, preload: _Preload) -> None:
         """Note which of its fork servers have become ready, have ended, or are out of date."""
-        loading, fork_server = preload.loading, preload.fork_server
+        loading = preload.loading
+        fork_server = preload.fork_server
         if loading is not None and loading.status is not None:
             log.info("packages are not preloaded: %s", loading.error_output())
             preload.is_possible = False
             self._failures += 1
             self._retire(loading)
         elif loading is not None and loading.is_serving:
-            preload.loading, preload.fork_server = None, loading
+            preload.loading = None
+            preload.fork_server = loading
             if fork_server is not None:
                 self._retire(fork_server)
             self._free_memory()
@@ -370,7 +372,8 @@ class WorkerSpawner:
     def release_process(self, process: SpawnedProcess) -> None:
         """Release a process that has ended, or whose end is not awaited."""
         if isinstance(process, ForkedProcess):
-            fork_server, overdue = process.fork_server, process.is_overdue
+            fork_server = process.fork_server
+            overdue = process.is_overdue
             with self._lock:
                 fork_server.users -= 1
                 fork_server.spares.discard(process)
@@ -447,7 +450,8 @@ class WorkerSpawner:
 
     def _give_up(self, fork_server: ForkServer, status: int) -> None:
         self._possible = False
-        cause_of_exit, output = describe_exit(status), fork_server.error_output()
+        cause_of_exit = describe_exit(status)
+        output = fork_server.error_output()
         log.warning(
             "worker processes start without a fork server, which is slower: the fork server %s: %s",
             cause_of_exit,

@@ -289,7 +289,8 @@ class _RemoteFiles:
 
         if file.error is not None:
             raise file.error
-        name, size = self.name_of(file), file.size or 0
+        name = self.name_of(file)
+        size = file.size or 0
         options = storage_for(file, self._storage).options
         storage = Storage("" if name == file.address else file.address, options)
         self.stored[file.address] = FileText(

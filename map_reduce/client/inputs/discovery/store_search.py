@@ -108,7 +108,8 @@ class StoreSearch(RemoteSearch):
             "no file" if "**" in address else "no file; for files in subfolders, use **"
         )
         if is_folder:
-            root, parts = address, ["**"]
+            root = address
+            parts = ["**"]
         else:
             root, parts = split_at_wildcard(address, "*?[", len(self._server))
         if self._has_keys and len(root) < len(self._server):

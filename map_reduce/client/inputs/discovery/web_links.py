@@ -66,7 +66,8 @@ def parse_links(page: str, address: str) -> PageLinks:
     parser = _LinkParser()
     parser.feed(page)
     parser.close()
-    base, here = urljoin(address, parser.base), urlsplit(address)
+    base = urljoin(address, parser.base)
+    here = urlsplit(address)
     links = PageLinks([], [])
     for link in parser.links:
         target = link.target
@@ -87,7 +88,8 @@ def parse_links(page: str, address: str) -> PageLinks:
 def _is_page(link: _Link, url: SplitResult, here: SplitResult) -> bool:
     if server_of(url) != server_of(here):
         return False
-    names, own = _names(url), _names(here)
+    names = _names(url)
+    own = _names(here)
     is_same_folder = names == own or (names == own[:-1] and not here.path.endswith("/"))
     parameters = [name for name, _ in parse_qsl(url.query)] if is_same_folder else []
     if link.is_next or any(map(_PAGE_PARAMETER.fullmatch, parameters)):
@@ -102,8 +104,10 @@ def _is_page(link: _Link, url: SplitResult, here: SplitResult) -> bool:
 
 def path_below(folder: str, link: str) -> tuple[str, ...] | None:
     """Return the unescaped names that lead from a folder to a link; None if it is elsewhere."""
-    top, url = urlsplit(folder), urlsplit(link)
-    start, names = _names(top), _names(url)
+    top = urlsplit(folder)
+    url = urlsplit(link)
+    start = _names(top)
+    names = _names(url)
     if server_of(top) != server_of(url) or names[: len(start)] != start:
         return None
     return names[len(start) :]

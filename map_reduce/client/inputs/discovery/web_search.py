@@ -106,7 +106,8 @@ class WebSearch(RemoteSearch):
         except InputMissingError:  # some servers know a folder only without the slash
             location, mark, query = address.partition("?")
             start = self._web.page(location.rstrip("/") + mark + query, base=address)
-        moved_to, first = start.address, self._parse(start)
+        moved_to = start.address
+        first = self._parse(start)
         links = dict.fromkeys(first.entries)
         waiting = [(page, 0) for page in first.pages]
         seen = {address, moved_to}

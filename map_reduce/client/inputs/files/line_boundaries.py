@@ -44,15 +44,20 @@ def record_starts(
     Raises:
         InputError, OSError: the file cannot be read, or has become shorter.
     """
-    first, size = parts[0], parts[-1].end
-    kind, ends = get_record_kind(first.format), line_ends(first.format)
+    first = parts[0]
+    size = parts[-1].end
+    kind = get_record_kind(first.format)
+    ends = line_ends(first.format)
     missing = [part for part in parts[:-1] if part not in known]
     own = dict(zip(missing, count_lines(missing), strict=True))
-    starts, line, is_open = [(first.start, first.first_line)], first.first_line, False
+    starts = [(first.start, first.first_line)]
+    line = first.first_line
+    is_open = False
     with open_split(first) as file:
         for part in parts[:-1]:
             count = known.get(part) or own[part]
-            line, is_open = line + count.lines, count.ends_open[is_open]
+            line = line + count.lines
+            is_open = count.ends_open[is_open]
             if part.end <= starts[-1][0]:
                 continue  # the previous cut has already moved past it
             lines = _read_lines(file, part.path, part.end, size, ends)

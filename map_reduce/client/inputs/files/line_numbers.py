@@ -37,9 +37,11 @@ def uses_key(function: object) -> bool:
     """Whether a map function can depend on its first argument, as far as its code tells."""
     key_index = 0
     if isinstance(function, MethodType):
-        function, key_index = function.__func__, 1
+        function = function.__func__
+        key_index = 1
     elif type(function).__module__ == "map_reduce.maps":
-        function, key_index = type(function).__call__, 1
+        function = type(function).__call__
+        key_index = 1
     if not isinstance(function, FunctionType):
         return True
     code = function.__code__

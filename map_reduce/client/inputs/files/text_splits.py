@@ -168,7 +168,8 @@ class FileCuts:
     """
 
     def __init__(self, files: FileInput, slots: int, job_bytes: int = 0) -> None:
-        self._files, self._slots = files, slots
+        self._files = files
+        self._slots = slots
         self._size_bytes = max(1, files.size_bytes)
         job_bytes = max(job_bytes, files.size_bytes)
         self._even_bytes = max(
@@ -302,7 +303,8 @@ def _cut_file(
     """
     from map_reduce.client.inputs.files.line_boundaries import line_cuts  # late: for large files
 
-    path, size = whole.path, whole.end
+    path = whole.path
+    size = whole.end
     kind: Any = get_record_kind(whole.format)
     if not (kind.is_cut or kind.is_scanned):
         return [whole]

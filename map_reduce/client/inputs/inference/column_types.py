@@ -147,7 +147,8 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
     Raises:
         InputUnreadableError: a file lacks a column that the user has named.
     """
-    rules, given = files.format.rows.cells, files.format.rows.decimal
+    rules = files.format.rows.cells
+    given = files.format.rows.decimal
     assert rules is not None
     needs_marks = not given and any(column.type in _NUMBERS for column in rules.types)
     sampled = sample_files(files, with_records=rules.is_inferred or needs_marks)
@@ -159,7 +160,9 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
         names = [*(rules.columns or _list_names(samples))]
         spellings = {find_name(name, names): name for name in named}
         names = [*dict.fromkeys([*(spellings.get(name, name) for name in names), *named])]
-    types, findings, unseen = [], [], []
+    types = []
+    findings = []
+    unseen = []
     for name in names:
         cells = _SampledCells(name, names, samples)
         column = named.get(name) or cells.infer(given, rules.missing)
@@ -176,7 +179,8 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
     if rules.is_inferred:
         findings.append(format_types(types))
     if session is not None and samples:
-        path, has_others = samples[0].name, len(samples) > 1
+        path = samples[0].name
+        has_others = len(samples) > 1
         tell_recognised(session, path, dict.fromkeys(findings), has_others=has_others)
     settled = replace(rules, types=tuple(types), is_settled=True, unseen=tuple(unseen))
     return files.with_rows(cells=settled)

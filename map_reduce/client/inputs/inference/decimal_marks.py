@@ -141,7 +141,9 @@ def _is_enough(cells: int, doubtful: int) -> bool:
 def _choose_for_column(column: ColumnSample) -> str | None:
     """Return the mark, or None if nothing speaks for or against one."""
     signs = count_signs(column.texts)
-    points, commas, plain = signs.points, signs.commas, signs.plain
+    points = signs.points
+    commas = signs.commas
+    plain = signs.plain
     if not signs.doubtful:
         if points and not commas:
             return "."

@@ -110,7 +110,8 @@ def _infer_type(name: str, values: set[str]) -> str:
 
 def _collect_texts(work: object) -> set[str]:
     """Return the texts in the arguments of steps, and in the code of their functions."""
-    seen, waiting = {id(work): work}, [work]
+    seen = {id(work): work}
+    waiting = [work]
     while waiting:
         for part in _list_parts(waiting.pop()):
             if id(part) not in seen:
@@ -126,7 +127,8 @@ def _list_parts(value: Any) -> Iterable[Any]:
     if isinstance(value, CodeType):
         return value.co_consts
     if isinstance(value, FunctionType):
-        scope, code = value.__globals__, value.__code__
+        scope = value.__globals__
+        code = value.__code__
         used = [*map(scope.get, global_names(code)), *read_cells(value).values()]
         own = [one for one in used if type(one) is not FunctionType or one.__globals__ is scope]
         return code, value.__defaults__, *own

@@ -86,7 +86,8 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     if len(numbered) < 3:
         return ""
     rows = [_cells(row) for _, row in numbered]
-    number, columns = numbered[0][0], block.format.rows.columns
+    number = numbered[0][0]
+    columns = block.format.rows.columns
     written = [name.strip() for name in (block.format.rows.header or columns)[: len(columns)]]
     where = f"line {number + 1} of {path!r}"
     advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"

@@ -109,7 +109,8 @@ def tapered_shares(pieces: int, slots: int) -> list[int]:
 def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
     """Return the number of items in each chunk, if their bytes are no limit. The last chunk can
     have fewer."""
-    per_slot, share = TASKS_PER_SLOT, length // slots
+    per_slot = TASKS_PER_SLOT
+    share = length // slots
     if share >= MANY_RECORDS:
         worthwhile = max(FEW_CHUNKS // slots, -(-share // WORTHWHILE_CHUNK_ITEMS))
         per_slot = min(per_slot, worthwhile)
@@ -144,7 +145,8 @@ def item_chunks(
         tasks = max(2, items.length // SMALL_START_ITEMS)
         if items.begins_small and tasks < min(slots, len(sizes)):
             sizes = [-(-items.length // tasks)] * tasks
-    size, ends = sizes[0], [*itertools.accumulate(sizes[:-1])]
+    size = sizes[0]
+    ends = [*itertools.accumulate(sizes[:-1])]
     fitting = _UNMEASURED_ITEMS_MAX
     index = data_bytes = 0
     for count in _first_sizes(size) if items.begins_singly else ():
@@ -195,7 +197,8 @@ def _extend_if_small(
 def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
     """Return a function that takes the next ``count`` records, for :func:`pickle_chunks`."""
     if isinstance(items.records, DataFrameRows):  # it is sent by columns
-        rows, starts = items.records, [0]
+        rows = items.records
+        starts = [0]
 
         def next_rows(count: int) -> DataFrameRows:
             start = starts.pop()

@@ -39,10 +39,12 @@ if TYPE_CHECKING:
 PIECES = 8
 
 
-PIECE_BYTES_MIN, PIECE_BYTES_MAX = 64 << 10, 4 << 20
+PIECE_BYTES_MIN = 64 << 10
+PIECE_BYTES_MAX = 4 << 20
 
 
-PIECE_ITEMS_MIN, PIECE_ITEMS_MAX = 125, 25_000
+PIECE_ITEMS_MIN = 125
+PIECE_ITEMS_MAX = 25_000
 
 
 class SampleInput(msgspec.Struct, frozen=True):
@@ -140,7 +142,8 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
             kind.count(lines.Lines(block.path, block.format), block.data) for block in blocks
         )
         wording = "of text, about" if kind.is_text else "in"
-        records, places = format_count(count, kind.unit), format_count(len(blocks), "place")
+        records = format_count(count, kind.unit)
+        places = format_count(len(blocks), "place")
         description = f"{sample_bytes:,} bytes {wording} {records} from {places}"
     split_bytes = tuple(map(get_split_bytes, plan.splits))
     return SampleInput(tuple(blocks), split_bytes, max(1.0, scale), description)
@@ -166,7 +169,8 @@ def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
 
 
 def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:
-    records, total = source.records, find_length(source.records)
+    records = source.records
+    total = find_length(source.records)
     if isinstance(records, Iterator) or total is None:
         raise InputTypeError(
             "cannot take a sample from an iterator, because that would consume its items; pass a "

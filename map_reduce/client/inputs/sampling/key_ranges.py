@@ -102,7 +102,8 @@ def sample_file_lines(
 ) -> tuple[InlineItems]:
     """Return lines of files. Unreadable files are skipped, because the job will report them."""
     records: list[SampledRecord] = []
-    positions, length = _count_positions(files), BYTES_MAX // POSITIONS_MIN
+    positions = _count_positions(files)
+    length = BYTES_MAX // POSITIONS_MIN
     with contextlib.suppress(InputError, OSError):
         for block in text_splits.sample_blocks(files, positions, length, count):
             records += block.records(length, typed=True)[:: positions // POSITIONS_MIN]

@@ -267,7 +267,9 @@ class _Scanner:
         if len(parts) > 1:
             with contextlib.suppress(RuntimeError):  # no thread can be started
                 results = self._part_threads.map(hash_part, parts)
-        numbered, digests, line = [], [], 0
+        numbered = []
+        digests = []
+        line = 0
         for part, (digest, lines) in zip(parts, results, strict=True):
             line = part.first_line if part.is_numbered else line
             numbered.append(replace(part, first_line=line, is_numbered=True))

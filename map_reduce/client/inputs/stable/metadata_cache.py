@@ -38,7 +38,8 @@ def recall(keys: Iterable[bytes]) -> dict[bytes, bytes]:
         for key in keys:
             row = database.execute("SELECT value FROM memo WHERE key = ?", (key,)).fetchone()
             if row and type(row[0]) is bytes:
-                checksum, value = row[0][:DIGEST_BYTES], row[0][DIGEST_BYTES:]
+                checksum = row[0][:DIGEST_BYTES]
+                value = row[0][DIGEST_BYTES:]
                 if checksum == digest_of(key + value):
                     values[key] = value
 

@@ -56,7 +56,8 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
         text = TextBlock(block, split.path, split.start, split.first_line, split.format)
         return describe_block(text)
     if isinstance(split, PartItems):
-        data, reading = block or split.inline, ("pairs", split.has_origins)
+        data = block or split.inline
+        reading = ("pairs", split.has_origins)
     elif isinstance(split, InlineItems | BlockItems) and not split.picked:
         data = split.data if isinstance(split, InlineItems) else block
         reading = ("pickled items", split.keyed)
@@ -75,7 +76,8 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
 
 def _load_plain(pickles: bytes) -> list[Any] | None:
     """Return the value of each pickle; None unless all are plain."""
-    file, pieces = io.BytesIO(pickles), []
+    file = io.BytesIO(pickles)
+    pieces = []
     try:
         while file.tell() < len(pickles):
             pieces.append(_PlainUnpickler(file).load())

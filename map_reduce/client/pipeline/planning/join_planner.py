@@ -47,7 +47,8 @@ class JoinPlanner:
 
     def add_stages(self, *sides: Flow) -> Flow:
         """Add the stages of the join, and return its items."""
-        builder, step = self._builder, self._step
+        builder = self._builder
+        step = self._step
         sizes = self._guess_sizes()
         small = _side_to_broadcast(step.how, sizes)
         if builder.is_stable and small is not None:
@@ -77,7 +78,8 @@ class JoinPlanner:
 
     def _guess_sizes(self) -> list[float]:
         """Return the sizes of the sides, or zeros if the plan does not depend on them."""
-        how, sides = self._step.how, self._step.inputs
+        how = self._step.how
+        sides = self._step.inputs
         if how == "outer" or (how != "inner" and self._builder.is_stable):
             return [0.0, 0.0]
         if self._builder.is_stable:  # released keys depend on the side that this chooses
@@ -98,7 +100,8 @@ class JoinPlanner:
         step = self._step
         if step.how == "inner" or step.blank_sides != (None, None):
             return False
-        kept, kept_bytes = step.inputs[1 - side], sizes[1 - side]
+        kept = step.inputs[1 - side]
+        kept_bytes = sizes[1 - side]
         # Narrowing stores the kept side, which a flat_map can make as large as its input or larger.
         # It is only skipped if that changes neither a visible order nor what must be picklable.
         is_optional = not self._shows_order and (
@@ -110,7 +113,8 @@ class JoinPlanner:
 
     def _plan_narrowed_join(self, sides: tuple[Flow, ...], large: int, sizes: list[float]) -> Flow:
         """Store the side that the join keeps, and of the large side only what matches it."""
-        builder, step = self._builder, self._step
+        builder = self._builder
+        step = self._step
         kept = 1 - large
         is_large = sizes[kept] > PACKED_SIDE_BYTES_MIN
         stages = {kept: self._store_side(kept, sides[kept], packs=is_large)}
@@ -133,7 +137,8 @@ class JoinPlanner:
         return self._store_keyed(side, keyed, packs)
 
     def _store_keyed(self, side: int, flow: Flow, packs: bool) -> int:
-        builder, step = self._builder, self._step
+        builder = self._builder
+        step = self._step
         output = plan.StorePairs() if step.blank_sides[side] is None else plan.StoreRows()
         stored = builder.cut(flow, step, output, f"{('left', 'right')[side]} side of {step.name}")
         self._stored_sides[len(builder.stages)] = stored
@@ -142,7 +147,8 @@ class JoinPlanner:
 
     def _shuffle_sides(self, stages: dict[int, int], unless: int) -> Flow:
         """Join the stored sides in a shuffle, unless that stage is broadcast."""
-        builder, step = self._builder, self._step
+        builder = self._builder
+        step = self._step
         numbers = stages[0], stages[1]
         left, right = (
             builder.add(
@@ -159,8 +165,10 @@ class JoinPlanner:
         self, side: int, stages: dict[int, int], too_large: tuple[int, ...] = ()
     ) -> Flow:
         """Join a stored side with the other one, if that is broadcast."""
-        builder, step = self._builder, self._step
-        own, other = stages[side], stages[1 - side]
+        builder = self._builder
+        step = self._step
+        own = stages[side]
+        other = stages[1 - side]
         read = StageInput(own, broadcasts=(other,), too_large=too_large)
         packs = builder.stages[own - 1].packs
         probe = plan.ProbeStored(step.how, side == 0, step.keys[side], other, is_packed=packs)

@@ -218,7 +218,8 @@ class _Pruner:
 
     def _find_own_need(self, step: Step, side: int) -> Need:
         """Return what a step itself can see of one of its inputs."""
-        function, keys = step.function, self._list_keys(step, side)
+        function = step.function
+        keys = self._list_keys(step, side)
         if step in self._unions:
             paths = self._functions.find(function, self._unions[step])
         else:
@@ -378,7 +379,8 @@ def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]
 
 def _choose_unseen(names: Iterable[Any], need: Need) -> tuple[str, ...]:
     """Return the names that no path can mean. One always stays, so that no row is empty."""
-    stems, names = _find_stems(need), [*names]
+    stems = _find_stems(need)
+    names = [*names]
     unseen = tuple(name for name in names if isinstance(name, str) and _stem(name) not in stems)
     return unseen[len(unseen) == len(names) :]
 

@@ -82,7 +82,8 @@ def _adds_empty_group(step: Step) -> bool:
 
 def _list_uses(step: Step) -> Iterator[_Use]:
     """Yield what a step takes from its items. The source None stands for anything."""
-    function, earlier = step.function, step.inputs[0]
+    function = step.function
+    earlier = step.inputs[0]
     keys: tuple[Any, ...] = ()
     values: tuple[Any, ...] = ()
     if isinstance(step, steps.JoinStep):

@@ -64,10 +64,8 @@ class SeedNeeds:
             self._prove(ordered, FunctionNeeds(sent))
 
     def _prove(self, ordered: list[Step], others: FunctionNeeds | None) -> None:
-        of_code, of_data = (
-            HarmlessValues(open_library_value, others),
-            HarmlessValues(open_library_value, None),
-        )
+        of_code = HarmlessValues(open_library_value, others)
+        of_data = HarmlessValues(open_library_value, None)
         self.harmless: dict[Step, Reach] = {}
         self.deterministic: set[Step] = set()
         for step in ordered:
@@ -88,7 +86,8 @@ class SeedNeeds:
         """
         if step not in self.deterministic or step.combine not in (None, step.reduce):
             return False
-        parts, earlier = _list_reducers(step.reduce), steps.in_running_order(step.inputs[0])
+        parts = _list_reducers(step.reduce)
+        earlier = steps.in_running_order(step.inputs[0])
         return (
             all(part in _COUNTING + _ADDING for part in parts)
             and self._has_identical_keys(step, earlier)
@@ -217,7 +216,8 @@ def _list_decimal_types(source: steps.SourceFacts) -> list[Any] | None:
     data = _get_data(source)
     if not _has_stored_types(data):
         return []
-    columns, found = read_schema(data, with_types=True).columns, []
+    columns = read_schema(data, with_types=True).columns
+    found = []
     for column in columns:
         if column.name in source.unread:
             continue

@@ -206,7 +206,8 @@ class _Rewriter:
     def _rewrite(self, step: Step) -> _Items:
         if isinstance(step, steps.ReadStep):
             return self._read(step)
-        placed, sorts = self._count_placed_inputs(step), self._sorts_inputs(step)
+        placed = self._count_placed_inputs(step)
+        sorts = self._sorts_inputs(step)
         inputs = [
             self._input(one, is_placed=side < placed, is_ordered=sorts)
             for side, one in enumerate(step.inputs)
@@ -216,7 +217,8 @@ class _Rewriter:
             return inputs[0]._replace(step=replace(placer, inputs=(earlier,)))
         concats = max(items.concats for items in inputs) + isinstance(step, steps.ConcatStep)
         is_ordered = not _shuffles(step) and all(items.is_ordered for items in inputs)
-        is_placed, seeder = bool(placed), self._make_seeder(step)
+        is_placed = bool(placed)
+        seeder = self._make_seeder(step)
         new = replace(step, inputs=tuple(items.step for items in inputs))
         if _batch_size(step) and seeder is not None:
             return _Items(self._in_fixed_batches(new, seeder), True, is_ordered, concats)
@@ -229,7 +231,8 @@ class _Rewriter:
             is_placed = step in self._with_places
             new = _map(new, placed_items.place_by_key) if is_placed else new
         elif _batch_size(step) and step in self._with_places:
-            new, is_placed = _apply(new, plan.PlaceByPosition()), True
+            new = _apply(new, plan.PlaceByPosition())
+            is_placed = True
         return _Items(new, is_placed, is_ordered, concats)
 
     def _can_precede_places(self, step: Step, placer: Step) -> bool:
@@ -322,7 +325,8 @@ def _name_steps(ordered: list[Step]) -> dict[Step, str]:
     """Give each step a name of its own. As far as possible, it depends only on the steps before it,
     so that a step draws the same numbers for every action."""
     lineages: dict[Step, str] = {}
-    names, uses = {}, Counter[str]()
+    names = {}
+    uses = Counter[str]()
     for step in ordered:
         if step.name == steps.HELPER:  # it drops unseen columns, and must change no numbers
             lineages[step], names[step] = lineages[step.inputs[0]], ""

@@ -72,13 +72,17 @@ def decide_division(planned: Planned, options: Options, *, uses_engine: bool = F
     """Return how the tasks of a plan are divided."""
     plan = planned.plan
     if options.divide_by_time or planned.is_for_script or planned.has_loop:
-        shared_stages, reason = STAGES_MAX, None
+        shared_stages = STAGES_MAX
+        reason = None
     elif planned.save is not None:
-        shared_stages, reason = _count_shared_stages(planned.save), SAVED_FILES
+        shared_stages = _count_shared_stages(planned.save)
+        reason = SAVED_FILES
     else:
-        shared_stages, reason = 0, STORED_PARTS
+        shared_stages = 0
+        reason = STORED_PARTS
     if shared_stages and not options.divide_by_time and keeps_state(plan, counts_per_worker=True):
-        shared_stages, reason = 0, STATE
+        shared_stages = 0
+        reason = STATE
 
     # Cache entries and bad records are counted in record batches.
     if not options.cache and options.skip is None:

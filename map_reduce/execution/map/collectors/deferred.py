@@ -61,7 +61,8 @@ class DeferringCollector(TableCollector):
         return super().finish()
 
     def _is_worth_combining(self) -> bool:
-        keys, pairs = len(self.table), self.table.count_pairs()
+        keys = len(self.table)
+        pairs = self.table.count_pairs()
         if keys == pairs:
             return False
         values = self.table.segment().values

@@ -130,7 +130,8 @@ class SumDictCollector:
             return new_combining_collector(self._context)
         if len(self._sums) > KEYS_MOVED_MAX:
             self.spill()
-        successor, pairs = GroupCollector(self._context), Pairs()
+        successor = GroupCollector(self._context)
+        pairs = Pairs()
         pairs.add(list(self._sums), list(self._sums.values()))
         self._sums.clear()
         successor.extend(pairs)
@@ -148,7 +149,8 @@ class SumProbe:
 
     def __init__(self, context: CollectorContext, new_other: Callable[[], Collector]) -> None:
         first = GroupCollector(context)
-        self.add, self.add_from = first.add, first.add_from
+        self.add = first.add
+        self.add_from = first.add_from
         self._groups = first.groups
         self._context = context
         self._new_other = new_other

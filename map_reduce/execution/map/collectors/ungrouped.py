@@ -132,7 +132,8 @@ class TableCollector:
 
     def _add_waiting(self) -> bool:
         """Add waiting pairs to the table. Returns False if it will never accept the next one."""
-        waiting, table = self._waiting, self.table
+        waiting = self._waiting
+        table = self.table
         del waiting[: table.add(waiting)]  # None means all
         return not waiting or (isinstance(table, PackedPairs) and table.is_waiting())
 
@@ -158,7 +159,8 @@ class ListCollector:
 
     def __init__(self, context: CollectorContext, pairs: Pairs) -> None:
         assert compiled is not None
-        self._add_pairs, self._add_from = compiled.part_pairs, compiled.part_from
+        self._add_pairs = compiled.part_pairs
+        self._add_from = compiled.part_from
         self._context = context
         self._pairs = pairs
         self._checked = 0  # how many of the first keys are known to be sortable
@@ -190,7 +192,8 @@ class ListCollector:
     def spill(self) -> Collector:
         if not self._sort():
             return self.to_groups().spill()
-        pairs, spiller = self._pairs, self._context.spiller
+        pairs = self._pairs
+        spiller = self._context.spiller
         unfinished, can_stay = take_from_pairs(pairs)
         spiller.spill(pairs)
         if can_stay:
