@@ -3,6 +3,9 @@
 ``released_VERSION.json`` lists the public surface of a release, and never changes. To make one, run
 this file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob``
 that mrjob itself does not have. ``tests/support/releases.py`` names the commits.
+
+A public name that no release has must be listed in ``NEW_NAMES``, so that no helper becomes public
+by accident.
 """
 
 import argparse
@@ -10,11 +13,14 @@ import dataclasses
 import importlib
 import inspect
 import json
+import pkgutil
+import re
 from pathlib import Path
 
 import pytest
 
 import map_reduce
+from map_reduce import errors
 from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
@@ -62,6 +68,45 @@ OTHER_VARIABLES = [
     "MAP_REDUCE_TRACEBACK",
 ]
 """Environment variables that are not settings of nodes."""
+
+NEW_NAMES: set[str] = set()
+"""The public names that the next release adds on purpose. Empty this when a release is recorded."""
+
+ERROR_HELPERS = """
+    attributes_of blames_no_file did_you_mean give_attributes is_missing_package made shortened
+    shown slots_of with_article with_type_of without_stop_iteration
+"""
+INTERNAL_NAMES = {
+    *(f"map_reduce.errors.{name}" for name in ERROR_HELPERS.split()),
+    *(
+        f"map_reduce.{handle}.{method}"
+        for handle in ("JobHandle", "PipelineHandle", "client.inputs.Dataset")
+        for method in ("as_source", "fetch_block", "hold", "let_go")
+    ),
+}
+"""Internal helpers that were released by accident. They keep working, but are not documented."""
+
+UNRECORDED_HELPERS = {
+    "map_reduce.mrjob.MRStep.calls",
+    "map_reduce.mrjob.MRStep.has",
+    "map_reduce.mrjob.compat.jobconf_aliases",
+    "map_reduce.mrjob.compat.jobconf_to_env",
+    "map_reduce.mrjob.protocol.LineProtocol",
+    "map_reduce.mrjob.protocol.LineProtocol.read",
+    "map_reduce.mrjob.protocol.LineProtocol.write",
+    "map_reduce.mrjob.protocol.has_keys",
+    "map_reduce.mrjob.protocol.text_of",
+    "map_reduce.mrjob.step.JarStep.needs",
+    "map_reduce.mrjob.step.MRStep.calls",
+    "map_reduce.mrjob.step.MRStep.has",
+    "map_reduce.mrjob.step.SparkJarStep.needs",
+    "map_reduce.mrjob.step.SparkScriptStep.needs",
+    "map_reduce.mrjob.step.SparkStep.needs",
+    "map_reduce.mrjob.step.identity_mapper",
+    "map_reduce.mrjob.step.identity_reducer",
+    "map_reduce.server.configs.DefaultSeconds",
+}
+"""Internal helpers that look public, but are in no release's record. Do not add any."""
 
 
 def arguments(function):
@@ -161,6 +206,51 @@ def release(request):
 
 def test_released_names_are_there(release):
     assert sorted(set(release["names"]) - set(public_surface())) == []
+
+
+def is_inherited_from_python(path):
+    """Whether a name is a standard base class's attribute. Those vary with Python's version."""
+    owner_path, _, name = path.rpartition(".")
+    owner = pkgutil.resolve_name(owner_path)
+    bases = owner.__mro__ if inspect.isclass(owner) else ()
+    return any(name in vars(base) for base in bases if not base.__module__.startswith("map_reduce"))
+
+
+def find_unlisted_names():
+    listed = NEW_NAMES | UNRECORDED_HELPERS
+    for record in RECORDS:
+        listed.update(json.loads(record.read_text())["names"])
+    unlisted = public_surface().keys() - listed
+    return sorted(path for path in unlisted if not is_inherited_from_python(path))
+
+
+def test_every_public_name_is_listed():
+    assert find_unlisted_names() == [], (
+        "Every later release has to keep a public name. Start the name with an underscore, move it "
+        "to a private module, or add it to NEW_NAMES if users are meant to use it."
+    )
+
+
+def test_unlisted_function_and_method_are_detected(monkeypatch):
+    def helper():
+        pass
+
+    helper.__module__ = errors.__name__
+    monkeypatch.setattr(errors, "helper", helper, raising=False)
+    monkeypatch.setattr(map_reduce.Pipeline, "helper", helper, raising=False)
+    assert {"map_reduce.Pipeline.helper", "map_reduce.errors.helper"} <= set(find_unlisted_names())
+
+
+def test_new_and_internal_names_exist():
+    assert sorted((NEW_NAMES | INTERNAL_NAMES) - public_surface().keys()) == []
+
+
+def test_internal_names_are_not_in_api_reference():
+    pages = (Path(__file__).parents[2] / "docs" / "api").glob("*.md")
+    text = "".join(page.read_text(encoding="utf-8") for page in pages)
+    documented = set(re.findall(r"\.\. auto\w+:: (?:\w+\.)*(\w+)", text))
+    assert "MapError" in documented
+    assert documented & {path.rpartition(".")[2] for path in INTERNAL_NAMES} == set()
 
 
 def test_released_functions_accept_their_released_arguments(release):
