@@ -12,6 +12,9 @@ memory. ``server.startup`` runs a classic job with a map and a reduce function. 
 machine dies, its work is repeated. With ``Options(cache=True)``, a second run does only new work.
 
 Start with ``help(ServerInterface)``. ``docs/README.md`` lists the pages of the manual.
+
+The script, the nodes and the workers all import this package. To read the source, start with
+``client/server_interface.py`` and ``docs/architecture.md``.
 """
 
 from __future__ import annotations

@@ -8,10 +8,13 @@
 The engine only runs functions and passes on the bytes that they return (:class:`Engine`). The
 simplest engine runs them on executors of the standard library, and similar ones: MPI, loky, parsl.
 
-The rest is the same code as on a ring: an embedded node cuts and schedules the job, and worker
+The rest is the same code as on a ring: an embedded node splits and schedules the job, and worker
 processes beside the engine's own run the attempts. So equal keys, order, counters, bad records and
 errors work in the same way everywhere. For the reasons see
 docs/decisions/0032-engines-run-functions.md
+
+``host.py`` runs on the engine's workers, and the rest runs in the script. Start with
+:class:``Engine``, then read ``pool.py``.
 """
 
 from __future__ import annotations

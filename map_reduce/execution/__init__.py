@@ -1,1 +1,7 @@
-"""Runs one attempt at a task inside a worker process: bytes in, bytes out."""
+"""Runs one attempt at a task: bytes in, bytes out.
+
+This package runs in worker processes, or in the script in inline mode. Start with ``attempt.py``.
+``map/``, ``shuffle/`` and ``reduce/`` are the phases of a job. ``pipeline/`` and ``loops/`` adapt
+them to pipelines and loops, and ``cache/``, ``calls/`` and ``skipping/`` add the cache, call limits
+and the skipping of bad records.
+"""

@@ -1,23 +1,26 @@
-"""Makes digests of functions and of input items, by which the cache recognises earlier work.
+"""Computes the digests of functions and input items, from which cache keys are derived.
 
-A digest is equal in all processes, and changes with all that can change an output as far as the
-client can see it. What has no such digest gets a random one: mapping again is better than a stale
-result.
+This package runs in the script, and in workers for the items that only they see. Start with
+``fingerprint.py``.
 
-================== ===================================================================
-``plain.py``       built-in data, at the speed of pickle
-``values.py``      any object, by what pickle would send of it
-``walk.py``        the user's functions and classes, and all that they refer to
-``items.py``       the many items of one run, quickly
-``stage_items.py`` the items of a call stage, regardless of its earlier calls
-``legacy_items.py``   items in the form that they had in the workers of earlier releases
-``names.py``       the names of functions whose code a version stands for
-``tokens.py``      the names by which runs recognise each other's classes and markers
-``sources.py``     the syntax trees of the user's modules
-``packages.py``    the versions of installed packages
-``process.py``     settings, environment variables, and changes of installed packages
-``declared_files.py``    the files that ``Cache`` names
-================== ===================================================================
+A digest is equal in all processes. It changes with everything that can affect an output, as far as
+the client can see. An object without such a digest gets a random one, because mapping again is
+better than a stale result.
+
+===================== ================================================================
+``plain.py``          built-in data, at the speed of pickle
+``values.py``         any object, by its pickled state
+``walk.py``           the user's functions and classes, and all that they refer to
+``items.py``          the many items of one run, quickly
+``stage_items.py``    the items of a call stage, regardless of its earlier calls
+``legacy_items.py``   items in the form that they had in earlier releases' workers
+``names.py``          the names of functions whose code a version stands for
+``tokens.py``         the names by which runs recognise each other's classes and markers
+``sources.py``        the syntax trees of the user's modules
+``packages.py``       the versions of installed packages
+``process.py``        settings, environment variables, and monkeypatches
+``declared_files.py`` the files that ``Cache`` names
+===================== ================================================================
 """
 
 from map_reduce.fingerprints.fingerprint import (

@@ -1,9 +1,11 @@
-"""All messages between two nodes, or between a client and a node.
+"""Defines all messages between two nodes, or between a client and a node.
+
+Every process uses this package. Start with ``base.py``, then read ``jobs.py`` and ``work.py``.
 
 Each message is a frozen value; its type is its tag on the wire, its fields are an array in this
 order. The transport encodes and strictly validates them (``dht/transport/wire.py``); it never
-pickles. User functions, user data and user exceptions are opaque ``bytes`` that a daemon never
-opens.
+pickles. User functions, user data and user exceptions are opaque ``bytes`` that a node never
+unpickles.
 
 Each request's docstring names its replies. Any request can also be answered with :class:`Busy`,
 :class:`No` or, by a node of another cluster, :class:`WrongCluster`.

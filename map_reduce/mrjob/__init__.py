@@ -22,6 +22,8 @@ How a program becomes a job of this library::
     setup_commands.py   the commands that run before it
     stages.py           calls the program's functions, or shell commands (commands.py), for lines
     sinks.py            turns the lines of a mapper into pairs
+
+Start with ``runner.py``, which runs in the script. The functions in ``tasks.py`` run in workers.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Pickles the user's objects so that another process can load them.
 
+The script and the workers both run this package. Start with ``pickler.py``, which writes the
+pickles, and ``rebuild.py``, whose functions they call when they are loaded.
+
 This extends cloudpickle with the following rules. ``pickle.loads`` opens all of it.
 
 - Objects that a script itself defines (``__main__``, a notebook, a console) cannot be imported, so
@@ -9,7 +12,7 @@ This extends cloudpickle with the following rules. ``pickle.loads`` opens all of
   before the functions (``shipping/bundle.py``, ``arrival.py``). So their functions and classes are
   sent by name.
 - Items, results and errors can be opened in processes without these modules: for example, another
-  client can read an ended job's results. So objects of the user's modules are sent by name together
+  client can read a finished job's results. So objects of the user's modules are sent by name
   with their definition, which is used if the process has no module of this name and file
   (``rebuild.find_or_define``).
 

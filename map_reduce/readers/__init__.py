@@ -1,23 +1,24 @@
-"""Reads the records of files, both for clients that cut files and for workers that read them.
+"""Reads the records of files.
 
-A reader gets the path or address of one file. It searches for none: the client has done that
+Workers use this package to read splits, and the script uses it to sample and split files. Start
+with ``split_reader.py``. A reader gets the path or URL of one file, which the client has found
 (``client/inputs/discovery/``).
 
-One value describes how a file is read: :class:`~map_reduce.messages.TextFormat`. The user's
-``Files(…)`` provides a part of it. The rest is detected once from the file's first bytes::
+One value describes how a file is read: :class:``~map_reduce.messages.TextFormat``. The user's
+``Files(…)`` provides part of it. The rest is detected once from the file's first bytes::
 
-    path ──open──▶ bytes ──unpack──▶ texts ──detect_format──▶ complete format ──▶ records
-         local or          gzip,     one, or an   byte-order mark,         cut, count,
-         remote            zip…      archive's    line ends, names         decode, parse
-                                     members      of columns
+    path ──open──▶ bytes ──decompress──▶ streams ──detect_format──▶ complete format ──▶ records
+         local or          gzip,         one, or an   byte-order mark,         split, count,
+         remote            zip…          archive's    line endings,            decode, parse
+                                         members      column names
 
-- ``storage/`` opens local and remote files, and unpacks them.
-- ``split_reader`` reads a split of a file as texts. Of an archive, it reads the ``members``.
-- ``detection/`` has the rules that tell the kind of a file.
-- ``kinds`` chooses the :class:`~map_reduce.readers.record_kind.RecordKind` that makes records:
-  one of ``text/``, ``csv/``, ``json/``, ``excel/`` or, for Parquet and Arrow, ``tables/``.
+- ``storage/`` opens and decompresses local and remote files.
+- ``split_reader.py`` reads a split of a file. ``archive_members.py`` selects files in archives.
+- ``detection/`` has the rules that detect a file's format.
+- ``kinds.py`` chooses the :class:``~map_reduce.readers.record_kind.RecordKind`` that parses records:
+  one from ``text/``, ``csv/``, ``json/``, ``excel/`` or, for Parquet and Arrow, ``tables/``.
 - ``columns/`` reads only the cells that ``maps.fields`` needs.
-- ``frames`` and ``placeholders`` have values that stored pickles name, so they do not move.
+- ``frames.py`` and ``placeholders.py`` have names that stored pickles use, so they must not move.
 
-All other code uses these modules, and knows nothing about encodings itself.
+All other code uses these modules, and knows nothing about encodings.
 """

@@ -1,4 +1,4 @@
-"""Ready-made reducers, with built-in combiners.
+"""Built-in reducers, which come with their own combiners.
 
 >>> from map_reduce import ServerInterface, reducers
 >>> with ServerInterface() as server:                             # doctest: +SKIP
@@ -34,6 +34,9 @@ on how a job was split**:
 A combiner never fails because of its values: it leaves bad ones as they are, and the reducer raises
 the error for the key, however the job was split. ``count`` ignores the values, so they are replaced
 before grouping (``execution/functions.py``).
+
+The script builds these reducers, and workers call them. To read the source, start with
+``ready_made.py``.
 """
 
 from __future__ import annotations

@@ -1,16 +1,19 @@
-"""Runs jobs without a head node: their state is in the ring, and lost masters are replaced.
+"""Schedules jobs and loops, and runs their attempts on nodes.
 
-A job's state is in records of the ring (``records``), its *ledger*::
+This package runs on nodes, except that a loop's scheduler runs in its script. Start with
+``jobs/scheduler.py``, then read ``master/master.py``::
 
-    <id>                the job itself: how it was cut, and how it ended; its lease names the master
-    <id>/maps/<n>       shard n of the map tasks: which attempt won each, where its output is
-    <id>/finals/<n>     shard n of the tasks whose outputs are the result
+    jobs/        decides what a master does next: events in, effects out
+    loops/       schedules a loop in its script, and runs the loop's attempts on a node
+    master/      runs the masters of a node's jobs, and takes over from failed masters
+    runner/      runs the attempts that masters send to a node
+    history/     records finished jobs
+    effects.py   the effects through which masters and task runners do I/O
 
-The parts of the package::
+There is no head node. A job's state, its *ledger*, is stored in records (``dht/records/``), so
+another node can replace a lost master::
 
-    scheduling/    decides what a master does next: events in, effects out
-    master/        runs the masters of a node's jobs, and takes over from silent ones
-    executor/      runs the attempts that masters send to a node
-    history/       remembers ended jobs
-    steps.py       the effects by which masters and executors reach the outside
+    <id>               the job: its splits and its outcome; the record's lease names the master
+    <id>/maps/<n>      shard n of the map tasks: the winning attempts, and where their outputs are
+    <id>/finals/<n>    shard n of the tasks whose outputs are the result
 """

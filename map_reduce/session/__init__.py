@@ -1,1 +1,5 @@
-"""Connects a client with nodes: those of a cluster, or one in its own process."""
+"""Connects a client to a cluster, or to its embedded node.
+
+This package runs in the script and in commands. Start with ``cluster.py``. ``embedded.py`` runs the
+embedded node, and ``tunnel.py`` connects through ssh.
+"""

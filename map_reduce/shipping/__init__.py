@@ -1,6 +1,9 @@
-"""Packs the script's code and state for workers.
+"""Serializes the script's code and state into a code bundle for the workers.
 
-The rules for sending state are frozen: those for the user's modules (``module_state.py``) and those
-for changes of installed packages (``monkeypatches.py``). A new case gets a clear error or an
-argument, not another rule. Decision 0005 says why.
+This package runs in the script. Start with ``bundle.py``. Workers load the bundle with
+``pickling/``.
+
+The rules for sending state are frozen, both for the user's modules (``module_state.py``) and for
+changes to installed packages (``monkeypatches.py``). A new case gets a clear error or an argument,
+not another rule. Decision 0005 explains why.
 """

@@ -1,7 +1,9 @@
-"""What differs between Linux, macOS and Windows.
+"""Hides the differences between Linux, macOS and Windows.
 
 Each topic has one interface, and a module for each kind of system. A few modules outside this
 package also check the system, most of them with the constants below.
+
+Every process uses this package. Start with ``files/`` or ``processes/``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Test your own jobs under the same faults that map-reduce uses in its own tests.
 
 See docs/guides/test-your-program.md.
+
+This package runs in the test's process. To read the source, start with ``sequential_run.py``,
+``simulated_run.py`` or ``chaos.py``.
 """
 
 from __future__ import annotations

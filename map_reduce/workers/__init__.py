@@ -1,5 +1,5 @@
 """Manages the processes in which user code runs.
 
-``pool/`` is the node's side; start with ``pool/pool.py``. ``child/`` runs in the processes, and the
-modules beside them are used by both sides. The package ``execution`` does the work of an attempt.
+``pool/`` runs on the node, ``child/`` runs in the worker processes, and both sides use the other
+modules. Start with ``pool/pool.py``. The work of an attempt is in ``execution/``.
 """

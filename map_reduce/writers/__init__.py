@@ -1,1 +1,5 @@
-"""Converts results to the formats of files and tables."""
+"""Converts results to file formats and tables.
+
+Workers and the script both run this package. Start with ``formats.py``, which lists the formats.
+``columns.py`` divides results into named cells.
+"""

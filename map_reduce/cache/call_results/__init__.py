@@ -1,4 +1,5 @@
-"""Stores the answers of managed calls in the cache, and finds them by the digests of their items.
+"""Stores call results in the cache, and finds them by the digests of their items.
 
-``docs/internals/cache.md`` describes the design.
+Nodes and the script use this package. Start with ``file_format.py``, then read ``writer.py`` and
+``reader.py``. ``docs/internals/cache.md`` describes the design.
 """

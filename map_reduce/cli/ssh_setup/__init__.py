@@ -1,5 +1,6 @@
-"""Sets up a cluster over ssh, and takes it down: ``map-reduce up`` and ``down``.
+"""Sets up a cluster over ssh and shuts it down, for ``map-reduce up`` and ``down``.
 
-``hosts.py`` and ``planning.py`` decide, and have no effects. ``up.py`` and ``down.py`` act: through
-``ssh.py`` they call the functions of ``agent.py``, which is the only code that runs on the hosts.
+Only ``agent.py`` runs on the hosts; the other modules run in the command's process. Start with
+``up.py`` and ``down.py``, which call the agent's functions through ``ssh.py``. ``hosts.py`` and
+``planning.py`` make the decisions, and have no side effects.
 """

@@ -1,14 +1,16 @@
-"""Plans what a job or a pipeline takes from the cache, before it is submitted.
+"""Plans which cache entries a job or a pipeline reuses, before it is submitted.
 
-- ``jobs`` describes a job, and ``reuse`` a pipeline, as ``feeds``: inputs with the code that maps
-  them.
-- ``lookup`` finds the entries of their splits, and ``combiners`` decides which of these suit.
-- For the stages of a pipeline, ``code`` takes the fingerprints, ``lineage`` decides which stages
-  are reused, and ``restoring`` hands their outputs to the job.
-- ``calls`` names the place for the results of managed calls.
-- ``summary`` tells the user what is reused, and ``last_run`` what has changed since.
-- ``namesakes`` finds the results that functions with a version have under an earlier name.
-- ``code_warnings`` warns of code that prevents reuse, and of changes that a version hides.
+This package runs in the script. Start with ``feeds.py``, which describes an input together with the
+code that maps it.
 
-``docs/internals/cache.md`` lists the parts of the cache in nodes and workers.
+- ``jobs.py`` describes a job as a feed. ``client/pipeline/cache_plan.py`` does so for a pipeline.
+- ``lookup.py`` finds the splits' entries, and ``combiners.py`` decides which ones are usable.
+- ``plan_fingerprints.py`` fingerprints a pipeline's stages, ``lineage.py`` decides which stages
+  are reused, and ``restoring.py`` passes their outputs to the job.
+- ``call_keys.py`` computes the keys under which call results are stored.
+- ``renamed_functions.py`` finds the results of a versioned function under its former name.
+- ``summary.py`` reports what is reused, and ``last_run.py`` what has changed since the last run.
+- ``code_warnings.py`` warns about code that prevents reuse, and changes that a version hides.
+
+``docs/internals/cache.md`` lists the parts of the cache that run in nodes and workers.
 """

@@ -1,18 +1,20 @@
 """Turns the data that a user passes into splits.
 
-A path goes one way::
+This package runs in the script. Start with ``describe.py``. A path passes through these steps in
+order::
 
-    describe ──▶ discovery/ ─▶ inference/  ──▶ splitter ──▶ files/ ──▶ splits, for ``readers``
-    files or     which        how are they     one job's    where are
-    items?       files?       to be read?      inputs       they cut?
+    describe.py ──▶ discovery/ ──▶ inference/ ──▶ splitter.py ──▶ files/ ──▶ splits
+    files or        which          in which       one job's       split
+    items?          files?         format?        inputs          boundaries
 
-If a job asks for columns by name, ``inference/`` first turns bare paths into a table, such as
-``Csv(…)``. That table then goes the same way.
+If a job selects columns by name, ``inference/`` first turns bare paths into a table, such as
+``Csv(…)``. That table then passes through the same steps.
 
-- ``kinds`` has the descriptions that these steps pass on, and ``dataset`` the inputs in the ring.
-- ``items/`` cuts lists and iterators.
-- ``stable/`` cuts files and items for a job with a cache.
-- ``sampling/`` takes samples, to estimate costs and to sort.
+- ``kinds.py`` defines the descriptions that these steps pass on.
+- ``dataset.py`` defines the inputs that are stored in the DHT.
+- ``items/`` splits lists and iterators.
+- ``stable/`` splits files and items for a job with a cache.
+- ``sampling/`` takes samples for cost estimates and for sorting.
 """
 
 from map_reduce._legacy import serve_former_names

@@ -1,6 +1,8 @@
 """Stores immutable blocks on the ring, and keeps enough copies of them.
 
-A block is immutable bytes under a name, with their digest; it is sent in pieces (``transfer.py``).
+Nodes run this package, and clients use it to store and read blocks. Start with ``transfer.py``.
+
+A block is immutable bytes under a name, with their digest; it is sent in chunks (``transfer.py``).
 The procedures decide, and yield an effect for everything that involves stored bytes or time. So
 they keep no bytes themselves, and the simulator runs the same code over simulated disks.
 
@@ -12,7 +14,7 @@ A block belongs on its replica group: the owner of its name and the next members
 rules by itself, at intervals and after any change of its neighbours::
 
     arc      the OWNER of an arc makes the members of its group hold the same blocks there:
-             it fetches the blocks that only others have, then sends those that they lack
+             it fetches the blocks that only others have, then sends those that they are missing
     strays   a member that holds a block OUTSIDE its group offers it to the owner, and deletes
              it once the whole group has confirmed that it has the block
     leaving  a member that LEAVES sends its blocks to the members that will replace it

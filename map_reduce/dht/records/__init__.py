@@ -1,4 +1,6 @@
-"""Keeps records: small mutable values, each decided by a majority of its own members.
+"""Stores records: small mutable values, each decided by a majority of its own members.
+
+Nodes hold the replicas, and both nodes and clients propose changes.
 
 Records are CASPaxos registers that keep their configuration inside the value; see
 ``docs/internals/records.md`` for the guarantees and the reasons. Read in this order::
@@ -8,6 +10,6 @@ Records are CASPaxos registers that keep their configuration inside the value; s
     service.py        runs the proposer on a node or a client; parallel.py sends its requests
     replica.py        runs the acceptor on a node; store.py and disk_store.py keep its state
     lease.py          lets one master at a time change a record
-    steps.py          the effects by which other procedures use records
-    repair.py         replaces lost members (repair_plan.py), and buries records (tombstones.py)
+    effects.py        the effects by which other procedures use records
+    repair.py         replaces lost members (repair_plan.py), and deletes records (tombstones.py)
 """

@@ -1,14 +1,16 @@
-"""Send requests to other nodes: the interfaces of a transport and a clock, and procedures.
+"""Sends requests to nodes, and defines the interfaces of a transport, a clock and procedures.
+
+Nodes and clients both run this package. Start with the interfaces in this file.
 
 Nodes and clients talk over Pyro4. A node in a script needs no network (``standalone.py``)::
 
-    effects.py           what procedures yield to ask nodes or to wait
-    peers.py             ask nodes, and turn refusals into errors
+    effects.py           what procedures yield to query nodes or to wait
+    peers.py             sends requests, and turns rejections into errors
       deadlines.py         longer timeouts under load
       batching.py          small requests in batches
     pyro.py              the transport between processes
       connection_pool.py   the calling side's connections; ``resolver.py`` looks up host names
-      pyro_server.py       the answering side, with its limits
+      pyro_server.py       the serving side, with its limits
       handshake.py         the first messages on a connection, which prove who is calling
       protocol_version.py  the protocol's number, and which versions work together
       channel.py           frames over one socket; see ``frame_body.py``

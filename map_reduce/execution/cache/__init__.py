@@ -1,1 +1,5 @@
-"""Runs the map attempts of jobs with a cache (``docs/internals/cache.md``)."""
+"""Runs the map attempts of jobs that use the cache.
+
+This package runs in worker processes. Start with ``attempt.py``. ``docs/internals/cache.md``
+describes the design.
+"""

@@ -1,1 +1,5 @@
-"""Holds the pairs on their way from map to reduce."""
+"""Encodes, partitions and spills the pairs between map and reduce.
+
+This package runs in worker processes. Start with ``segments.py``, which defines the format, then
+read ``spill.py``. Nodes transfer the segments (``scheduling/runner/shuffle.py``).
+"""

@@ -1,7 +1,8 @@
-"""Reads only the cells that ``maps.fields`` or ``aggregate`` needs, without an object for a row.
+"""Reads only the cells that ``maps.fields`` or ``aggregate`` needs, without creating row objects.
 
-Scanners of the compiled part (``native/cells.h``) take the plain rows. All other rows are read by
-the ordinary reader of their kind, so its rules and messages apply to them.
+This package runs in worker processes. Start with ``cells.py``. The C extension's scanners
+(``native/cells.h``) parse the simple rows. All other rows go to their format's ordinary reader, so
+its rules and error messages apply to them.
 """
 
 from __future__ import annotations

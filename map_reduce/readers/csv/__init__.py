@@ -1,6 +1,9 @@
-"""Reads CSV.
+"""Reads CSV files.
 
-``separator``, ``title`` and ``header`` recognise the layout of a table. **Their rules are frozen**
-(decision 0021), because each guess that reads one more file misreads another. A new case gets a
-clear error or an argument, not another rule.
+Workers use this package to read splits, and the script uses it to sample files. Start with
+``rows.py``.
+
+``separator.py``, ``title.py`` and ``header.py`` detect a table's layout. **Their rules are frozen**
+(decision 0021), because each heuristic that reads one more file correctly misreads another. A new
+case gets a clear error or an argument, not another rule.
 """

@@ -1,12 +1,12 @@
-"""All rules that tell the kind of a file, such as CSV, JSON lines or a README. They open no file.
+"""Detects the format of a file, such as CSV, JSON lines or a README, without doing any I/O.
 
-- ``names`` has what a file's name says.
-- ``contents`` has what its first bytes say, and which of several files decides.
-- ``file_choice`` skips the files of a pattern or an archive that are of another kind.
+The script applies these rules before a job (``client/inputs/inference/``). The readers also apply
+them, because an archive's members and a pipe's first bytes appear only during reading. The formats
+have the names in ``map_reduce.files.INPUT_FORMATS``. Read in this order:
 
-The client applies them before a job (``client/inputs/inference/``). They are a part of the
-readers, because the members of an archive and the beginning of a pipe show only while these are
-read. The formats have the names of ``map_reduce.files.INPUT_FORMATS``.
+- ``names.py`` detects the format from a file's name.
+- ``contents.py`` detects it from the first bytes, and chooses which of several files decides.
+- ``file_choice.py`` skips the files of a pattern or an archive that have a different format.
 
 **These rules are frozen** (decision 0021). A new case gets a clear error or an argument.
 """

@@ -1,5 +1,7 @@
 """Opens, locks, renames and deletes files in the same way on all systems.
 
+Every process uses this package. Start with ``posix.py``; ``windows.py`` has the same functions.
+
 Windows differs in ways that callers must know:
 
 - A file that ``open`` has opened can be neither renamed nor deleted, unless the ``opener`` was

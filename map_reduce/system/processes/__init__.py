@@ -1,10 +1,13 @@
-"""Starts, watches and ends worker processes.
+"""Starts, monitors and terminates worker processes.
 
-A worker process leads a *group* with all that it starts: a process group on POSIX, a job object on
-Windows. The group is killed as a whole, at the latest when the parent has ended in whatever way.
-The two talk over a pair of sockets, and the worker's output goes to files.
+Nodes and their workers use this package. Start with ``posix.py``; ``windows.py`` has the same
+functions.
 
-A script imports this before it starts its workers, so this imports little.
+A worker process leads a *group* of all the processes that it starts: a process group on POSIX, a
+job object on Windows. The group is killed as a whole, at the latest when the parent exits for any
+reason. Parent and worker communicate over a socket pair, and the worker's output goes to files.
+
+A script imports this package before it starts its workers, so keep its imports few.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""Finds the files that paths, patterns and addresses name. No other code lists folders for input.
+"""Finds the files that paths, patterns and URLs name. No other code lists folders for input.
 
-- ``listing`` joins the files of all paths into one ``FileInput``.
-- ``search`` finds those of one pattern or folder, by the rules of ``patterns``, ``saved_folders``,
-  ``table_folders`` and ``table_logs``.
-- It lists folders through ``local_search`` on this machine, ``store_search`` in a store such as S3,
-  and ``web_search``, which follows the links that ``web_links`` reads from pages.
-- ``addresses`` looks up remote files, and chooses their search.
-- ``pattern_choice`` skips the matches that are of another kind.
+This package runs in the script. Start with ``listing.py``, which collects the files of all paths in
+one ``FileInput``.
+
+- ``search.py`` finds the files of one pattern or folder, by the rules in ``patterns.py``,
+  ``saved_folders.py``, ``table_folders.py`` and ``table_logs.py``.
+- It lists folders through ``local_search.py`` on this machine, ``store_search.py`` in a store such
+  as S3, and ``web_search.py``, which follows the links that ``web_links.py`` extracts from pages.
+- ``urls.py`` looks up remote files, and chooses how to search for them.
+- ``match_filter.py`` skips the matches that have a different format.
 """

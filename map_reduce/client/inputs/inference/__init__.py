@@ -1,12 +1,13 @@
-"""Finds out before a job how its files are to be read, and tells the user.
+"""Infers the format of a job's files before the job starts, and reports it to the user.
 
-:func:`with_columns` turns bare paths into a table (``tables``). :func:`recognise_inputs` looks at
-samples for what no task can tell from its own split (``samples``, ``decimal_marks``,
-``column_types``). ``notices``, ``part_notices`` and ``table_warnings`` tell the user. The
-rules for the kind of a file are in ``readers/detection/``.
+This package runs in the script. Start with :func:``with_columns``, which turns bare paths into a
+table (``tables.py``). :func:``recognise_inputs`` samples the files for properties that no task can
+determine from its own split (``samples.py``, ``decimal_marks.py``, ``column_types.py``).
+``notices.py``, ``selection_notices.py`` and ``table_warnings.py`` report the outcome. The rules
+that detect a file's format are in ``readers/detection/``.
 
-**The recognition of tables is frozen** (decision 0021), because each guess that reads one more file
-misreads another. A new case gets a clear error or an argument, not another rule.
+**Table detection is frozen** (decision 0021), because each heuristic that reads one more file
+correctly misreads another. A new case gets a clear error or an argument, not another rule.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""Cuts lists and iterators into splits."""
+"""Divides lists and iterators into splits.
+
+This package runs in the script. Start with ``chunking.py``.
+"""

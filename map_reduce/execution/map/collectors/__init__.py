@@ -1,15 +1,17 @@
 """Chooses the collector that holds the pairs of a map task.
 
+This package runs in worker processes. Start with ``contract.py``.
+
 ``contract.py`` defines what a collector does. All collectors give the same results; they differ in
 speed, and in the keys and values that they accept:
 
 =================== ================ =========================================================
 module              holds            for
 =================== ================ =========================================================
-``general.py``      lists by key     every job; the only one without the compiled part
+``general.py``      lists by key     every job; the only one without the C extension
 ``sums.py``         an int by key    jobs that add up ints
 ``ungrouped.py``    pairs            other jobs without a combiner
-``deferred.py``     values by key    ready-made reducers, until their combiner pays
+``deferred.py``     values by key    built-in reducers, until combining pays off
 ``part.py``         one batch        stages of a pipeline that shuffle nothing
 =================== ================ =========================================================
 """
