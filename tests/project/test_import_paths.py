@@ -136,6 +136,7 @@ def test_wheel_contains_type_stubs_of_moved_modules(wheel):
     assert {path.relative_to(wheel) for path in wheel.rglob("*.pyi")} == stubs
 
 
+@pytest.mark.long
 def test_every_moved_module_is_served_under_its_former_name():
     for former_name, current_name in MOVED_MODULES.items():
         former = importlib.import_module(f"map_reduce.{former_name}")
