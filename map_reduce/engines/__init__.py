@@ -14,7 +14,7 @@ errors work in the same way everywhere. For the reasons see
 docs/decisions/0032-engines-run-functions.md
 
 ``host.py`` runs on the engine's workers, and the rest runs in the script. Start with
-:class:``Engine``, then read ``pool.py``.
+:class:`Engine`, then read ``pool.py``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Infers the format of a job's files before the job starts, and reports it to the user.
 
-This package runs in the script. Start with :func:``with_columns``, which turns bare paths into a
-table (``tables.py``). :func:``recognise_inputs`` samples the files for properties that no task can
+This package runs in the script. Start with :func:`with_columns`, which turns bare paths into a
+table (``tables.py``). :func:`recognise_inputs` samples the files for properties that no task can
 determine from its own split (``samples.py``, ``decimal_marks.py``, ``column_types.py``).
 ``notices.py``, ``selection_notices.py`` and ``table_warnings.py`` report the outcome. The rules
 that detect a file's format are in ``readers/detection/``.
