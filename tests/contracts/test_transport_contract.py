@@ -248,7 +248,7 @@ def test_a_reply_that_is_too_large_is_an_internal_error(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, address = world.node(always(Piece(b"x" * (MESSAGE_BYTES_MAX + 1), 1)))
-    with caplog.at_level(logging.ERROR, "map_reduce.dht.transport"):
+    with caplog.at_level(logging.ERROR, "map_reduce.transport"):
         reply = world.transport().call(address, ask(GetPiece("a block", 0, 1)), PATIENCE_S)
     assert isinstance(reply, No)
     assert reply.reason.startswith("internal error")
@@ -263,7 +263,7 @@ def test_a_fault_of_the_handler_stays_in_its_log(
 
     _, address = world.node(faulty)
     transport = world.transport()
-    with caplog.at_level(logging.ERROR, "map_reduce.dht.transport"):
+    with caplog.at_level(logging.ERROR, "map_reduce.transport"):
         replies = [transport.call(address, ask(Ping()), PATIENCE_S) for _ in range(3)]
     for reply in replies:
         assert isinstance(reply, No)

@@ -310,7 +310,7 @@ def test_a_caller_that_gives_up_is_not_taken_for_one_without_certificates(
     monkeypatch.setattr("map_reduce.dht.transport.pyro_server.has_left", lambda sock: False)
     node = serve(make_folder(tmp_path / "n1"))
     with (
-        caplog.at_level(logging.DEBUG, "map_reduce.dht.transport"),
+        caplog.at_level(logging.DEBUG, "map_reduce.transport"),
         socket.create_connection((node.host, node.port), PATIENCE_S) as caller,
     ):
         caller.sendall(first_of_tls() + end)
@@ -358,7 +358,7 @@ def test_renewed_certificates_are_used_for_new_connections(
     kept = first._pool.take(address)
     assert kept is not None
     first._pool.give(kept)
-    with caplog.at_level(logging.INFO, "map_reduce.dht.transport"):
+    with caplog.at_level(logging.INFO, "map_reduce.transport"):
         make_folder(node, authority=FOREIGN_AUTHORITY)
         with pytest.raises(NotTrusted):
             transport(certificates).call(address, PING_REQUEST, PATIENCE_S)
