@@ -103,13 +103,21 @@ def test_rows_are_narrowed_by_their_columns(read, how, key):
     check(joined.map(as_items), join_lists(lefts, rights, how))
 
 
-@pytest.mark.parametrize("shows_order", [False, True])
-def test_flat_map_after_reduce_is_stored_only_if_the_order_is_visible(read, shows_order):
+def join_expanded_side(read, make_item):
     edges = read([(0, number) for number in range(50)])
     candidates = edges.reduce_by_key(reducers.collect).flat_map(
-        lambda node: [(1, number) for number in range(5000)]
+        lambda node: map(make_item, range(5000))
     )
-    joined = candidates.join(edges, on=[0, 1], how="semi")
-    handle = (joined if shows_order else joined.count_by(0)).start()
-    assert handle.result() == []
-    assert (handle.report.stored_bytes > 10_000) is shows_order
+    return candidates.join(edges, on=[0, 1], how="semi")
+
+
+def test_expanded_side_is_not_stored_if_the_join_is_only_counted(read):
+    joined = join_expanded_side(read, lambda number: (0, number))
+    handle = joined.aggregate(n=reducers.count).start()
+    assert handle.result() == [{"n": 50}]
+    assert handle.report.stored_bytes < 10_000
+
+
+def test_iterators_of_expanded_side_reach_later_steps_as_lists(read):
+    joined = join_expanded_side(read, lambda number: (0, number, iter("ab")))
+    assert joined.count_by(lambda item: len(item[2])).collect() == [(2, 50)]

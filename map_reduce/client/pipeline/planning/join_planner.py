@@ -37,9 +37,13 @@ class JoinPlanner:
     Args:
         shows_order: whether the order of its pairs can be seen. That follows the side which is not
             broadcast, and a filter must not change it.
+        is_only_counted: whether the pipeline uses only the number of the join's results.
     """
 
-    def __init__(self, builder: StageBuilder, step: steps.JoinStep, shows_order: bool) -> None:
+    def __init__(
+        self, builder: StageBuilder, step: steps.JoinStep, shows_order: bool, is_only_counted: bool
+    ) -> None:
+        self._is_only_counted = is_only_counted
         self._shows_order = shows_order
         self._builder = builder
         self._step = step
@@ -102,11 +106,10 @@ class JoinPlanner:
             return False
         kept = step.inputs[1 - side]
         kept_bytes = sizes[1 - side]
-        # Narrowing stores the kept side, which a flat_map can make as large as its input or larger.
-        # It is only skipped if that changes neither a visible order nor what must be picklable.
-        is_optional = not self._shows_order and (
-            step.how in ("semi", "anti") or side_sizes.is_surely_storable(step.inputs[side])
-        )
+        # Narrowing stores the kept side, which a flat_map can make larger than its input. Storing
+        # also turns iterators into lists, so it can be skipped only if no function sees the items.
+        is_unseen = self._is_only_counted and not any(map(callable, step.keys))
+        is_optional = is_unseen and not self._shows_order and step.how in ("semi", "anti")
         if is_optional and sizes[side] <= PACKED_SIDE_BYTES_MIN and side_sizes.has_flat_map(kept):
             kept_bytes = side_sizes.sum_input_bytes(kept)
         return sizes[side] > max(NARROWED_BYTES_MIN, 2 * kept_bytes)

@@ -37,7 +37,7 @@ from map_reduce.client.pipeline.planning.flows import (
     name_stage,
 )
 from map_reduce.client.pipeline.planning.join_planner import JoinPlanner
-from map_reduce.client.pipeline.planning.side_sizes import find_seen_orders
+from map_reduce.client.pipeline.planning.side_sizes import find_only_counted, find_seen_orders
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.plan import (
     Feed,
@@ -152,6 +152,7 @@ class _Planner(StageBuilder):
         self._limits = _find_limits(ordered, consumers)
         shows_order = not isinstance(output, plan.CountItems)
         self._seen_orders = {*ordered} if keeps_sides else find_seen_orders(ordered, shows_order)
+        self._only_counted = find_only_counted(ordered, counts_result=not shows_order)
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
@@ -227,7 +228,9 @@ class _Planner(StageBuilder):
             case steps.SortStep():
                 return self._plan_sort(step, flow, step.key)
         assert isinstance(step, steps.JoinStep)
-        return JoinPlanner(self, step, step in self._seen_orders).add_stages(*inputs)
+        return JoinPlanner(
+            self, step, step in self._seen_orders, step in self._only_counted
+        ).add_stages(*inputs)
 
     def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
         """Store the items. If that is ruled out, still let each of them fail alone."""

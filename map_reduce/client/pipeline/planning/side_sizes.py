@@ -7,7 +7,7 @@ from typing import Any
 from map_reduce import reducers
 from map_reduce.client.pipeline import steps
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.rows import NewColumns
+from map_reduce.execution.pipeline.rows import KeyAndValues, NewColumns
 
 ITEM_BYTES = 100
 REDUCED_SHARE = 0.1
@@ -108,6 +108,17 @@ def find_seen_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.
         if step in seen or not is_plain:
             seen.update(step.inputs)
     return seen
+
+
+def find_only_counted(ordered: list[steps.Step], *, counts_result: bool) -> set[steps.Step]:
+    """Return the steps whose items are only counted, by ``count()`` or by ``aggregate``."""
+    inspected = set() if counts_result else {ordered[-1]}
+    for step in ordered:
+        function = steps.get_function(step.item_operation)
+        is_count = type(function) is KeyAndValues and function.key == () and not function.sources
+        if not is_count:
+            inspected.update(step.inputs)
+    return {*ordered} - inspected
 
 
 def _ignores_order(step: steps.Step) -> bool:
