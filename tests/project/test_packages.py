@@ -118,7 +118,7 @@ def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
         for path in files
         if path.parts[0] == "map_reduce" and path.parent not in (page, sources)
     }
-    assert package == {".py", ".sh", ".typed"}
+    assert package == {".py", ".pyi", ".sh", ".typed"}
     assert (info / "licenses" / "LICENSE").exists()
 
 

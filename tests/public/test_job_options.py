@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from map_reduce import Job, Options, Skip
 from map_reduce.client.jobs.task_settings import make_task_rules
 from map_reduce.errors import ConfigError
+from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.messages import TaskRules
 
 
@@ -101,3 +103,19 @@ def test_options_as_data() -> None:
     options = Options(on_bad_record="skip:1%", timeout_s=5, memory_mb_max=512, backups=False)
     assert make_task_rules(options) == TaskRules(True, -1, 0.01, 5.0, 512, False)
     assert make_task_rules(Options(on_bad_record="skip:7")) == TaskRules(True, 7)
+
+
+def test_options_of_a_release_load_and_keep_their_digest():
+    stored = b"cmap_reduce.job\nOptions\n(Vfail\nNNNF1.0\nNI00\nI00\nNNNNI0\nVwarn\nI1\nNtR."
+    digest = "5feaa78d581039bbbb3e2edc32701925"  # pragma: allowlist secret
+    assert pickle.loads(stored) == Options(seed=1)
+    for by_time in (False, True):
+        assert ValueDigester().digest(Options(seed=1, divide_by_time=by_time)).hex() == digest
+
+
+def test_the_fields_of_a_subclass_keep_their_positions_in_stored_pickles():
+    class Settings(Options):
+        verbose: bool = False
+
+    stored = "fail", None, None, None, 1.0, None, False, False, *[None] * 4, 0, "warn", None, None
+    assert Settings(*stored, True) == Settings(verbose=True)

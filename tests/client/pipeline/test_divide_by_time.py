@@ -1,6 +1,5 @@
 """``Options(divide_by_time=True)`` lets more work be shared, and changes no rows and no keys."""
 
-import pickle
 import sys
 
 import pytest
@@ -9,7 +8,6 @@ from map_reduce import Options, ServerInterface, per_worker, reducers
 from map_reduce.client.inputs.items.chunking import SINGLE_ITEMS
 from map_reduce.errors import ConfigError
 from map_reduce.execution import attempt
-from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.shipping.function_state import PER_WORKER_MODULE
 
 BY_TIME = Options(divide_by_time=True)
@@ -92,22 +90,6 @@ def test_small_lists_and_small_parts_become_few_files(tmp_path, monkeypatch):
         assert len(save(server.read(numbers, options=BY_TIME).start())) < SINGLE_ITEMS
         for data, seed in (numbers, None), (server.read(numbers).start(), 1):
             assert len(save(data, seed=seed, divide_by_time=True)) <= 3 < len(save(data, seed=seed))
-
-
-def test_options_of_a_release_load_and_keep_their_digest():
-    stored = b"cmap_reduce.job\nOptions\n(Vfail\nNNNF1.0\nNI00\nI00\nNNNNI0\nVwarn\nI1\nNtR."
-    digest = "5feaa78d581039bbbb3e2edc32701925"  # pragma: allowlist secret
-    assert pickle.loads(stored) == Options(seed=1)
-    for by_time in (False, True):
-        assert ValueDigester().digest(Options(seed=1, divide_by_time=by_time)).hex() == digest
-
-
-def test_the_fields_of_a_subclass_keep_their_positions_in_stored_pickles():
-    class Settings(Options):
-        verbose: bool = False
-
-    stored = "fail", None, None, None, 1.0, None, False, False, *[None] * 4, 0, "warn", None, None
-    assert Settings(*stored, True) == Settings(verbose=True)
 
 
 def test_the_option_is_true_or_false():
