@@ -307,7 +307,6 @@ MOVED_MODULES = {
     "util.advice": "util.hints",
     "util.function_needs": "util.column_usage",
     "util.text_traps": "util.key_type_warnings",
-    "util.written_numbers": "util.number_parsing",
     "workers.call_link": "workers.call_channel",
     "workers.child.leftovers": "workers.child.reuse_check",
     "workers.pool.shares": "workers.pool.resources",

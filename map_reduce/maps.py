@@ -32,7 +32,7 @@ from map_reduce.counters import counter
 from map_reduce.errors import FunctionError, did_you_mean, shortened, shown
 from map_reduce.util.column_names import find_name
 from map_reduce.util.nested import MISSING, find_nested
-from map_reduce.util.number_parsing import (
+from map_reduce.util.written_numbers import (
     NULL_TEXTS,
     UNKNOWN,
     DecimalMarkError,
@@ -268,7 +268,7 @@ class Fields(_ConfiguredMap):
         is_single: whether the key is a single field, and not a tuple.
         value: the field for the value; None: the value is 1.
         is_number: whether the value must be a number.
-        decimal: what is known of its decimal mark (``util/number_parsing.py``).
+        decimal: what is known of its decimal mark (``util/written_numbers.py``).
         pick: the same as a plain function, which is faster to call.
     """
 

@@ -20,8 +20,8 @@ from map_reduce.cli.text_checks import MISSING, TextChecks
 from map_reduce.counters import origin
 from map_reduce.errors import FunctionError, did_you_mean, shown
 from map_reduce.util.column_names import find_name
-from map_reduce.util.number_parsing import UNKNOWN, DecimalMarkError, parse_number
 from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import UNKNOWN, DecimalMarkError, parse_number
 
 MODULES = (
     *("base64", "collections", "csv", "datetime", "decimal", "functools", "hashlib", "html"),

@@ -14,8 +14,8 @@ from map_reduce.errors import ConfigError
 from map_reduce.files import INPUT_FORMATS
 from map_reduce.readers.detection.names import format_of_name
 from map_reduce.session.cluster import Session
-from map_reduce.util.number_parsing import UNKNOWN
 from map_reduce.util.user_warnings import no_warnings
+from map_reduce.util.written_numbers import UNKNOWN
 
 
 def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:

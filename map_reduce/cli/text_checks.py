@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from map_reduce.errors import shown
-from map_reduce.util.number_parsing import NULL_TEXTS, read_both_ways
 from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import NULL_TEXTS, read_both_ways
 
 MISSING = NULL_TEXTS | {"-"}
 """What tables and logs have in place of a number."""

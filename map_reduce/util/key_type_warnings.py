@@ -15,8 +15,8 @@ from numbers import Number
 from typing import Any
 
 from map_reduce.errors import shown
-from map_reduce.util.number_parsing import UNKNOWN_VALUE, read_both_ways
 from map_reduce.util.user_warnings import Warnings, warn
+from map_reduce.util.written_numbers import UNKNOWN_VALUE, read_both_ways
 
 KEYS_MAX = 256
 """A check looks at about this many keys."""

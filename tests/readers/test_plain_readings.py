@@ -15,7 +15,7 @@ from map_reduce.errors import InputEncodingError, InputUnreadableError, MapReduc
 from map_reduce.readers.detection.contents import format_of_text
 from map_reduce.testing import sequential
 from map_reduce.testing.input_records import recognise_map
-from map_reduce.util.number_parsing import EITHER, UNKNOWN
+from map_reduce.util.written_numbers import EITHER, UNKNOWN
 
 pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 

@@ -17,7 +17,7 @@ from reader_helpers import records, shrink
 from map_reduce import Csv, JsonLines, Options, Parquet, ServerInterface, maps, reducers
 from map_reduce.errors import InputEncodingError, InputUnreadableError, MapError
 from map_reduce.testing import sequential
-from map_reduce.util.number_parsing import EITHER, UNKNOWN, DecimalMarkError, parse_number
+from map_reduce.util.written_numbers import EITHER, UNKNOWN, DecimalMarkError, parse_number
 
 TABLE = "city,amount\nRome,10\nOslo,20\nRome,5\n"
 AMOUNTS = maps.fields("city", number="amount")

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from map_reduce.maps import Fields
 from map_reduce.reducers.decimal_runs import to_decimal
 from map_reduce.util.native_columns import CompiledCells
-from map_reduce.util.number_parsing import EITHER, UNKNOWN
+from map_reduce.util.written_numbers import EITHER, UNKNOWN
 
 FIELDS_MAX = 16
 """How many cells of a row a scanner can pick."""

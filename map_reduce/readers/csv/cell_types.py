@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from map_reduce.errors import shortened
 from map_reduce.messages.splits import ColumnType
 from map_reduce.util.native import compiled
-from map_reduce.util.number_parsing import (
+from map_reduce.util.written_numbers import (
     EITHER,
     NULL_TEXTS,
     DecimalMarkError,

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from map_reduce.readers.csv.dialect import csv_reader
 from map_reduce.readers.csv.separator import FIT_SHARE_MIN, SEPARATORS
-from map_reduce.util.number_parsing import UNKNOWN_VALUE
+from map_reduce.util.written_numbers import UNKNOWN_VALUE
 
 TITLE_ROWS_MAX = 100
 

@@ -32,8 +32,8 @@ from map_reduce.readers.record_kind import NumberedRecords
 from map_reduce.readers.text.lines import Lines, bad_record
 from map_reduce.util.attempt_local import AttemptLocal
 from map_reduce.util.column_names import find_name
-from map_reduce.util.number_parsing import EITHER, NULL_TEXTS
 from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import EITHER, NULL_TEXTS
 
 CONVERTERS: AttemptLocal[Mapping[int, Callable[[str], Any]]] = AttemptLocal(
     lambda: MapReduceError("the functions in types= can be called only from a task's thread")

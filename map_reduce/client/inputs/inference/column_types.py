@@ -35,8 +35,8 @@ from map_reduce.readers.csv.cell_types import (
 from map_reduce.readers.csv.typed_rows import find_columns
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name
-from map_reduce.util.number_parsing import EITHER, NULL_TEXTS, UNKNOWN, UNKNOWN_VALUE
 from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import EITHER, NULL_TEXTS, UNKNOWN, UNKNOWN_VALUE
 
 _NUMBERS = ("int", "float", "Decimal")
 

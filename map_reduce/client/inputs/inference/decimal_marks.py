@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from map_reduce.util.number_parsing import EITHER, MARK_NAMES, UNKNOWN, read_both_ways
 from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN, read_both_ways
 
 STRAY_SHARE_MAX = 0.1
 
@@ -72,7 +72,7 @@ def count_signs(texts: Counter[str]) -> Signs:
 
 
 def choose_mark(columns: Sequence[ColumnSample]) -> str:
-    """Return one mark for all these columns, as ``util/number_parsing.py`` defines it."""
+    """Return one mark for all these columns, as ``util/written_numbers.py`` defines it."""
     mark = choose_evident_mark(columns)
     signs = [count_signs(column.texts) for column in columns]
     shown = {"." for one in signs if one.points} | {"," for one in signs if one.commas}

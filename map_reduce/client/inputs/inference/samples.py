@@ -41,8 +41,8 @@ from map_reduce.readers.storage.pipes import PEEK_BYTES
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name, fold_name
-from map_reduce.util.number_parsing import EITHER, MARK_NAMES, UNKNOWN
 from map_reduce.util.user_warnings import no_warnings
+from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN
 
 FILES_MAX = 24
 """Maximum number of files to sample. They are spread evenly from the first to the last."""

@@ -23,8 +23,8 @@ from map_reduce.errors import InputError, shortened
 from map_reduce.messages import FileText
 from map_reduce.readers.storage import local
 from map_reduce.readers.text import line_endings
-from map_reduce.util.number_parsing import UNKNOWN_VALUE
 from map_reduce.util.user_warnings import warn
+from map_reduce.util.written_numbers import UNKNOWN_VALUE
 
 FILES_MAX = 3
 INSPECTED_BYTES = 1 << 14
